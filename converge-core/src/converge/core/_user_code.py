@@ -86,9 +86,7 @@ async def call_user_code(call: Callable[_P, object], *args: _P.args, **kwargs: _
     except Exception:
         raise
     except GeneratorExit as error:
-        if task is not None and not _is_current(
-            task
-        ):  # Python closes what still waited when the event loop ended
+        if task is not None and not _is_current(task):  # the event loop has ended, and Python closes what waited
             raise
         raise as_exception(error) from error
     except BaseException as error:

@@ -716,7 +716,7 @@ class AgentRuntime:
     async def _carry_out(self, decisions: Sequence[Decision]) -> tuple[Outcome, ...]:
         """The outcomes of `decisions`. What the store could not take is kept for later, and is `waiting`."""
         outcomes = await self._execute(decisions)
-        have_failed = any(outcome.status in ("failed", "refused") for outcome in outcomes)
+        have_failed = any(one.status in ("failed", "refused") or isinstance(one.decision, FailTask) for one in outcomes)
         if have_failed:
             outcomes = tuple(map(self._logged_or_kept, outcomes))
         if self._lifecycle is not None:
