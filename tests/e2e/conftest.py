@@ -116,8 +116,9 @@ class Audit:
             tasks = TaskManager(store)
 
             def in_the_middle() -> bool:
-                now = tasks.progress()
-                return now.done >= wanted and now.claimed > 0 and now.pending > 0
+                now = tasks.progress()  # it counts what is done from now on only
+                done = len(store.list("task:")) - now.pending - now.claimed
+                return done >= wanted and now.claimed > 0 and now.pending > 0
 
             wait_for(in_the_middle, f"{wanted} tasks done and some claimed")
 

@@ -176,14 +176,13 @@ async def test_a_task_is_counted_once_however_many_processes_there_are(tmp_path:
     async with running(tmp_path, "run.processes=2", 'agents.0.class="site_agents:Adder"') as site:
         text, added = "", 0.0
         async with asyncio.timeout(PATIENCE_SEC):
-            while added < 20:
+            while added < 20 or metric(text, 'converge_tasks{state="pending"}') != 2:  # with the one of the submitter
                 text = (await site.get("/metrics"))[1]
                 ended = re.findall(
                     r'^converge_tasks_ended_total{kind="add",.*state="completed"} (.+)', text, re.MULTILINE
                 )
                 added = sum(map(float, ended))
         assert added == 20
-        assert metric(text, 'converge_tasks{state="pending"}') == 2, "with the one of the submitter"
         assert metric(text, 'converge_task_oldest_pending_seconds{kind="wait"}') > 0
 
 
