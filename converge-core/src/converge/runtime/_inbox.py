@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import heapq
 import math
-from collections import deque
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from converge.core._user_code import backoff
@@ -81,7 +80,7 @@ class Inbox:
         self.dropped = 0
         self._maxsize = DEFAULT_INBOX_SIZE if maxsize is None else maxsize
         self._drop_when_full = drop_when_full
-        self._messages: deque[Message] = deque()
+        self._messages: list[Message] = []
         self._pushers: list[asyncio.Future[None]] = []
 
     async def push(self, message: Message) -> None:
@@ -95,7 +94,8 @@ class Inbox:
 
     def poll(self, batch_size: int = 10) -> list[Message]:
         """Up to `batch_size` messages, the oldest first; an empty list when there is none. Never waits."""
-        taken = [self._messages.popleft() for _ in range(min(batch_size, len(self._messages)))]
+        taken = self._messages[: max(batch_size, 0)]
+        del self._messages[: len(taken)]
         if self._pushers:
             self._wake_pushers(self._maxsize - len(self._messages))
         return taken
@@ -254,7 +254,7 @@ class TaskView:
     def __init__(self, agent_id: str, clock: Callable[[], float] = loop_time) -> None:
         self._agent_id, self._clock = agent_id, clock
         self._known: _Signature | None = None  # of the last call; None: whatever there is, is new
-        self._trials: deque[tuple[str, ...]] = deque()  # ids of tasks to be shown without anything else
+        self._trials: list[tuple[str, ...]] = []  # ids of tasks to be shown without anything else
         self.is_trial = False
         """Whether the tasks of the last look have to be shown without messages."""
         self._innocent: _Signature | None = None  # tasks that the agent was shown and did not fail on
@@ -331,7 +331,7 @@ class TaskView:
             self._pass(pending)
         tasks = [*held, *shown]
         while self._trials:
-            task_ids = self._trials.popleft()
+            task_ids = self._trials.pop(0)
             if on_trial := [task for task in tasks if task.id in task_ids]:
                 self.is_trial = True
                 return on_trial, True
@@ -394,9 +394,9 @@ class TaskView:
             return []
         suspects = [task for task in tasks if task.assigned_to == self._agent_id] or [*tasks]
         if with_messages:
-            self._trials = deque([tuple(task.id for task in tasks)])
+            self._trials = [tuple(task.id for task in tasks)]
         elif len(suspects) > 1:
-            self._trials = deque((task.id,) for task in suspects)
+            self._trials = [(task.id,) for task in suspects]
         self._known = None
         return suspects
 

@@ -94,6 +94,7 @@ _STEP_SEC = 1.5
 _WORKING_SEC = 10.0  # without a sign of work, before an agent that holds a task is called idle
 _MAX_PAUSE_SEC = 30.0  # before a decision is tried again that the store could not take
 _ENDINGS = (ReportTask, FailTask, ReleaseTask)
+_Call = tuple[Any, ...]  # a coroutine function and its arguments
 _log = logging.getLogger(__name__)
 
 
@@ -367,19 +368,24 @@ class AgentRuntime:
     async def _live(self, started: asyncio.Future[None], stop_requested: asyncio.Future[None]) -> None:
         """Everything from the start to the end of the stop. No user code runs in this task once it has started."""
         logged_agent.set(self.agent.name)
+        undo: list[_Call] = [(self._go_offline,)]
         try:
-            async with AsyncExitStack() as cleanup:
-                await self._open(cleanup)
-                if self._is_ending:
-                    raise asyncio.CancelledError  # `on_start` has ignored it
-                self._jobs = [_task(job, f"converge-{name}-{self.agent.name}") for name, job in self._work().items()]
-                started.set_result(None)
-                await self._wait_for_end(stop_requested)
-                await self._end_jobs()
+            await self._open(undo)
+            if self._is_ending:
+                raise asyncio.CancelledError  # `on_start` has ignored it
+            self._jobs = [_task(job, f"converge-{name}-{self.agent.name}") for name, job in self._work().items()]
+            started.set_result(None)
+            await self._wait_for_end(stop_requested)
+            await self._end_jobs()
         finally:
-            self.agent.bind(None)
-            self.agent.state = AgentState.OFFLINE
-            await self._emit("runtime_stopped")
+            async with AsyncExitStack() as cleanup:  # made only now: it would cost each idle agent 3 kB
+                for call in undo:
+                    cleanup.push_async_callback(*call)
+
+    async def _go_offline(self) -> None:
+        self.agent.bind(None)
+        self.agent.state = AgentState.OFFLINE
+        await self._emit("runtime_stopped")
 
     async def _wait_for_end(self, stop_requested: asyncio.Future[None]) -> None:
         """Wait until the agent is to stop, has ended by itself, or has failed, which `wait_stopped` tells."""
@@ -396,18 +402,19 @@ class AgentRuntime:
                 _log.error("%s has failed: %s", name, describe(self._failure), exc_info=self._failure)
         self._is_ending = True
 
-    async def _open(self, cleanup: AsyncExitStack) -> None:
-        """Start every part; `cleanup` undoes them in reverse order, also when this fails half-way."""
+    async def _open(self, undo: list[_Call]) -> None:
+        """Start every part; `undo` gets the calls that stop them, also when this fails half-way."""
         agent, node = self.agent, self._node
         self._forget_the_past()
         self._receiving = FailureStreak()
         await self._emit("runtime_starting")
         if self._owns_node:
-            await cleanup.enter_async_context(node)
+            await node.__aenter__()
+            undo.append((node.__aexit__,))
         if (close := getattr(self._executor, "close", None)) is not None:
-            cleanup.push_async_callback(self._step, "closing the executor", close)
+            undo.append((self._step, "closing the executor", close))
 
-        cleanup.push_async_callback(self._step, "stopping the transport", self.transport.stop)
+        undo.append((self._step, "stopping the transport", self.transport.stop))
         await call_user_code(self.transport.bind_identity, agent.identity)
         await call_user_code(self.transport.start)
         agent.bind(
@@ -427,24 +434,24 @@ class AgentRuntime:
 
         if self._tasks is not None:
             service = cast("TaskService", await call_user_code(node.tasks, self._tasks))
-            cleanup.push_async_callback(self._leave_tasks, self._tasks, service)
+            undo.append((self._leave_tasks, self._tasks, service))
             service.add(agent, self._tasks_changed, self._renewal_failed)
-            cleanup.push_async_callback(self._step, "storing what is left", self._save_at_last)
+            undo.append((self._step, "storing what is left", self._save_at_last))
             await self._on_store(self._tasks.release_orphans, agent.id)
         self._dead_letters.adopt(await self._on_store(self._dead_letters.stored))
         if self._gate is not None:
             answers = node.approvals(self._gate.approvals)
             answers.add(agent.id, self._approval_answered)
-            cleanup.callback(answers.remove, agent.id)
+            undo.append((call_user_code, answers.remove, agent.id))
 
-        cleanup.push_async_callback(self._step, "unregistering", self._unregister)
+        undo.append((self._step, "unregistering", self._unregister))
         node.add(agent.id, self)
         if self._discovery is not None:
             await node.announce(self._discovery)
         await call_user_code(self._register)  # before on_start, so that what it sends is signed
 
         agent.state = AgentState.IDLE
-        cleanup.push_async_callback(self._leave)
+        undo.append((self._leave,))
         await call_user_code(agent.on_start)
         self._tools.take(agent.tools)  # on_start may have added some, and topics and capabilities
         await call_user_code(self._register)
