@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from collections import OrderedDict
 from itertools import takewhile
 from typing import TYPE_CHECKING, cast
 from uuid import uuid4
@@ -56,7 +57,7 @@ class TaskStore:
         self._lock = threading.Lock()
         self._ended_here = EndedTasks()
         self._ended: dict[str, TaskRecord] = {}  # whose hints are to be removed
-        self._known: dict[str, tuple[TaskRecord, int]] = {}
+        self._known: OrderedDict[str, tuple[TaskRecord, int]] = OrderedDict()
 
     # -- reading
 
@@ -272,7 +273,7 @@ class TaskStore:
             return
         self._known[record.id] = known if known is not None and known[1] > version else (record, version)
         if len(self._known) > _KNOWN:
-            del self._known[next(iter(self._known))]
+            self._known.popitem(last=False)
 
     def _note_foreign(self, error: ForeignRecord) -> None:
         self._count("foreign_records", 1)
