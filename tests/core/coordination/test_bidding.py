@@ -357,13 +357,13 @@ def test_an_auction_that_exists_with_other_rules_is_not_opened_again_and_the_dif
     store = MemoryStore()
     rules: dict[str, Any] = {"auction_id": "x", "seller": "s", "reserve_price": 5, "bidders": iter(["b", "a"])}
     auction = BiddingProtocol(FIRST, store, **rules)
-    assert auction.rules == BiddingProtocol(FIRST, store, **rules | {"bidders": ["a", "b", "a"]}).rules
+    assert auction.rules == BiddingProtocol(FIRST, store, **{**rules, "bidders": ["a", "b", "a"]}).rules
     with pytest.raises(
         AuctionExists, match="with a different seller, bidders, reserve_price; choose another auction_id"
     ):
         BiddingProtocol(FIRST, store, auction_id="x")
     with pytest.raises(AuctionExists, match="a different type"):
-        BiddingProtocol(ENGLISH, store, **rules | {"bidders": ["a", "b"]})
+        BiddingProtocol(ENGLISH, store, **{**rules, "bidders": ["a", "b"]})
 
 
 @pytest.mark.parametrize(

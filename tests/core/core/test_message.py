@@ -205,7 +205,7 @@ CHANGES: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("name", CHANGES)
-@pytest.mark.parametrize("change", [Message.evolve, attrs.evolve])
+@pytest.mark.parametrize("change", [pytest.param(Message.evolve), pytest.param(attrs.evolve)])
 def test_an_altered_message_does_not_verify(name: str, change: Any) -> None:
     signed = full().sign(ALICE)
     altered = change(signed, **{name: CHANGES[name]})

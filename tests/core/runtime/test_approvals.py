@@ -230,7 +230,7 @@ async def test_a_policy_that_fails_asks_a_person(store: Store, world: World, ban
             raise SystemExit(name)
 
     agent = Scripted([ClaimTask("t")])
-    await world.started(agent, **options(store, bank) | {"approval_policy": Broken([])})
+    await world.started(agent, **{**options(store, bank), "approval_policy": Broken([])})
     await asked(agent, store)
 
 

@@ -77,7 +77,7 @@ def calls(*wanted: tuple[str, dict[str, Any]]) -> Reply:
 
 def held(agent: LLMAgent, **fields: Any) -> Task:
     """A task that `agent` holds."""
-    return Task(id="t", state=TaskState.ASSIGNED, assigned_to=agent.id, **({"objective": "do it"} | fields))
+    return Task(id="t", state=TaskState.ASSIGNED, assigned_to=agent.id, **{"objective": "do it", **fields})
 
 
 class TextModel:

@@ -139,7 +139,12 @@ def _message(answer: Answer) -> dict[str, Any]:
 
 def _message_events(answer: Answer) -> list[dict[str, Any]]:
     message = _message(answer)
-    begun = {**message, "content": [], "stop_reason": None, "usage": {**message["usage"], "output_tokens": 1}}
+    begun: dict[str, Any] = {
+        **message,
+        "content": [],
+        "stop_reason": None,
+        "usage": {**message["usage"], "output_tokens": 1},
+    }
     events: list[dict[str, Any]] = [{"type": "message_start", "message": begun}, {"type": "ping"}]
     for index, block in enumerate(message["content"]):
         empty = {**block, "text": ""} if block["type"] == "text" else {**block, "input": {}}

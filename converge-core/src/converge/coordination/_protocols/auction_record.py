@@ -106,7 +106,7 @@ class AuctionRules:
         """The rules as a caller gives them: `bidders` is any iterable, in any order."""
         amounts = {name: amount_of(rules[name], name) for name in _AMOUNTS if rules[name] is not None}
         bidders = None if rules["bidders"] is None else sorted(agent_ids(rules["bidders"], "bidders"))
-        return cls(**rules | amounts | {"bidders": bidders})
+        return cls(**{**rules, **amounts, "bidders": bidders})
 
     def to_plain(self) -> dict[str, Plain]:
         """The rules as the store takes them."""

@@ -162,11 +162,10 @@ class Journal:
 def _floor_of(data: bytes) -> int:
     if len(data) < _HEADER.size:
         raise JournalDamaged("no header")
-    floor: int
     mark, crc, floor, _ = _HEADER.unpack_from(data)
     if mark != _MARK or crc32(_FLOOR.pack(floor)) != crc:
         raise JournalDamaged("a damaged header")
-    return floor
+    return int(floor)
 
 
 def _entry(version: int, key: str) -> bytes:
