@@ -107,7 +107,7 @@ class Auditor(Agent):
     def _rank(self, task_ids: list[str]) -> list[Any]:
         tasks = self.context.tasks
         assert tasks is not None
-        results = [_result(task) for task_id in task_ids if (task := tasks.get_task(task_id)) is not None]
+        results = [_result(task) for task in tasks.get_tasks(task_ids)]
         return election.rank(results, self._lens, 10 * self._seats)
 
     def _places(self, question: Message) -> dict[str, Any]:

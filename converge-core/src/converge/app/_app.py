@@ -214,7 +214,7 @@ class App:
             return ended[0]
 
     async def __aenter__(self) -> Self:
-        await self._opened.enter_async_context(self._running(works=not self._client.is_shared))
+        await self._opened.enter_async_context(self._running(works=False))
         return self
 
     async def __aexit__(self, *_error: object) -> None:
@@ -231,15 +231,16 @@ class App:
         client = self._client
         own = Agent(Identity.generate())
         own.name = "app"
-        agents = [own]
-        for name, made in self.agents.items() if works else ():
-            agent = made.agent(Identity.generate())
-            agent.name = name
-            agents.append(agent)
         if self._is_open:
             raise RuntimeError("this app is open already")
         self._is_open, client.keeps_tasks = True, False
         try:
+            await client.open()
+            agents = [own]
+            for name, made in self.agents.items() if works or not client.is_shared else ():
+                agent = made.agent(Identity.generate())
+                agent.name = name
+                agents.append(agent)
             async with running(agents, client):
                 client.agent = own
                 try:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from converge.app._worker import awaiting, current_agent
 from converge.coordination.errors import UnknownTask
-from converge.core._user_code import FailureStreak
+from converge.core._user_code import FailureStreak, call_in_thread
 from converge.core.errors import ConvergeError, StoreError
 from converge.core.tools import current_call
 from converge.runtime._main_guard import check_main_guard
@@ -81,6 +81,11 @@ class Client:
     def is_shared(self) -> bool:
         """Whether other processes can use the store."""
         return bool(getattr(self.store, "shared", False))
+
+    async def open(self) -> None:
+        """Open the store in a thread, if it is not open yet."""
+        if self._tasks is None:
+            await call_in_thread("converge-open", lambda: self.tasks)
 
     def submit(self, task: Task) -> None:
         """Store `task`; in an event loop, that is done by the time somebody has waited for its result."""
@@ -309,7 +314,8 @@ class _Results:
 
     def _ended_among(self, task_ids: Collection[str]) -> dict[str, Task | None]:
         still_open = self._tasks.open_among(task_ids)
-        return {task_id: self._tasks.get_task(task_id) for task_id in task_ids if task_id not in still_open}
+        ended: dict[str, Task | None] = {task_id: None for task_id in task_ids if task_id not in still_open}
+        return ended | {task.id: task for task in self._tasks.get_tasks(ended)}
 
 
 async def _after(write: Future[object] | None, call: Callable[..., Awaitable[object]], *args: object) -> object:

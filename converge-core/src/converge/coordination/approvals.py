@@ -95,8 +95,7 @@ class Approvals:
     def all(self) -> list[ApprovalRecord]:
         """All records that are kept, including those that have ended, oldest first."""
         store, found = self._records.store, []
-        for key in store.list(_PREFIX):
-            value = store.get(key)
+        for key, (value, _) in store.get_many(store.list(_PREFIX)).items():
             record = None if value is None else self._readable(key, value)
             if record is not None:
                 found.append(record)
@@ -140,8 +139,8 @@ class Approvals:
     def due(self) -> set[str]:
         """The agents that have to act on an answer or a deadline, as of the last `poll`."""
         now = self._clock.time()
-        with self._lock:
-            return {record.agent_id for record in self._open.values() if record.is_due(now)}
+        records = self._open.copy().values()  # without the lock, which is held while the store is read
+        return {record.agent_id for record in records if record.is_due(now)}
 
     def poll(self) -> None:
         """Read the changes from the store."""

@@ -16,6 +16,7 @@ from attrs import evolve
 
 from converge.coordination._pools import PoolPolicies, PoolRecord, read_spec
 from converge.coordination.errors import ForeignRecord, PoolExists, UnknownPool
+from converge.core._store.notices import LastRead
 from converge.core._store.records import Follower, Records
 from converge.core.pool import Pool
 from converge.core.store import DELETED, Change, Store, versioned
@@ -26,7 +27,7 @@ from converge.policy.admission import admits
 from converge.policy.trust import is_trusted
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Collection, Mapping
 
     from converge.core.store import VersionedStore
     from converge.core.task import Task
@@ -55,10 +56,10 @@ class PoolManager:
             default_manager() if plugins is None else plugins, None if store is None else self._store
         )
         self._follower = Follower(self._store, _PREFIX)
-        self._unchanged_at: float | None = None
+        self._last_read = LastRead()
+        self._task_types: dict[str, Collection[str] | None] = {}
         self._members: dict[str, frozenset[str]] = {}
         self._pools_of: dict[str, set[str]] = {}
-        self._generation = 0
         self._lock = threading.Lock()
 
     @property
@@ -125,31 +126,8 @@ class PoolManager:
     def get_pools_for_agent(self, agent_id: str) -> list[str]:
         """The ids of the pools that `agent_id` is a member of, sorted."""
         with self._lock:
-            emptied, changes = self._follower.poll()
-            if emptied:
-                self._members.clear()
-                self._pools_of.clear()
-            for change in changes:
-                self._note(change)
-            self._generation += emptied or bool(changes)
+            self._sync()
             return sorted(self._pools_of.get(agent_id, ()))
-
-    @property
-    def generation(self) -> int:
-        """A number that grows when `get_pools_for_agent`, called for any agent, finds that a pool has changed."""
-        return self._generation
-
-    def may_have_changed(self, *, max_age_sec: float = 0.0) -> bool:
-        """Whether `generation` may grow. Cheap, does not wait for writers, and False is always right.
-
-        With `max_age_sec`, an answer of that age may be returned, which helps when many agents ask at the same time.
-        """
-        asked_at, now = self._unchanged_at, time.monotonic()
-        if asked_at is not None and now - asked_at < max_age_sec:
-            return False
-        changed = self._follower.may_have_changed()
-        self._unchanged_at = None if changed else now
-        return changed
 
     def accepts(self, pool_id: str, task: Task) -> bool:
         """Whether the pool accepts tasks of this type, which is the namespace of the task's topic.
@@ -157,7 +135,10 @@ class PoolManager:
         A pool without `allowed_task_types` accepts all tasks; one with them accepts no task without a topic. Raises
         `UnknownPool`.
         """
-        allowed = self._records.get(pool_id).allowed_task_types
+        with self._lock:
+            self._sync()
+            known = self._task_types
+            allowed = known[pool_id] if pool_id in known else self._records.get(pool_id).allowed_task_types
         return allowed is None or (task.topic is not None and task.topic.namespace in allowed)
 
     @property
@@ -175,13 +156,27 @@ class PoolManager:
         """The governance model of such a table; one that decides nothing if it cannot be restored."""
         return self._policies.governance(pool_id, table)
 
+    def _sync(self) -> None:
+        """Bring the members and task types in memory up to date. To be called with the lock."""
+        if self._last_read.is_recent:
+            return
+        began_at = time.perf_counter()
+        emptied, changes = self._follower.poll()
+        if emptied:
+            self._members, self._pools_of, self._task_types = {}, {}, {}
+        for change in changes:
+            self._note(change)
+        self._last_read.began_at = began_at
+
     def _note(self, change: Change) -> None:
         pool_id = change.key.removeprefix(_PREFIX)
         before, now = self._members.pop(pool_id, frozenset()), frozenset[str]()
+        self._task_types.pop(pool_id, None)
         if change.value is not DELETED:
             try:
-                now = frozenset(self._records.decoded(change.key, change.value).members)
-                self._members[pool_id] = now
+                record = self._records.decoded(change.key, change.value)
+                self._members[pool_id] = now = frozenset(record.members)
+                self._task_types[pool_id] = record.allowed_task_types
             except ForeignRecord as error:
                 _log.warning("%s", error)
         for agent_id in before - now:
@@ -230,6 +225,7 @@ class PoolManager:
 
         self._records.change(pool_id, move)
         with self._lock:
+            self._last_read.written_at = time.perf_counter()
             self.counters["contended"] += attempts - 1
         return moved
 

@@ -141,14 +141,13 @@ class Sweeper:
             self._unread = sorted(key for key in keys if self._due.get(key, now) <= now)
             self._listed_at = monotonic
         batch, self._unread = self._unread[:_AT_ONCE], self._unread[_AT_ONCE:]
-        old = [key for key in batch if self._is_old(key, now)]
+        old = [key for key, (record, _) in self._store.get_many(batch).items() if self._is_old(key, record, now)]
         opened = [f"ballot-open:{key.removeprefix('ballot:')}" for key in old if key.startswith("ballot:")]
         if old:
             self._store.delete_many([*old, *opened])
         return bool(self._unread)
 
-    def _is_old(self, key: str, now: float) -> bool:
-        record = self._store.get(key)
+    def _is_old(self, key: str, record: object, now: float) -> bool:
         if not isinstance(record, dict):
             return False
         option, end, limit = _RECORDS[key[: key.index(":") + 1]]

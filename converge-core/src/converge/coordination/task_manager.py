@@ -32,6 +32,7 @@ from converge.coordination._tasks.store import TaskStore
 from converge.coordination.errors import ClaimLost, InvalidTransition, TaskConflict, UnknownTask
 from converge.core._store.memory import MemoryStore
 from converge.core.clock import AwakeClock, Clock, SystemClock
+from converge.core.errors import OutcomeUnknown
 from converge.core.plain import Plain, pack, unpack_own
 from converge.core.task import Task, TaskState
 from converge.observability.metrics import Sample
@@ -66,7 +67,7 @@ __all__ = [
 MAX_TOGETHER = 1_000
 """The most requests in one commit."""
 
-_POLL_SEC = 0.005  # how often a waiting caller asks whether other processes have written, which takes microseconds
+_POLL_SEC, _MAX_POLL_SEC = 0.005, 0.1  # how often a waiting caller reads its task: at first, and after a few seconds
 _TOO_LARGE = (errno.ENOSPC, errno.EFBIG)
 _RETRY_ID = re.compile(r"(?P<base>.*)~(?P<number>[1-9][0-9]*)", re.DOTALL)
 _log = logging.getLogger(__name__)
@@ -161,8 +162,9 @@ class TaskManager:
 
     Any number of managers, in any number of processes, may work on one store. Methods are synchronous and may be called
     from any thread; when `blocking` is true they may wait for a disk or a network, so call them from a thread and not
-    from an event loop. A method that changes one task and raised has changed nothing. Task objects given to `submit`
-    are kept up to date while the caller holds them.
+    from an event loop. A method that changes one task and raised has changed nothing, unless it raised
+    `OutcomeUnknown`: the store went away during the write and is not back. Repeating the call is safe then. Task
+    objects given to `submit` are kept up to date while the caller holds them.
 
     `counters` has `contended` (writes that another one preceded), `claims_lost` (at renewals), `listener_failed`,
     `foreign_records`, `dependents_left` and `hints_left`.
@@ -221,6 +223,12 @@ class TaskManager:
         """The task as the store holds it now, or None when it does not exist."""
         found = self._tasks.read(task_id)
         return None if found is None else found[0].to_task()
+
+    def get_tasks(self, task_ids: Iterable[str]) -> list[Task]:
+        """Those of the tasks that exist, in the given order; one call of the store for all."""
+        task_ids = [*task_ids]
+        found = self._tasks.read_many(task_ids)
+        return [found[task_id][0].to_task() for task_id in task_ids if task_id in found]
 
     def list_tasks(self, state: TaskState | None = None, *, limit: int = 100) -> list[Task]:
         """The tasks in any state, or in this one, that changed last: at most `limit`, the latest first.
@@ -533,7 +541,8 @@ class TaskManager:
         """
         now = self._clock.monotonic() if now_ts is None else self._clock.awake_at(now_ts)
         with self._cache.synced() as index:
-            changes = [_Change(record.id, _expire, (record,)) for record in index.due(now)]
+            due = [record for record in index.due(now) if self._cache.could_renew(record, now)]
+        changes = [_Change(record.id, _expire, (record,)) for record in due]
         results = self._store(changes)
         try:
             return _stored_ids(results) + self._fail_dependents()
@@ -559,23 +568,21 @@ class TaskManager:
 
         Raises `TimeoutError` after `timeout` seconds and `UnknownTask` when there is no such task.
         """
-        deadline = self._deadline(timeout)
+        pauses = self._pauses(task_id, timeout)
         changed = threading.Event()
         remove = self.add_listener(changed.set)
         try:
             while True:
                 changed.clear()
-                cursor, task = self._ended(task_id)
-                if task is not None:
+                if (task := self._ended(task_id)) is not None:
                     return task
-                while not (changed.is_set() or self._tasks.store.may_have_changed(cursor)):
-                    changed.wait(self._pause(task_id, timeout, deadline))
+                changed.wait(next(pauses))
         finally:
             remove()
 
     async def wait_async(self, task_id: str, timeout: float | None = None) -> Task:  # as in `wait`
         """As `wait`, for an event loop; a blocking store is read in a thread."""
-        deadline = self._deadline(timeout)
+        pauses = self._pauses(task_id, timeout)
         loop, changed = asyncio.get_running_loop(), asyncio.Event()
 
         def wake() -> None:
@@ -585,14 +592,13 @@ class TaskManager:
         try:
             while True:
                 changed.clear()
-                cursor, task = await asyncio.to_thread(self._ended, task_id) if self.blocking else self._ended(task_id)
+                task = await asyncio.to_thread(self._ended, task_id) if self.blocking else self._ended(task_id)
                 if task is not None:
                     return task
-                while not (changed.is_set() or self._tasks.store.may_have_changed(cursor)):
-                    pause = self._pause(task_id, timeout, deadline)
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(pause):
-                            await changed.wait()
+                pause = next(pauses)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(pause):
+                        await changed.wait()
         finally:
             remove()
 
@@ -603,11 +609,13 @@ class TaskManager:
         """
         dead: list[TaskRecord] = []
         outdated: list[str] = []
-        for task_id in self._tasks.dead_ids():
-            record, _ = self._tasks.read_valid(task_id) or (None, 0)
+        hinted = self._tasks.dead_ids()
+        found = self._tasks.read_many([*hinted, *map(_retry_id, hinted)])
+        for task_id in hinted:
+            record, _ = found.get(task_id, (None, 0))
             if record is None or record.is_open:
                 continue  # another process is just failing it, or tried to; the hint stays
-            if not record.is_dead or self._tasks.read_valid(_retry_id(task_id)) is not None:
+            if not record.is_dead or _retry_id(task_id) in found:
                 outdated.append(task_id)
             elif pool_id is None or record.pool_id == pool_id:
                 dead.append(record)
@@ -696,6 +704,11 @@ class TaskManager:
         self._polled = generation
         self._announce()
         return True
+
+    @property
+    def cursor(self) -> int | None:
+        """How far this manager has read the change feed of the store; None before the first read. Never waits."""
+        return self._cache.cursor
 
     def changes_after(self, place: int) -> tuple[TaskChanges, int]:
         """Whom the changes after `place` may concern, and the place of the latest one; 0 is before the first."""
@@ -838,11 +851,15 @@ class TaskManager:
         while waiting:
             ready: list[int] = []
             writes: list[tuple[TaskRecord, int]] = []
+            try:
+                found = self._records_for([changes[index] for index in waiting], use_known=is_first)
+            except Exception as error:  # noqa: BLE001  # it is the result of each of them
+                return [error if result is None else result for result in results]
             now = self._clock.time()
             for index in waiting:
                 change = changes[index]
                 try:
-                    before, version = self._before(change, use_known=is_first)
+                    before, version = found.get(change.task_id) or self._before(change)
                     after = change.transition(before, *change.arguments, now) if version else before
                 except Exception as error:  # noqa: BLE001  # it is the result of this change alone
                     if not is_first:
@@ -859,6 +876,8 @@ class TaskManager:
             ):
                 if isinstance(new_version, Exception):
                     results[index] = new_version
+                    if isinstance(new_version, OutcomeUnknown) and record.is_assigned and not record.is_awarded:
+                        self._cache.unconfirmed[record.id] = record
                 elif new_version is not None:
                     if version:  # nobody holds a new task, and its Task object is handled by the submission
                         self._cache.note_stored(record, new_version)
@@ -883,11 +902,22 @@ class TaskManager:
         half = len(writes) // 2
         return [*self._write(writes[:half], as_one=False), *self._write(writes[half:], as_one=False)]
 
-    def _before(self, change: _Change, *, use_known: bool) -> tuple[TaskRecord, int]:
-        """The record to change and its version; the new record and 0 for a task that does not exist."""
-        found = self._tasks.last_known(change.task_id) if use_known else None
-        if found is None and not (use_known and change.new is not None):
-            found = self._tasks.read(change.task_id)
+    def _records_for(self, changes: Sequence[_Change], *, use_known: bool) -> dict[str, tuple[TaskRecord, int]]:
+        """The records to change and their versions, as far as they are known or can be read together."""
+        found: dict[str, tuple[TaskRecord, int]] = {}
+        for change in changes if use_known else ():
+            if (known := self._tasks.last_known(change.task_id)) is not None:
+                found[change.task_id] = known
+            elif change.new is not None:
+                found[change.task_id] = change.new, 0
+        if len(changes) > len(found) + 1:
+            with suppress(TypeError, ValueError):  # a wrong id or a damaged record: `_before` raises it for that one
+                found |= self._tasks.read_many(each.task_id for each in changes if each.task_id not in found)
+        return found
+
+    def _before(self, change: _Change) -> tuple[TaskRecord, int]:
+        """The stored record and its version; the new record and 0 for a task that does not exist."""
+        found = self._tasks.read(change.task_id)
         if found is not None:
             return found
         if change.new is None:
@@ -924,14 +954,15 @@ class TaskManager:
 
     def _try_claim(self, record: TaskRecord, agent_id: str, wanted: Filter, now: float) -> TaskRecord:
         """The transition of `claim`, which depends on what this manager holds and on other tasks."""
+        self._cache.confirm(record)
         if record.assigned_to == agent_id and self._cache.claims.holds(record):
             return record
         if record.is_pending and record.depends_on:
-            needed = [self._tasks.read_valid(name) for name in record.depends_on]
-            for found in needed:
-                if found is not None and found[0].has_failed:
-                    return record.miss_dependency(found[0].id, found[0].state, now)
-            if any(found is not None and found[0].is_open for found in needed):
+            needed = [each for each, _ in self._tasks.read_many(record.depends_on).values()]
+            for each in needed:
+                if each.has_failed:
+                    return record.miss_dependency(each.id, each.state, now)
+            if any(each.is_open for each in needed):
                 return record
         fits = wanted.takes(record)
         if record.is_pending and record.not_before is not None:
@@ -976,8 +1007,9 @@ class TaskManager:
         existing: set[str] = set()
         if len(new) > 1 or any(task.state is not TaskState.PENDING or task.depends_on for task in tasks):
             existing.update(self._tasks.existing(new))  # one conflict must keep all of them out
+            found = self._tasks.read_many(existing)
             for task_id in existing:
-                _check_same(self._read(task_id)[0], new[task_id], now)
+                _check_same((found.get(task_id) or self._read(task_id))[0], new[task_id], now)
         for task in tasks:
             if task.state is not TaskState.PENDING and task.id not in existing:
                 raise ValueError(f"task {task.id} is {task.state.value}; only a PENDING task can be submitted")
@@ -989,7 +1021,8 @@ class TaskManager:
         Raises `UnknownTask` for a dependency that does not exist, `ValueError` for a cycle.
         """
         waiting = {task_id: {*record.depends_on} for task_id, record in new.items() if task_id not in existing}
-        for name in {name for names in waiting.values() for name in names if name not in new}:
+        needed = {name for names in waiting.values() for name in names if name not in new}
+        for name in needed - self._tasks.read_many(needed).keys():
             self._read(name)
         ordered = {task_id: new[task_id] for task_id in existing}
         while free := [task_id for task_id, names in waiting.items() if names.isdisjoint(waiting)]:
@@ -1015,22 +1048,27 @@ class TaskManager:
     def _held_here(self, agent_id: str) -> list[TimedTask]:
         return [held for held in self._held(agent_id) if self._cache.claims.holds(held.record)]
 
-    def _ended(self, task_id: str) -> tuple[int, Task | None]:
-        """A cursor, and the task if it has ended by then."""
-        cursor = self._tasks.cursor()
-        record, _ = self._read(task_id)
-        return cursor, None if record.is_open else record.to_task()
+    def _ended(self, task_id: str) -> Task | None:
+        """The task if it has ended."""
+        found = self._tasks.read_again(task_id)
+        if found is None:
+            raise UnknownTask(task_id)
+        return None if found[0].is_open else found[0].to_task()
 
-    def _deadline(self, timeout: float | None) -> float:
+    def _pauses(self, task_id: str, timeout: float | None) -> Iterator[float]:
+        """The pauses between the reads of a caller that waits; `TimeoutError` after the last."""
         if timeout is not None and not timeout >= 0:
             raise ValueError(f"a timeout is a number of seconds from 0 up, or None, not {timeout!r}")
-        return math.inf if timeout is None else self._clock.monotonic() + timeout
+        deadline = math.inf if timeout is None else self._clock.monotonic() + timeout
 
-    def _pause(self, task_id: str, timeout: float | None, deadline: float) -> float:
-        left = deadline - self._clock.monotonic()
-        if left <= 0:
+        def pauses() -> Iterator[float]:
+            pause = _POLL_SEC
+            while (left := deadline - self._clock.monotonic()) > 0:
+                yield min(left, pause)
+                pause = min(1.03 * pause, _MAX_POLL_SEC)
             raise TimeoutError(f"timed out after {timeout} s: task {task_id} has not ended")
-        return min(left, _POLL_SEC)
+
+        return pauses()
 
     def _announce(self) -> None:
         for listener in self._listeners.values():

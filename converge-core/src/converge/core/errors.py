@@ -12,10 +12,12 @@ __all__ = [
     "ForeignRecord",
     "IdentityError",
     "MessageDecodeError",
+    "OutcomeUnknown",
     "SignatureError",
     "SigningError",
     "StoreCorruption",
     "StoreError",
+    "StoreUnavailable",
     "ToolFailed",
     "ToolNotImportable",
     "ToolParameterError",
@@ -78,6 +80,14 @@ class ToolFailed(ConvergeError, RuntimeError):
 
 class StoreError(ConvergeError):
     """Base of what a store raises about its own state."""
+
+
+class StoreUnavailable(StoreError, ConnectionError):
+    """The server of a store cannot be reached. Nothing was written, so the call can be repeated."""
+
+
+class OutcomeUnknown(StoreError, ConnectionError):
+    """A write was sent, and its answer was lost. It may have been stored, or may still be: read the key to find out."""
 
 
 class VersionConflict(StoreError, ValueError):

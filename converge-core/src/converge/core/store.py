@@ -2,7 +2,7 @@
 
 `Store` is the minimum: a store author writes four methods. `VersionedStore` adds versions, compare-and-set and the
 change feed; every store of this project has them. `versioned()` adds them to a plain `Store` within one process.
-`Feed`, `check_cursor`, `Notices` and `FileNotices` are parts that store authors build on.
+`Feed`, `check_cursor`, `Notices`, `Notifier` and `FileNotices` are parts that store authors build on.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections import OrderedDict
 from enum import Enum
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Self
 
-from converge.core._store.notices import FileNotices, LocalNotices, Notices
+from converge.core._store.notices import FileNotices, Notices, Notifier
 from converge.core.errors import CursorExpired, StoreCorruption, StoreError, VersionConflict
 from converge.core.plain import Plain, check
 
@@ -30,6 +30,7 @@ __all__ = [
     "Feed",
     "FileNotices",
     "Notices",
+    "Notifier",
     "Store",
     "VersionedStore",
     "Write",
@@ -115,14 +116,19 @@ class Store(ABC):
     thread, several at once. A value that is not plain data is a `TypeError` before anything is written
     (`converge.core.plain.pack` checks it). What `get` returns belongs to the caller: changing it does not change the
     store.
+
+    A write that raises has changed nothing, unless it raises `OutcomeUnknown`.
     """
 
     blocking: bool = False
-    """Whether a call may wait for a disk or a network. The runtime calls such a store from a thread, not from its
+    """Whether a call may wait for a disk or a network. The runtime calls such a store from a thread, never from its
     event loop."""
 
     shared: bool = False
     """Whether several processes can open the same data, each with a store object of its own."""
+
+    networked: bool = False
+    """Whether those processes may be on different machines. Messages then go through the store by default."""
 
     @abstractmethod
     def put(self, key: str, value: Plain) -> None:
@@ -200,13 +206,19 @@ class VersionedStore(Store):
     def get_versioned(self, key: str) -> tuple[Plain, int] | None:
         """The value of `key` and its version, or None when the key is absent."""
 
+    def get_many(self, keys: Iterable[str]) -> dict[str, tuple[Plain, int]]:
+        """The value and the version of each of `keys` that exists. They need not be from the same instant.
+
+        This default reads one key after the other; a store on a network overrides it with one round trip.
+        """
+        return {key: found for key in keys if (found := self.get_versioned(key)) is not None}
+
     def versions_of(self, keys: Iterable[str]) -> dict[str, int]:
         """The versions of those of `keys` that exist, without their values.
 
-        This default reads one key after the other; a store that can look up many at once overrides it.
+        This default calls `get_many`; a store that can leave the values out overrides it.
         """
-        found = {key: self.get_versioned(key) for key in keys}
-        return {key: entry[1] for key, entry in found.items() if entry is not None}
+        return {key: version for key, (_, version) in self.get_many(keys).items()}
 
     @abstractmethod
     def compare_and_set(self, key: str, value: Plain, expected: int) -> int:
@@ -250,13 +262,16 @@ class VersionedStore(Store):
         """
 
     def may_have_changed(self, cursor: int) -> bool:
-        """Whether `changes(cursor)` could return anything; never False by mistake. Called every few milliseconds."""
+        """Whether `changes(cursor)` could return anything; never False by mistake.
+
+        Called before each `changes`, to save it. A store that would have to ask a server keeps this default.
+        """
         return True
 
     def notices(self) -> Notices | None:
         """A new object that signals each write by any process that shares the store; the caller closes it.
 
-        None, as in this default, when the store cannot signal writes: callers then poll `may_have_changed`.
+        None, as in this default, when the store cannot signal writes: callers then poll it every 5 to 10 ms.
         """
         return None
 
@@ -274,8 +289,7 @@ class Feed:
         self._remembered = remembered_deletions
         self._live: OrderedDict[str, int] = OrderedDict()  # both from the oldest change to the newest
         self._deleted: OrderedDict[str, int] = OrderedDict()
-        self._notices: tuple[LocalNotices, ...] = ()
-        self._notices_lock = threading.Lock()
+        self._notifier = Notifier()
 
     def written(self, key: str) -> int:
         """Record that `key` was written; its new version."""
@@ -308,21 +322,13 @@ class Feed:
 
     def notices(self) -> Notices:
         """A new object that signals each change. It may be closed from any thread."""
-        notices = LocalNotices(self._remove)
-        with self._notices_lock:
-            self._notices = (*self._notices, notices)
-        return notices
-
-    def _remove(self, closed: LocalNotices) -> None:
-        with self._notices_lock:
-            self._notices = tuple(notices for notices in self._notices if notices is not closed)
+        return self._notifier.notices()
 
     def _append(self, entries: OrderedDict[str, int], key: str) -> int:
         self.version += 1
         entries[key] = self.version
         entries.move_to_end(key)
-        for notices in self._notices:
-            notices.notify()
+        self._notifier.notify()
         return self.version
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, ParamSpec, TypeVar
 
+from converge.core._store.notices import as_of_now
 from converge.network.discovery import DiscoveryQuery
 
 if TYPE_CHECKING:
@@ -101,10 +102,9 @@ class AgentContext:
         remove = tasks.add_listener(wake)
         try:
             waiting = set(ids)
-            while waiting := await self.run(tasks.open_among, waiting):
+            while waiting := await self.run(as_of_now(tasks.open_among), waiting):
                 await changed.wait()
                 changed.clear()
         finally:
             remove()
-        found = await self.run(lambda: [tasks.get_task(task_id) for task_id in ids])
-        return [task for task in found if task is not None]
+        return await self.run(tasks.get_tasks, ids)

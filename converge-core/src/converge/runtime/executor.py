@@ -25,6 +25,7 @@ from converge.coordination.task_manager import (
     ReportMove,
     SubmitMove,
 )
+from converge.core._store.notices import as_of_now
 from converge.core._user_code import as_exception, call_directly, call_user_code, describe
 from converge.core.agent import Outcome
 from converge.core.decisions import (
@@ -32,17 +33,20 @@ from converge.core.decisions import (
     ClaimTask,
     CreatePool,
     Decision,
+    Delegate,
     FailTask,
     InvokeTool,
     JoinPool,
     LeavePool,
+    Propose,
     ReleaseTask,
     ReportTask,
     SendMessage,
+    SubmitBid,
     SubmitTask,
     Vote,
 )
-from converge.core.errors import StoreError, ToolFailed
+from converge.core.errors import OutcomeUnknown, StoreError, ToolFailed
 from converge.core.task import Task
 from converge.core.tools import Isolation
 from converge.policy.safety import ActionPolicy, ResourceLimits, validate_safety
@@ -323,7 +327,7 @@ class StandardExecutor:
             return [each for each in asked if not isinstance(each, Outcome)]
 
         if self._node is not None and self._tasks is not None:
-            results = await self._node.tasks(self._tasks).batcher.carry_out(moves)
+            results = await self._node.tasks(self._tasks).batcher.carry_out(as_of_now(moves))
         else:
             wanted = moves()
             results = [] if self._tasks is None else self._tasks.carry_out(wanted)
@@ -516,6 +520,8 @@ def _failure(decision: Decision, error: Exception, *, by_store: bool = False) ->
     if isinstance(error, ToolFailed):  # its text names the type that the tool raised
         return Outcome(decision, "failed", error=str(error))
     may_pass = by_store and isinstance(error, StoreError | OSError) and not isinstance(error, ValueError | LookupError)
+    if isinstance(error, OutcomeUnknown) and isinstance(decision, SubmitBid | Propose | Delegate):
+        may_pass = False  # a repeat could be a second bid, proposal or delegation; the agent decides
     return Outcome(decision, "failed", error=describe(error), is_temporary=may_pass)
 
 

@@ -9,13 +9,14 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import TYPE_CHECKING, Any, Self
 
 from attrs import evolve
 
 from converge.coordination.ballots import BallotBox
 from converge.coordination.errors import TaskError
 from converge.coordination.task_manager import FailedAttempt
+from converge.core._store.notices import as_of_now
 from converge.core._user_code import (
     GRACE_SEC,
     FailureStreak,
@@ -433,11 +434,12 @@ class AgentRuntime:
         )
 
         if self._tasks is not None:
-            service = cast("TaskService", await call_user_code(node.tasks, self._tasks))
+            service = node.tasks(self._tasks)
+            await call_user_code(service.watch)
             undo.append((self._leave_tasks, self._tasks, service))
             service.add(agent, self._tasks_changed, self._renewal_failed)
             undo.append((self._step, "storing what is left", self._save_at_last))
-            await self._on_store(self._tasks.release_orphans, agent.id)
+            await self._on_store(as_of_now(self._tasks.release_orphans), agent.id)
         self._dead_letters.adopt(await self._on_store(self._dead_letters.stored))
         if self._gate is not None:
             answers = node.approvals(self._gate.approvals)
@@ -463,7 +465,7 @@ class AgentRuntime:
 
     async def _leave_tasks(self, tasks: TaskManager, service: TaskService) -> None:
         service.remove(self.agent.id)
-        await self._step("giving the claims back", self._on_store, tasks.release_claims, self.agent.id)
+        await self._step("giving the claims back", self._on_store, as_of_now(tasks.release_claims), self.agent.id)
 
     async def _end_jobs(self) -> None:
         """End the loop, after a moment for what is being executed, and what runs beside it."""
@@ -605,7 +607,7 @@ class AgentRuntime:
         """The tasks to show, those that the agent holds first; and whether there is something new among them."""
         if self._tasks is None:
             return self._view.look([], [])
-        held, pending, place = await self._on_store(self._list_tasks, self._tasks)
+        held, pending, place = await self._on_store(as_of_now(self._list_tasks), self._tasks)
         if not {(task.id, task.attempt) for task in held} <= {(task.id, task.attempt) for task in self._held}:
             self._node.tasks(self._tasks).look_at_claims(self.agent.id)
         if held or self._held:
@@ -1049,7 +1051,9 @@ class AgentRuntime:
     async def _release_expired_claims(self) -> None:
         assert self._tasks is not None  # the job exists only with one
         await asyncio.sleep(self._release_interval or 0.0)
-        self._count("converge_claims_released_total", len(await self._on_store(self._tasks.release_expired_claims)))
+        self._count(
+            "converge_claims_released_total", len(await self._on_store(as_of_now(self._tasks.release_expired_claims)))
+        )
 
     async def _write_checkpoint(self) -> None:
         assert self._checkpoints is not None  # the job exists only with one

@@ -18,7 +18,7 @@ from uuid import uuid4
 
 from converge.coordination.retention import Retention, Sweeper
 from converge.coordination.task_manager import TaskBatcher
-from converge.core._store.notices import POLL_INTERVAL_SEC, Pace
+from converge.core._store.notices import POLL_INTERVAL_SEC, Pace, as_of_now
 from converge.core._user_code import FailureStreak, as_exception, backoff, call_directly, describe
 from converge.network.nodes import AgentStatus, NodeRecord
 from converge.runtime._main_guard import check_main_guard
@@ -280,13 +280,13 @@ class TaskService:
         self._told = False  # a wake is on its way from another thread
         self._written, self._claimed = asyncio.Event(), asyncio.Event()
         self._due: dict[str, float] = {}  # when to look at the claims of an agent, by the clock of the event loop
-        self._pace: Pace | None = None
+        self._pace = Pace(self._loop, None, self._written.set)
+        self._is_watching = False
         self._remove_listener: Callable[[], None] | None = None
         self._jobs: list[asyncio.Task[None]] = []
 
     def open(self) -> None:
-        """Begin. Raises what the store raises when it cannot be watched; nothing is left running then."""
-        self._pace = Pace(self._loop, self._tasks.notices(), self._written.set)
+        """Begin."""
         self._remove_listener = self._tasks.add_listener(self._changed)
         self._jobs = [
             asyncio.create_task(self._follow(self._pace), name="converge-follow-tasks"),
@@ -294,12 +294,21 @@ class TaskService:
             asyncio.create_task(self._sweep(), name="converge-retention"),
         ]
 
+    async def watch(self) -> None:
+        """Listen to the notices of the store from now on, instead of polling it. Raises what the store raises."""
+        if not self._is_watching:
+            await self._on_store(self._watch)
+
+    def _watch(self) -> None:
+        if not self._is_watching:  # many agents may have asked at once
+            self._pace.watch(self._tasks.notices)
+            self._is_watching = True
+
     async def close(self) -> None:
         """End, and wait for the end."""
         if self._remove_listener is not None:
             self._remove_listener()
-        if self._pace is not None:
-            self._pace.close()
+        self._pace.close()
         for job in self._jobs:
             job.cancel()
         if self._jobs:
@@ -356,9 +365,9 @@ class TaskService:
             await _wait(self._written, pause)
             self._tasks.tick()
             try:
-                if changed := self._tasks.may_have_changed():
-                    await self._on_store(self._tasks.poll)
-                failures = 0
+                cursor = self._tasks.cursor
+                await self._on_store(as_of_now(self._tasks.poll))
+                failures, changed = 0, self._tasks.cursor != cursor
             except Exception:  # noqa: BLE001  # a store that is away; tried again, more slowly
                 failures += 1
                 _log.exception("following the task store failed (%d in a row)", failures)
@@ -406,7 +415,7 @@ class TaskService:
             return pauses
 
         try:
-            pauses: dict[str, float | Exception] = await self._on_store(renew)
+            pauses: dict[str, float | Exception] = await self._on_store(as_of_now(renew))
         except Exception as error:  # noqa: BLE001  # a store that is away; logged for each agent, tried again
             return dict.fromkeys(agent_ids, error)
         return pauses
@@ -468,8 +477,7 @@ class ApprovalService:
         while True:
             await asyncio.sleep(backoff(failures, _MAX_APPROVAL_PAUSE_SEC) if failures else _APPROVAL_INTERVAL_SEC)
             try:
-                if approvals.may_have_changed():
-                    await self._on_store(approvals.poll)
+                await self._on_store(approvals.poll)
                 for agent_id in approvals.due() & self._members.keys():
                     self._members[agent_id]()
                 failures = 0

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 import threading
+import time
 import weakref
 import zlib
 from bisect import bisect_right
@@ -26,7 +27,7 @@ from attrs import define, field, frozen
 
 from converge.coordination._tasks.kinds import oldest_by_kind
 from converge.coordination._tasks.record import Claim, TaskRecord
-from converge.core.errors import CursorExpired
+from converge.core.errors import CursorExpired, StoreUnavailable
 from converge.core.task import Task, TaskState
 from converge.core.topic import Topic
 
@@ -629,10 +630,13 @@ class TaskCache:
         self._tasks, self._clock = tasks, clock
         self._lock = threading.RLock()
         self._index = TaskIndex()
-        self._cursor: int | None = None
+        self.cursor: int | None = None
         self.generation = 0  # grows with each sync that found a change
         self._counted: dict[str, int] = {}  # ended tasks that the feed may return once more, with their versions
         self._looked_at = -math.inf  # the monotonic time up to which all changes are known
+        self._was_unreachable, self._back_at = False, -math.inf  # the store, and when it answered again
+        self.unconfirmed: dict[str, TaskRecord] = {}
+        """Claims whose write has an unknown outcome, by task."""
 
     @contextmanager
     def synced(self) -> Iterator[TaskIndex]:
@@ -644,18 +648,24 @@ class TaskCache:
     def sync(self) -> bool:
         """Apply what changed in the store since the last call; whether anything did. After an error, call it again."""
         with self._lock:
-            if not self.may_have_changed():
+            if self._tasks.last_read.is_recent or not self.may_have_changed():
                 return False
-            now = self._clock.monotonic()
-            changed = self._reload_or_follow()
-            self._looked_at = now
+            now, began_at = self._clock.monotonic(), time.perf_counter()
+            try:
+                changed = self._reload_or_follow()
+            except StoreUnavailable:
+                self._was_unreachable = True
+                raise
+            if self._was_unreachable:
+                self._was_unreachable, self._back_at = False, self._clock.monotonic()
+            self._looked_at, self._tasks.last_read.began_at = now, began_at
             changed |= self._index.release_delayed(now)
             self.generation += changed
             return changed
 
     def may_have_changed(self) -> bool:
         """Whether `sync` could find a change; cheap, and never False by mistake."""
-        cursor, now = self._cursor, self._clock.monotonic()
+        cursor, now = self.cursor, self._clock.monotonic()
         if cursor is None or self._tasks.store.may_have_changed(cursor):
             return True
         self._looked_at = now
@@ -667,10 +677,10 @@ class TaskCache:
         return None if at is None else max(0.0, at - self._clock.monotonic())
 
     def _reload_or_follow(self) -> bool:
-        if self._cursor is None:
+        if self.cursor is None:
             return self._load()
         try:
-            return self._follow(self._cursor)
+            return self._follow(self.cursor)
         except CursorExpired:
             return self._load()
 
@@ -682,7 +692,7 @@ class TaskCache:
             elif self._counted.get(task_id) != version:
                 self._apply(record, version)
         self._counted.clear()
-        self._cursor = newer
+        self.cursor = newer
         return bool(changes)
 
     def _load(self) -> bool:
@@ -695,7 +705,7 @@ class TaskCache:
         hinted = self._tasks.open_ids()
         was_open = {*self._index.open_ids()}
         wanted = {*hinted, *was_open, *self.mirror.ids(), *self.claims.task_ids()}
-        found = [entry for task_id in wanted if (entry := self._tasks.read_valid(task_id)) is not None]
+        found = self._tasks.read_many(wanted).values()
         self._index.clear_open()
         self._counted.clear()
         for record, version in sorted(found, key=lambda entry: entry[1]):
@@ -708,7 +718,7 @@ class TaskCache:
                 self._counted[record.id] = version
             else:
                 self.note(record, version)
-        self._cursor = cursor
+        self.cursor = cursor
         return True
 
     def _apply(self, record: TaskRecord, version: int) -> None:
@@ -746,7 +756,12 @@ class TaskCache:
     def is_due(self, record: TaskRecord) -> bool:
         """Whether the lease of an ASSIGNED task, or the deadline of a PENDING one, is over."""
         with self.synced() as index:
-            return index.is_due(record, self._clock.monotonic())
+            now = self._clock.monotonic()
+            return index.is_due(record, now) and self.could_renew(record, now)
+
+    def could_renew(self, record: TaskRecord, now: float) -> bool:
+        """Whether the holder of a task has had half a lease to renew it since the last outage of the store."""
+        return not record.is_assigned or now >= self._back_at + record.lease_sec / 2
 
     def state_of(self, task_id: str) -> str | None:
         """The state of a dependency; None when there is no such task any more."""
@@ -766,3 +781,12 @@ class TaskCache:
         """Update claims and submitted objects from a record that was stored or read."""
         self.mirror.update(record, version)
         self.claims.see(record)
+        self.confirm(record)
+
+    def confirm(self, record: TaskRecord) -> None:
+        """Take the claim of a stored record as made here, if it is one whose write had an unknown outcome."""
+        written = self.unconfirmed.get(record.id)
+        if written is not None and (record.attempt >= written.attempt or not record.is_open):
+            self.unconfirmed.pop(record.id, None)
+            if record == written:
+                self.claims.remember(record, self._clock.monotonic())

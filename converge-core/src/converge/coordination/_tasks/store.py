@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections import OrderedDict
 from itertools import takewhile
 from typing import TYPE_CHECKING, cast
@@ -22,8 +23,9 @@ from uuid import uuid4
 
 from converge.coordination._tasks.kinds import EndedTasks
 from converge.coordination._tasks.record import TaskRecord
-from converge.core._store.records import decoded
-from converge.core.errors import CursorExpired, ForeignRecord, VersionConflict
+from converge.core._store.notices import LastRead
+from converge.core._store.records import decoded, resolve
+from converge.core.errors import CursorExpired, ForeignRecord, OutcomeUnknown, VersionConflict
 from converge.core.store import DELETED, Store, Write, versioned
 
 if TYPE_CHECKING:
@@ -53,6 +55,7 @@ class TaskStore:
 
     def __init__(self, store: Store, count: Callable[[str, int], None], clock: AwakeClock) -> None:
         self.store, self._clock = versioned(store), clock
+        self.last_read = LastRead()
         self._count = count
         self._lock = threading.Lock()
         self._ended_here = EndedTasks()
@@ -73,6 +76,21 @@ class TaskStore:
         except ForeignRecord as error:
             self._note_foreign(error)
             return None
+
+    def read_many(self, task_ids: Iterable[str]) -> dict[str, tuple[TaskRecord, int]]:
+        """`read_valid` for each task that exists, by id, in one call of the store."""
+        found: dict[str, tuple[TaskRecord, int]] = {}
+        for key, (value, version) in self.store.get_many(_TASK + task_id for task_id in task_ids).items():
+            try:
+                found[key.removeprefix(_TASK)] = self._decoded(key, value, version), version
+            except ForeignRecord as error:
+                self._note_foreign(error)
+        return found
+
+    def read_again(self, task_id: str) -> tuple[TaskRecord, int] | None:
+        """As `read`, for a task that has probably not changed: its value is fetched only if it has."""
+        known, key = self._known.get(task_id), _TASK + task_id
+        return known if known and self.store.versions_of([key]).get(key) == known[1] else self.read(task_id)
 
     def last_known(self, task_id: str) -> tuple[TaskRecord, int] | None:
         """The record as this object last saw it. Good enough to try a write at that version, not to answer a caller."""
@@ -122,8 +140,7 @@ class TaskStore:
             ids = dict.fromkeys([*self.open_ids(), *(record.id for record in found)])
             for state in states:
                 ids |= dict.fromkeys(self._ended_last(state, limit))
-            entries = [self.read_valid(task_id) for task_id in ids]
-            found = [entry[0] for entry in entries if entry is not None and entry[0].state in states]
+            found = [record for record, _ in self.read_many(ids).values() if record.state in states]
         return sorted(found, key=lambda record: record.ended_at, reverse=True)[:limit]
 
     def _ended_last(self, state: str, limit: int) -> list[str]:
@@ -174,12 +191,16 @@ class TaskStore:
         return stored
 
     def _write(self, writes: list[Write]) -> list[int | None]:
-        if len(writes) > 1:
-            return self.store.compare_and_set_many(writes)
-        try:  # a single write needs no transaction
-            return [self.store.compare_and_set(*write) for write in writes]
+        try:
+            if len(writes) > 1:
+                return self.store.compare_and_set_many(writes)
+            return [self.store.compare_and_set(*write) for write in writes]  # a single write needs no transaction
         except VersionConflict:
-            return [None]
+            return [None] * len(writes)
+        except OutcomeUnknown as unknown:  # None is safe here: the state machine makes no change twice
+            return resolve(self.store, writes, unknown)
+        finally:
+            self.last_read.written_at = time.perf_counter()
 
     # -- hints
 
@@ -237,8 +258,8 @@ class TaskStore:
         A task that was submitted again under the same id, after the first one was forgotten, stays.
         """
         listed = self.store.get(key)
-        found = [self.read_valid(str(task_id)) for task_id in listed] if isinstance(listed, list) else []
-        old = [entry[0].id for entry in found if entry and not entry[0].is_open and entry[0].ended_at <= before + 1]
+        found = self.read_many(map(str, listed) if isinstance(listed, list) else ())
+        old = [record.id for record, _ in found.values() if not record.is_open and record.ended_at <= before + 1]
         self.forget(old)
         self.store.delete(key)
         return len(old)
@@ -251,8 +272,8 @@ class TaskStore:
         """List the ended tasks that an earlier version has stored, which had no lists; 100 tasks at each step."""
         keys = self.store.list(_TASK)
         for start in range(0, len(keys), _HINTS_PER_COMMIT):
-            found = [self.read_valid(key.removeprefix(_TASK)) for key in keys[start : start + _HINTS_PER_COMMIT]]
-            self.store.put_many(_lists(entry[0] for entry in found if entry and not entry[0].is_open))
+            found = self.read_many(key.removeprefix(_TASK) for key in keys[start : start + _HINTS_PER_COMMIT])
+            self.store.put_many(_lists(record for record, _ in found.values() if not record.is_open))
             yield
 
     # -- remembered records

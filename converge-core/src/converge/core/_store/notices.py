@@ -1,15 +1,18 @@
-"""Signals that a store was written, and how often to poll a store."""
+"""Signals that a store was written, and when to read its change feed."""
 
 from __future__ import annotations
 
 import logging
+import math
 import os
 import socket
 import sys
 import threading
+import time
 from abc import ABC, abstractmethod
 from contextlib import suppress
-from typing import TYPE_CHECKING, Self
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, ParamSpec, Self, TypeVar
 
 if TYPE_CHECKING:
     import asyncio
@@ -22,9 +25,11 @@ __all__ = [
     "QUIET_INTERVAL_SEC",
     "QUIET_SEC",
     "FileNotices",
-    "LocalNotices",
+    "LastRead",
     "Notices",
+    "Notifier",
     "Pace",
+    "as_of_now",
 ]
 
 POLL_INTERVAL_SEC = 0.005
@@ -45,6 +50,9 @@ _LONGER = 1.25  # factor between polls that found nothing: a late write is then 
 
 _MODIFIED, _ATTRIBUTES, _DELETED, _MOVED = 0x2, 0x4, 0x400, 0x800  # inotify(7): IN_MODIFY, IN_ATTRIB, IN_…_SELF
 _READ_BYTES = 65_536
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+_asked_at = ContextVar("asked_at", default=math.inf)
 _log = logging.getLogger(__name__)
 
 
@@ -54,6 +62,9 @@ class Notices(ABC):
     That may be shortly before the write can be read, and there may be false alarms. For one thread at a time; the
     receiver closes it.
     """
+
+    is_after_commit = False
+    """Whether a write can always be read by the time of its signal. Then one poll for each signal is enough."""
 
     @abstractmethod
     def fileno(self) -> int:
@@ -68,13 +79,42 @@ class Notices(ABC):
         """Stop, and release the descriptor. Closing twice is not an error."""
 
 
-class LocalNotices(Notices):
+class Notifier:
+    """Hands out `Notices`, and signals all of them on `notify`. For store authors; thread-safe.
+
+    Call `notify` once a write can be read, and whenever one may have been missed, such as after reconnecting.
+    """
+
+    def __init__(self) -> None:
+        self._open: tuple[_LocalNotices, ...] = ()
+        self._lock = threading.Lock()
+
+    def notices(self) -> Notices:
+        """A new object for `VersionedStore.notices` to return. It may be closed from any thread."""
+        notices = _LocalNotices(self._remove)
+        with self._lock:
+            self._open = (*self._open, notices)
+        return notices
+
+    def notify(self) -> None:
+        """Signal a change. Never blocks."""
+        for notices in self._open:
+            notices.notify()
+
+    def _remove(self, closed: _LocalNotices) -> None:
+        with self._lock:
+            self._open = tuple(notices for notices in self._open if notices is not closed)
+
+
+class _LocalNotices(Notices):
     """Notices within one process: readable from the first `notify` until `clear`.
 
     `notify` may be called from any thread. `on_close` is called with this object when it is closed.
     """
 
-    def __init__(self, on_close: Callable[[LocalNotices], None]) -> None:
+    is_after_commit = True
+
+    def __init__(self, on_close: Callable[[_LocalNotices], None]) -> None:
         self._reader, self._writer = socket.socketpair()
         for end in (self._reader, self._writer):
             end.setblocking(False)
@@ -188,11 +228,23 @@ class Pace:
         self._loop, self._notices, self._wake = loop, notices, wake
         self._unchanged = 0  # polls in a row that found nothing
         self._next = POLL_INTERVAL_SEC
-        self._is_listening = False
+        self._is_listening = self._is_closed = False
+        self._lock = threading.Lock()
+
+    def watch(self, open_notices: Callable[[], Notices | None]) -> None:
+        """Open notices, and use them from now on. For the thread that may wait for the store."""
+        notices = open_notices()
+        with self._lock:
+            if not self._is_closed and self._notices is None:
+                self._notices = notices
+            elif notices is not None:
+                notices.close()
 
     def pause(self, *, changed: bool) -> float:
         """Seconds until the next poll, after one that found a change or not."""
         self._unchanged = 0 if changed else self._unchanged + 1
+        if not changed and self._notices is not None and self._notices.is_after_commit:
+            self._next = NOTIFIED_INTERVAL_SEC
         pause = POLL_INTERVAL_SEC if changed else self._next
         if pause <= POLL_INTERVAL_SEC:  # a commit may be several writes, and many may come in 5 ms: one wake is enough
             self._stop_listening()
@@ -205,6 +257,8 @@ class Pace:
 
     def close(self) -> None:
         """Stop calling `wake`."""
+        with self._lock:
+            self._is_closed = True
         self._stop_listening()
         if self._notices is not None:
             self._notices.close()
@@ -231,3 +285,32 @@ class Pace:
         if self._notices is not None:
             self._notices.clear()  # before the poll: a later write signals again
         self._wake()
+
+
+def as_of_now(call: Callable[_P, _T]) -> Callable[_P, _T]:
+    """`call`, to be made later in the store thread, where any read of the change feed after this moment will do.
+
+    It still sees all that was written before it was asked for. But it reads tasks and pools once however often it lists
+    them, and a hundred agents that are woken together share that round trip.
+    """
+    asked_at = time.perf_counter()
+
+    def made(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+        token = _asked_at.set(asked_at)
+        try:
+            return call(*args, **kwargs)
+        finally:
+            _asked_at.reset(token)
+
+    return made
+
+
+class LastRead:
+    """When a manager last began a successful read of the change feed, and last wrote; by `time.perf_counter`."""
+
+    began_at = written_at = -math.inf
+
+    @property
+    def is_recent(self) -> bool:
+        """Whether that read will do for the present call; never outside of `as_of_now`."""
+        return self.began_at > _asked_at.get() and self.began_at > self.written_at

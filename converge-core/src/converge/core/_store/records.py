@@ -5,17 +5,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeVar
 
 from converge.core._store.memory import MemoryStore
-from converge.core.errors import CursorExpired, ForeignRecord, VersionConflict
-from converge.core.plain import check_text
-from converge.core.store import Store, versioned
+from converge.core.errors import CursorExpired, ForeignRecord, OutcomeUnknown, VersionConflict
+from converge.core.plain import check_text, same
+from converge.core.store import Store, Write, versioned
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from converge.core.plain import Plain
     from converge.core.store import Change, VersionedStore
 
-__all__ = ["Follower", "Record", "Records", "decoded", "update"]
+__all__ = ["Follower", "Record", "Records", "decoded", "resolve", "update"]
 
 
 def update(store: VersionedStore, key: str, change: Callable[[Plain], Plain]) -> Plain:
@@ -23,7 +23,7 @@ def update(store: VersionedStore, key: str, change: Callable[[Plain], Plain]) ->
 
     This is the one compare-and-set loop: when another write came first, `change` is called again with the newer value.
     When it returns the value it got, nothing is written; what it raises leaves the store unchanged. A stored None is a
-    `ForeignRecord`.
+    `ForeignRecord`. The change is never made twice: `OutcomeUnknown` is raised when `resolve` cannot confirm it.
     """
     while True:
         value, version = store.get_versioned(key) or (None, 0)
@@ -36,7 +36,27 @@ def update(store: VersionedStore, key: str, change: Callable[[Plain], Plain]) ->
             store.compare_and_set(key, changed, version)
         except VersionConflict:
             continue
+        except OutcomeUnknown as unknown:
+            if resolve(store, [Write(key, changed, version)], unknown) == [None]:
+                raise
         return changed
+
+
+def resolve(store: VersionedStore, writes: Sequence[Write], unknown: OutcomeUnknown) -> list[int | None]:
+    """The new versions of conditional writes that raised `unknown`; None where the key holds another value now.
+
+    Repeating them is safe, because only one of two writes can find the expected version. Where the repeat is too late,
+    an equal value counts as the first write. Raises `unknown` when the store still fails.
+    """
+    try:
+        versions = store.compare_and_set_many(writes)
+        found = store.get_many(write.key for write, version in zip(writes, versions, strict=True) if version is None)
+    except Exception as error:
+        raise unknown from error
+    return [
+        found[key][1] if key in found and same(found[key][0], value) else version
+        for (key, value, _), version in zip(writes, versions, strict=True)
+    ]
 
 
 class Record(Protocol):
@@ -147,11 +167,11 @@ class Follower:
 
     def __init__(self, store: VersionedStore, prefix: str) -> None:
         self._store, self._prefix = store, prefix
-        self._cursor: int | None = None  # 0 on a store that nobody has written to: changes(0) tells of no deletions
+        self.cursor: int | None = None  # 0 on a store that nobody has written to: changes(0) tells of no deletions
 
     def may_have_changed(self) -> bool:
         """Whether `poll` could return anything; cheap, and never False by mistake."""
-        return self._cursor is None or self._store.may_have_changed(self._cursor)
+        return self.cursor is None or self._store.may_have_changed(self.cursor)
 
     def poll(self) -> tuple[bool, list[Change]]:
         """Whether the cache must be emptied first, and the changes to apply.
@@ -162,12 +182,12 @@ class Follower:
         """
         if not self.may_have_changed():
             return False, []
-        if self._cursor:
+        if self.cursor:
             try:
-                self._cursor, changes = self._store.changes(self._cursor, self._prefix)
+                self.cursor, changes = self._store.changes(self.cursor, self._prefix)
             except CursorExpired:
                 pass
             else:
                 return False, changes
-        self._cursor, changes = self._store.changes(0, self._prefix)
+        self.cursor, changes = self._store.changes(0, self._prefix)
         return True, changes

@@ -91,6 +91,7 @@ class StoreMailboxes:
         self._job: tuple[asyncio.Task[None], asyncio.Event] | None = None  # and what ends it
         self._executor: ThreadPoolExecutor | None = None
         self._lock = asyncio.Lock()
+        self._read_at = 0.0  # when the last read of the feed began: callers that waited for it need no other
         self._clean_at = 0.0
 
     # -- start and stop
@@ -183,8 +184,12 @@ class StoreMailboxes:
     # -- the job
 
     async def _work(self, stop: asyncio.Event) -> None:
-        pace = Pace(asyncio.get_running_loop(), self.store.notices(), self._wake.set)
+        pace = Pace(asyncio.get_running_loop(), None, self._wake.set)
         try:
+            try:
+                await self._call(pace.watch, self.store.notices)
+            except Exception:  # noqa: BLE001  # messages still arrive
+                _log.exception("cannot watch the store; polling the mailboxes instead")
             await self._follow(pace, stop)
         finally:
             pace.close()
@@ -244,15 +249,16 @@ class StoreMailboxes:
 
     async def catch_up(self) -> bool:
         """Take what has changed in the store by now; whether anything has."""
-        if not self._lock.locked() and not self._follower.may_have_changed():
+        if not self.store.blocking and not self._follower.may_have_changed():
             return False
         # The feed returns each change once: what was read is applied also when the caller is cancelled.
-        return await asyncio.shield(self._read_changes())
+        return await asyncio.shield(self._read_changes(time.perf_counter()))
 
-    async def _read_changes(self) -> bool:
+    async def _read_changes(self, asked_at: float) -> bool:
         async with self._lock:  # what another one has read and not yet applied is no news to the follower
-            if not self._follower.may_have_changed():
+            if self._read_at > asked_at:
                 return False
+            cursor, began_at = self._follower.cursor, time.perf_counter()
             anew, changes = await self._call(self._follower.poll)
             if anew:
                 for box in self._boxes.values():
@@ -260,7 +266,8 @@ class StoreMailboxes:
                     box.size = 0
             for change in changes:
                 self._apply(change)
-            return True
+            self._read_at = began_at
+            return self._follower.cursor != cursor
 
     def _apply(self, change: Change) -> None:
         if change.key.startswith(_MAIL):

@@ -512,6 +512,15 @@ class StoreContract(StoreFixtures):
         with pytest.raises(ValueError, match="key"):
             feed.versions_of(["k1", ""])
 
+    def test_get_many_returns_what_get_versioned_does_for_each_key_that_exists(self, feed: VersionedStore) -> None:
+        feed.put_many({"a": [1], "none": None, "gone": 2, "other": 3})
+        feed.delete("gone")
+        found = feed.get_many(iter(["none", "a", "gone", "absent", "a"]))
+        assert found == {"a": feed.get_versioned("a"), "none": feed.get_versioned("none")}
+        assert feed.get_many([]) == {}
+        with pytest.raises(ValueError, match="key"):
+            feed.get_many(["a", ""])
+
     def test_compare_and_set_many_decides_each_write_on_its_own(self, feed: VersionedStore) -> None:
         feed.put("old", 1)
         old = version_of(feed, "old")
