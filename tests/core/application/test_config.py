@@ -89,7 +89,7 @@ def test_every_table_and_key_is_read(load: Callable[..., Config], tmp_path: Path
 
 def test_everything_has_a_default(load: Callable[..., Config], tmp_path: Path) -> None:
     config = load()
-    assert (config.store, config.transport) == ({"use": "memory"}, {"use": "local"})
+    assert (config.store, config.transport) == ({"use": "memory"}, None)
     assert config.run == RunConfig(processes=1, until=None, release_interval_sec=1.0, state=Path(".converge"))
     assert config.log == LogConfig(level="warning", format="text", file=None)
     assert (config.pools, config.agents, config.plugins.disabled) == ([], [], [])

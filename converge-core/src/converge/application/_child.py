@@ -34,7 +34,15 @@ if TYPE_CHECKING:
     from converge.application._signals import StopRequest
     from converge.application.config import Config
 
-__all__ = ["EXIT_CONFIG", "EXIT_NOT_STARTED", "EXIT_TERMINATED", "STACK_SIGNAL", "ChildOptions", "main"]
+__all__ = [
+    "EXIT_CONFIG",
+    "EXIT_NOT_STARTED",
+    "EXIT_TERMINATED",
+    "OPTIONS_VARIABLE",
+    "STACK_SIGNAL",
+    "ChildOptions",
+    "main",
+]
 
 EXIT_CONFIG: Final = 78
 """The exit code for errors that a restart cannot fix; EX_CONFIG of BSD's sysexits.h."""
@@ -47,6 +55,9 @@ STACK_SIGNAL: Final = signal.SIGURG
 
 It is a signal that does nothing to a process which has no handler yet, or no longer.
 """
+
+OPTIONS_VARIABLE: Final = "CONVERGE_CHILD"
+"""Holds the `ChildOptions`. The address of a store may have a password, and every user can read a command line."""
 
 _ORPHAN_TIMEOUT_SEC = 1.0
 
@@ -64,13 +75,13 @@ class ChildOptions:
     debug: bool
 
     def to_json(self) -> str:
-        """The options as an argument of the command line."""
+        """The options as the value of `OPTIONS_VARIABLE`."""
         return json.dumps(asdict(self))
 
 
 def main(request: StopRequest) -> int:
     """Run the agents of one process; 0 when they ended by themselves, `EXIT_TERMINATED` after a SIGTERM."""
-    options = ChildOptions(**json.loads(sys.argv[1]))
+    options = ChildOptions(**json.loads(os.environ.pop(OPTIONS_VARIABLE)))
     try:
         with private(options.lock, options.reports, options.lifeline):
             config = load_config(options.config, options.settings)

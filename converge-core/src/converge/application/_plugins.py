@@ -9,7 +9,7 @@ import logging
 import os
 import sys
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 from attrs import Factory, define
 
@@ -72,9 +72,8 @@ class ConfiguredPlugins:
     def check(self) -> None:
         """Check the names and options of all plugins. Imports them and the user's agent classes, starts nothing."""
         config, manager = self._config, self.manager
-        self._find("transport", config.transport, config.place("[transport]"))
-        store = self._find("store", config.store, config.place("[store]"))
-        if config.run.processes > 1 and not getattr(store, "shared", False):
+        self._find("transport", self.transport_table(), config.place("[transport]"))
+        if config.run.processes > 1 and not self.store_is("shared"):
             raise ConfigError(
                 config.place("[run] processes"),
                 f"{config.run.processes} processes cannot share the store {config.store['use']!r}, which lives in one; "
@@ -94,6 +93,15 @@ class ConfiguredPlugins:
             for index, tool in enumerate(agent.tools):
                 manager.check_options("tool", tool, where=f"{agent.place} tools {index}")
 
+    def store_is(self, what: Literal["shared", "networked"]) -> bool:
+        """What the plugin of `[store]` says about itself; see `Store`."""
+        return bool(getattr(self._find("store", self._config.store, self._config.place("[store]")), what, False))
+
+    def transport_table(self) -> dict[str, object]:
+        """`[transport]`; by default the store, if it connects several machines."""
+        default = "store" if self.store_is("networked") else "local"
+        return self._config.transport or {"use": default}
+
     def open_store(self) -> Store:
         """The store of `[store]`; a relative `path` is relative to the folder of the config file."""
         table, place = dict(self._config.store), self._config.place("[store]")
@@ -109,7 +117,7 @@ class ConfiguredPlugins:
         place = self._config.place("[transport]")
         transport = self.manager.build(
             "transport",
-            self._config.transport,
+            self.transport_table(),
             where=place,
             agent_id=member.identity.fingerprint,
             identity=member.identity,

@@ -1,4 +1,4 @@
-"""How a store is named in one string, such as `sqlite:converge.db`, and how it is opened."""
+"""How a store is named in one string, such as `sqlite:converge.db` or a URL, and how it is opened."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from converge.core.store import Store
 from converge.plugins import PluginError, PluginOptionsError, PluginUnknown, default_manager
 from converge.runtime.errors import ConfigError
 
-__all__ = ["NamedStore", "named_store", "same_data"]
+__all__ = ["NamedStore", "named_store", "same_data", "without_password"]
 
 _PLUGIN: Final = re.compile(r"([A-Za-z0-9_][A-Za-z0-9_.-]*):(.*)", re.DOTALL)
 _OPTIONS: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
@@ -33,7 +33,7 @@ _OPTION: Final = re.compile(
 class NamedStore:
     """A store named in one string, not opened yet.
 
-    `table` is its `use` table, `config` the config file that it comes from, if any.
+    `text` has no password. `table` is its `use` table, `config` the config file that it comes from, if any.
     """
 
     text: str
@@ -54,7 +54,7 @@ class NamedStore:
         table = dict(self.table)
         if isinstance(table.get("path"), str) and self.path is not None:
             table["path"] = str(self.path.absolute())
-        return f"store={{ {', '.join(f'{key} = {json.dumps(value)}' for key, value in table.items())} }}"
+        return f"store={_toml(table)}"
 
     @property
     def where(self) -> str:
@@ -87,11 +87,11 @@ class NamedStore:
 
 
 def named_store(text: str) -> NamedStore:
-    """What `text` names: `NAME:PATH`, `NAME:key=value,…`, the path of a `*.toml`, or `NAME`.
+    """What `text` names: `NAME:PATH`, `NAME:key=value,…`, a URL `NAME://…`, the path of a `*.toml`, or `NAME`.
 
     Raises `FileNotFoundError` and `ConfigError` for a config file, `PluginError` for a name or options that are wrong.
     """
-    plugin = _PLUGIN.fullmatch(text)
+    plugin, text = _PLUGIN.fullmatch(text), without_password(text)
     if plugin is None and text.endswith(".toml"):
         return _configured(text)
     if plugin is None:
@@ -101,12 +101,18 @@ def named_store(text: str) -> NamedStore:
             if "." not in text and "/" not in text:
                 raise
             raise ConfigError(text, f"this is a path, and a store needs its kind, too; write sqlite:{text}") from None
-    name, rest = plugin[1], plugin[2]
-    _checked(NamedStore(text, {"use": name}))
+    name, rest = "postgres" if plugin[1] == "postgresql" else plugin[1], plugin[2]
+    if "url" in _known_options(NamedStore(text, {"use": name})) and rest.startswith("//"):
+        return NamedStore(text, {"use": name, "url": plugin[0]})
     options = _options(name, rest, text) if _OPTIONS.match(rest) or not rest else {"path": rest}
     if isinstance(path := options.get("path"), str):
         options["path"] = os.path.expanduser(path)  # noqa: PTH111  # a shell leaves the ~ of sqlite:~/x.db to us
     return NamedStore(text, {"use": name, **options})
+
+
+def without_password(text: str) -> str:
+    """The name of a store as it may be shown and logged."""
+    return re.sub(r"(password\s*=\s*)('[^']*'|[^&\s]+)", r"\1***", re.sub(r"(:/+[^:/]*):.*@", r"\1:***@", text))
 
 
 def same_data(one: NamedStore, other: NamedStore) -> bool:
@@ -153,9 +159,16 @@ def _options(name: str, text: str, where: str) -> dict[str, object]:
         options[option[1]] = _value(option[2])
         place = option.end()
     if place < len(text) or not text:
-        problem = f"{text[place:]!r} cannot be read; options are written NAME:PATH or NAME:key=value,key=value"
+        rest = without_password(text[place:])
+        problem = f"{rest!r} cannot be read; options are written NAME:PATH or NAME:key=value,key=value"
         raise PluginOptionsError("store", name, problems=[("", problem)], where=where)
     return options
+
+
+def _toml(value: object) -> str:
+    if isinstance(value, dict):
+        return f"{{ {', '.join(f'{key} = {_toml(item)}' for key, item in value.items())} }}"
+    return json.dumps(value, ensure_ascii=False)
 
 
 def _value(text: str) -> object:
@@ -168,11 +181,13 @@ def _value(text: str) -> object:
     return text if len(table) > 1 or isinstance(value, dict | list) else value
 
 
+def _known_options(named: NamedStore) -> dict[str, attrs.Attribute[object]]:
+    options = getattr(_driver(named), "converge_options", None)
+    return attrs.fields_dict(options) if isinstance(options, type) and attrs.has(options) else {}
+
+
 def _default_path(named: NamedStore) -> Path | None:
     """The default `path` of the plugin's options; None when it has no such option."""
-    options = getattr(_driver(named), "converge_options", None)
-    if not isinstance(options, type) or not attrs.has(options):
-        return None
-    option = attrs.fields_dict(options).get("path")
+    option = _known_options(named).get("path")
     default = None if option is None else option.default
     return Path(default) if isinstance(default, str | Path) else None

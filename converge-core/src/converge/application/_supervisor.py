@@ -8,21 +8,23 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
+from typing import Any
 
 from attrs import define, field
 
 from converge.application._blocked import BLOCKED_CHECKS, CHECK_INTERVAL_SEC, place_in, watch_loop
-from converge.application._child import EXIT_CONFIG, EXIT_NOT_STARTED, STACK_SIGNAL, ChildOptions
+from converge.application._child import EXIT_CONFIG, EXIT_NOT_STARTED, OPTIONS_VARIABLE, STACK_SIGNAL, ChildOptions
 from converge.application._health import Report, ReportClient, merge_reports, serve_health
 from converge.application._keys import members, run_lock
 from converge.application._plugins import ConfiguredPlugins
-from converge.application.application import Application, OnProgress, check, reporting
+from converge.application._runs import LeaseThread
+from converge.application.application import Application, OnProgress, check, in_thread, reporting
 from converge.application.config import Config
 from converge.coordination.task_manager import TaskManager
-from converge.core._user_code import backoff
+from converge.core._user_code import backoff, call_in_thread
 from converge.observability.metrics import MetricsCollector
 from converge.runtime.errors import ConfigError, ProcessFailed
 
@@ -56,7 +58,7 @@ async def run(
     stop: asyncio.Event | None = None,
     debug: bool = False,
 ) -> bool:
-    """Run `config` until the agents named by `until` have ended (True) or `stop` is set (False).
+    """Run `config` until the agents named by `until` have ended on any host (True) or `stop` is set (False).
 
     With `[run] processes = 1` the agents run in this process. With more they run in child processes, which are new
     interpreters (never forks) and end with this one, however it ends. A child that dies is started again, after growing
@@ -65,12 +67,13 @@ async def run(
     other run has these agents, before they start.
 
     Raises `ConfigError` and `PluginError` for what is wrong with the configuration, `AlreadyRunning` when another run
-    of it is active, `AgentFailed` or `ProcessFailed` when agents cannot run.
+    has these agents, `AgentFailed` or `ProcessFailed` when agents cannot run.
     """
     check(config)
     stop = asyncio.Event() if stop is None else stop
     on_listening = _log_url if on_listening is None else on_listening
-    with run_lock(config.state) as lock:
+
+    async def run_agents(lock: int, stop: asyncio.Event) -> bool:
         if on_start is not None:
             on_start()
         if config.run.processes == 1:
@@ -80,7 +83,7 @@ async def run(
         members(config)  # creates the keys, so that the children only read them
         async with AsyncExitStack() as stack:
             if on_progress is not None:
-                tasks = TaskManager(stack.enter_context(ConfiguredPlugins(config).open_store()))
+                tasks = await stack.enter_async_context(in_thread(_tasks_of(config)))
                 await stack.enter_async_context(reporting(tasks, on_progress))
             options = partial(
                 ChildOptions,
@@ -93,6 +96,38 @@ async def run(
             supervisor = _Supervisor(config, options, processes)
             await stack.enter_async_context(serve_health(config, supervisor.report, on_listening))
             return await supervisor.run(stop)
+
+    with run_lock(config.state) as lock:
+        plugins = ConfiguredPlugins(config)
+        if not plugins.store_is("shared"):
+            return await run_agents(lock, stop)
+        return await _while_leased(LeaseThread(plugins.open_store, config, lock), partial(run_agents, lock), stop)
+
+
+async def _while_leased(
+    lease: LeaseThread, run_agents: Callable[[asyncio.Event], Awaitable[bool]], stop: asyncio.Event
+) -> bool:
+    """Run the agents once `lease` is acquired, until it ends or `stop` is set; whether the job is finished."""
+    acquired, ended = asyncio.wrap_future(lease.acquired), asyncio.wrap_future(lease.ended)
+    stopped, either, finished = asyncio.create_task(stop.wait()), asyncio.Event(), False
+    ended.add_done_callback(lambda _: either.set())
+    stopped.add_done_callback(lambda _: either.set())
+    try:
+        events: set[asyncio.Future[Any]] = {acquired, ended, stopped}
+        await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
+        finished = not either.is_set() and await run_agents(either)
+        if ended.done():
+            ended.result()
+        return finished or ended.done()
+    finally:
+        stopped.cancel()
+        await call_in_thread("converge-close", lease.release, finished=finished)
+
+
+@contextmanager
+def _tasks_of(config: Config) -> Iterator[TaskManager]:
+    with ConfiguredPlugins(config).open_store() as store:
+        yield TaskManager(store)
 
 
 def _log_url(url: str) -> None:
@@ -150,7 +185,7 @@ class _Supervisor:
         """The processes of the agents that `until` names, or all: each ends by itself when these agents have ended."""
         names = [agent.name for agent in self._config.agents for _ in range(agent.count)]
         until, count = self._config.run.until, self._config.run.processes
-        return {n % count for n, name in enumerate(names) if until in (None, name)}
+        return {n % count for n, name in enumerate(names) if name == until or until not in names}
 
     async def _keep_running(self, process: _Process) -> None:
         """Run one process until it ends by itself, and start it again when it dies.
@@ -249,7 +284,8 @@ class _Process:
         try:
             return await asyncio.create_subprocess_exec(
                 sys.executable,
-                *("-u", "-m", "converge.application._start_child", options.to_json()),
+                *("-u", "-m", "converge.application._start_child"),
+                env={**os.environ, OPTIONS_VARIABLE: options.to_json()},
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=pipes[0][1],
                 stderr=pipes[1][1],

@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+)
 from functools import partial
 from itertools import groupby
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from converge.application._health import ProcessMonitor, check_address
 from converge.application._keys import Member, members
@@ -20,6 +28,8 @@ from converge.coordination.negotiation import NegotiationProtocol
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager, TaskProgress
 from converge.coordination.task_trust import TaskTrust
+from converge.core._user_code import call_in_thread
+from converge.core.errors import StoreError
 from converge.core.topic import Topic
 from converge.network.discovery import DiscoveryService
 from converge.network.transport.store import StoreMailboxes
@@ -45,6 +55,7 @@ __all__ = [
     "OnProgress",
     "Watch",
     "check",
+    "in_thread",
     "limits_of",
     "log_as_configured",
     "pool_limiters",
@@ -59,6 +70,9 @@ Watch = Callable[[ProcessMonitor], AbstractAsyncContextManager[object]]
 
 _PROGRESS_INTERVAL_SEC = 0.1
 _START_TOGETHER = 256  # more would wait for each other until their start times out
+_LAST_PROGRESS_SEC = 1.0
+_T = TypeVar("_T")
+_log = logging.getLogger(__name__)
 
 
 def check(config: Config, plugins: PluginManager | None = None) -> None:
@@ -75,7 +89,7 @@ def check(config: Config, plugins: PluginManager | None = None) -> None:
         for name in agent.pools:
             if name not in pools:
                 raise ConfigError(f"{agent.place} pools", f"there is no pool {name!r}; add [[pools]] with this id")
-    names = [agent.name for agent in config.agents]
+    names = [agent.name for agent in (*config.agents, *config.agents_elsewhere)]
     if config.run.until not in (None, *names):
         place = config.place("[run] until")
         raise ConfigError(place, f"no agent is named {config.run.until!r}; the agents are {', '.join(names)}")
@@ -163,14 +177,7 @@ class Application:
     async def _open_shared(self, stack: AsyncExitStack) -> _Shared:
         """Open the store and what stands on it; `stack` closes them."""
         config = self._config
-        store = stack.enter_context(self._plugins.open_store())
-        tasks, pools = TaskManager(store), PoolManager(store, plugins=self._plugins.manager)
-        stack.callback(tasks.close)
-        self._create_pools(pools)
-        if any(pool.trust is not None for pool in config.pools):
-            trust = TaskTrust(store, pools=pools)
-            stack.callback(trust.close)
-            stack.callback(tasks.add_listener(trust))
+        store, tasks, pools = await stack.enter_async_context(in_thread(self._managers()))
         tool_sources = ToolSources()
         stack.push_async_callback(tool_sources.close)
         metrics = MetricsCollector()
@@ -186,6 +193,18 @@ class Application:
             pool_limiters(config, store),
             await stack.enter_async_context(Node(retention=config.retention)),
         )
+
+    @contextmanager
+    def _managers(self) -> Iterator[tuple[Store, TaskManager, PoolManager]]:
+        with self._plugins.open_store() as store, ExitStack() as stack:
+            tasks, pools = TaskManager(store), PoolManager(store, plugins=self._plugins.manager)
+            stack.callback(tasks.close)
+            self._create_pools(pools)
+            if any(pool.trust is not None for pool in self._config.pools):
+                trust = TaskTrust(store, pools=pools)
+                stack.callback(trust.close)
+                stack.callback(tasks.add_listener(trust))
+            yield store, tasks, pools
 
     def _create_pools(self, pools: PoolManager) -> None:
         for index, pool in enumerate(self._config.pools):
@@ -274,7 +293,8 @@ class Application:
         await shared.tool_sources.open()
         for group in _start_groups(self._members):
             for member in group:
-                self._join_pools(shared.pools, member)
+                if member.config.pools:
+                    await shared.node.caller(shared.pools)(self._join_pools, shared.pools, member)
             await _start_together([runtimes[member.name] for member in group])
 
     def _join_pools(self, pools: PoolManager, member: Member) -> None:
@@ -357,15 +377,34 @@ async def _stop(runtimes: Iterable[AgentRuntime]) -> None:
 async def reporting(tasks: TaskManager, on_progress: OnProgress) -> AsyncIterator[None]:
     """Call `on_progress` a few times a second while the block runs, and once at its end."""
 
-    async def report() -> None:
+    async def report(timeout: float | None) -> None:
+        try:
+            async with asyncio.timeout(timeout):
+                on_progress(await call_in_thread("converge-progress", tasks.progress))
+        except (StoreError, OSError) as error:  # the agents log it too, and wait for the store
+            _log.debug("cannot read the progress: %s", error)
+
+    async def repeat() -> None:
         while True:
-            on_progress(tasks.progress())
+            await report(None)
             await asyncio.sleep(_PROGRESS_INTERVAL_SEC)
 
-    job = asyncio.create_task(report(), name="converge-progress")
+    job = asyncio.create_task(repeat(), name="converge-progress")
     try:
         yield
     finally:
         job.cancel()
         await asyncio.wait({job})
-        on_progress(tasks.progress())
+        await report(_LAST_PROGRESS_SEC)
+
+
+@asynccontextmanager
+async def in_thread(context: AbstractContextManager[_T]) -> AsyncIterator[_T]:
+    """`context`, entered and left in a thread: for what opens and closes a store."""
+    stack = ExitStack()
+    entering = asyncio.ensure_future(call_in_thread("converge-open", stack.enter_context, context))
+    try:
+        yield await asyncio.shield(entering)
+    finally:
+        await asyncio.wait({entering})
+        await call_in_thread("converge-close", stack.close)

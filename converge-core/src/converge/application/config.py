@@ -52,11 +52,12 @@ class RunConfig:
     The run ends when the agents named `until` have ended; without it, when it is interrupted. Expired claims are
     released every `release_interval_sec` seconds. Keys and the lock of the run are in `state`, a folder relative to the
     config file. `executor` is the name of a plugin or a `use` table, and so is each of `handlers`, which execute custom
-    decisions.
+    decisions. `only` names the `[[agents]]` entries that run on this host; without it, all do.
     """
 
     processes: int = field(default=1, validator=[validators.ge(1), validators.le(256)])
     until: str | None = None
+    only: list[str] = field(factory=list)
     release_interval_sec: float = field(default=1.0, validator=validators.gt(0))
     state: Path = Path(".converge")
     executor: str | dict[str, object] = "standard"
@@ -149,10 +150,13 @@ class AgentConfig:
 
 @frozen(kw_only=True)
 class Config:
-    """A whole configuration. Relative paths in it are relative to `folder`, that of the file."""
+    """A whole configuration. Relative paths in it are relative to `folder`, that of the file.
+
+    `transport` is None when none is named. `agents_elsewhere` are the entries that `[run] only` leaves to other hosts.
+    """
 
     store: dict[str, object] = field(factory=lambda: {"use": "memory"})
-    transport: dict[str, object] = field(factory=lambda: {"use": "local"})
+    transport: dict[str, object] | None = None
     run: RunConfig = field(factory=RunConfig)
     plugins: PluginsConfig = field(factory=PluginsConfig)
     http: HttpConfig = field(factory=HttpConfig)
@@ -162,6 +166,7 @@ class Config:
     limits: Limits = field(factory=Limits)
     pools: list[PoolConfig] = field(factory=list)
     agents: list[AgentConfig] = field(factory=list)
+    agents_elsewhere: list[AgentConfig] = field(factory=list)
     file: Path = Path("converge.toml")
 
     @property
@@ -214,7 +219,8 @@ def _of_program(file: Path) -> _Table:
     data = {key: table for key, table in data.items() if key in _TABLES and key not in ("agents", "pools")}
     data.setdefault("transport", {"use": "store"})
     if isinstance(run := data.setdefault("run", {}), dict):
-        run.pop("until", None)  # it names an agent of that file
+        for key in ("until", "only"):  # they name agents of that file
+            run.pop(key, None)
         run.setdefault("state", f".converge/{file.stem}")
     return data
 
@@ -274,10 +280,16 @@ def _check_tables(file: Path, data: _Table, added: Mapping[str, str]) -> None:
 
 def _config(file: Path, data: _Table) -> Config:
     run: RunConfig = _structured(file, RunConfig, data.get("run", {}), "[run]")
+    agents = {agent.name: agent for agent in _agents(file, data, run.processes)}
+    for name in run.only:
+        if name not in agents:
+            text = f"no agent is named {name!r}; the agents are {', '.join(agents)}.{did_you_mean(name, agents)}"
+            raise ConfigError(f"{file.name} [run] only", text)
+    here = run.only or agents
     return Config(
         file=file,
         store=_driver(file, data, "store", "memory"),
-        transport=_driver(file, data, "transport", "local"),
+        transport=_driver(file, data, "transport", "local") if "transport" in data else None,
         run=run,
         plugins=_structured(file, PluginsConfig, data.get("plugins", {}), "[plugins]"),
         http=_structured(file, HttpConfig, data.get("http", {}), "[http]"),
@@ -286,7 +298,8 @@ def _config(file: Path, data: _Table) -> Config:
         approvals=_structured(file, ApprovalsConfig, data.get("approvals", {}), "[approvals]"),
         limits=_structured(file, Limits, data.get("limits", {}), "[limits]"),
         pools=_pools(file, data),
-        agents=_agents(file, data, run.processes),
+        agents=[agent for name, agent in agents.items() if name in here],
+        agents_elsewhere=[agent for name, agent in agents.items() if name not in here],
     )
 
 

@@ -42,7 +42,14 @@ def mcp() -> None:
 
 
 @mcp.command()
-@click.option("--store", metavar="STORE", default="converge.toml", show_default=True, help="As for `converge store`.")
+@click.option(
+    "--store",
+    metavar="STORE",
+    envvar="CONVERGE_STORE",
+    default="converge.toml",
+    show_default=True,
+    help="As for `converge store`.",
+)
 @click.option("--pool", "pools", multiple=True, metavar="ID", help="Only these pools get tasks; repeat it for more.")
 @click.option(
     "--tool", "tools", multiple=True, metavar="NAME", help='Serve this plugin, or { use = "NAME", … }, too; repeat it.'

@@ -37,6 +37,7 @@ _LEVELS = ("debug", "info", "warning", "error")
     "--store", envvar="CONVERGE_STORE", help="Use this store, such as sqlite:converge.db.  [env: CONVERGE_STORE]"
 )
 @click.option("--processes", type=click.IntRange(1, 256), help="Run the agents in so many processes.")
+@click.option("--only", multiple=True, metavar="NAME", help="Run only these agents of FILE here; may be repeated.")
 @click.option("--set", "settings", multiple=True, metavar="TABLE.KEY=VALUE", help="Override a value of the config.")
 @click.option("--http", metavar="HOST:PORT", help="Serve /health, /ready and /metrics there; port 0 picks a free one.")
 @click.option(
@@ -50,6 +51,7 @@ def run(
     file: Path,
     store: str | None,
     processes: int | None,
+    only: tuple[str, ...],
     settings: tuple[str, ...],
     http: str | None,
     progress: bool | None,
@@ -74,6 +76,8 @@ def run(
             settings = (f"run.processes={processes}", *settings)
         if store is not None:
             settings = (_store_setting(store), *settings)
+        if only:
+            settings = (*settings, f"run.only={json.dumps(only, ensure_ascii=False)}")
         if http is not None:
             settings = (*settings, f"http.listen={json.dumps(http)}")
         if log_level is None and debug:
@@ -119,7 +123,7 @@ async def _run(config: Config, settings: tuple[str, ...], progress: bool, debug:
     stop = asyncio.Event()
     request.set_on_stop(stop)
     start = partial(run_config, config, settings=settings, stop=stop, debug=debug)
-    if config.run.until is None:  # it stays, perhaps without another word
+    if all(agent.name != config.run.until for agent in config.agents):  # it stays, perhaps without another word
         start = partial(start, on_start=lambda: click.echo(_first_line(config), err=True))
     if not progress:
         return await start(on_listening=lambda url: click.echo(_LISTENING.format(url), err=True))
@@ -143,6 +147,10 @@ def _first_line(config: Config) -> str:
 
 
 def _store_name(config: Config) -> str:
+    from converge.application._store_names import without_password
+
+    if isinstance(url := config.store.get("url"), str):
+        return without_password(url)
     use, path = config.store["use"], config.store.get("path")
     if not isinstance(path, str):
         return str(use)

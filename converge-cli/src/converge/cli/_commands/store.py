@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import sys
 import time
 from contextlib import contextmanager
@@ -41,7 +42,7 @@ def _checked_prefix(context: click.Context, parameter: click.Parameter, prefix: 
     return _checked_key(context, parameter, prefix) if prefix else prefix
 
 
-_name = click.argument("name", metavar="[STORE]", default=_DEFAULT)
+_name = click.argument("name", metavar="[STORE]", default=_DEFAULT, envvar="CONVERGE_STORE")
 _prefix = click.option(
     "--prefix", default="", metavar="P", callback=_checked_prefix, help="Only keys that start with P."
 )
@@ -56,13 +57,14 @@ def store() -> None:
 
     \b
     NAME:PATH             sqlite:converge.db, file:./state
+    URL                   postgresql://converge@db/agents
     NAME:key=value,...    sqlite:path=x.db,durability=process
     NAME                  a store plugin that needs no options
     FILE.toml             [store] of a config, with what the environment
                           overrides, as `converge run` uses it
 
-    Without STORE it is converge.toml in this folder. A value is read as TOML ("a,b" in quotes, numbers, true), or
-    else as text. Only copy creates a store.
+    Without STORE it is that of CONVERGE_STORE, or of converge.toml in this folder. A value is read as TOML ("a,b" in
+    quotes, numbers, true), or else as text. Only copy creates a store.
     """  # noqa: D301  # click reads the control character as "leave these lines as they are"
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
@@ -101,7 +103,7 @@ def _get(names: tuple[str, ...], key: str, as_json: bool, raw: bool) -> None:
         raise click.UsageError("Use either --json or --raw.")
     if len(names) > 1:
         raise click.UsageError("Too many arguments: expected [STORE] KEY.")
-    with _opened(names[0] if names else _DEFAULT) as opened:
+    with _opened(names[0] if names else os.environ.get("CONVERGE_STORE") or _DEFAULT) as opened:
         found = versioned(opened).get_versioned(key)
     if found is None:
         raise click.ClickException(f"key {key!r} not found")
@@ -137,7 +139,7 @@ def _copy(
 
     one, other = named_store(source), named_store(destination)
     if same_data(one, other):
-        raise click.UsageError(f"{printable(source)} and {printable(destination)} are the same store.")
+        raise click.UsageError(f"{printable(one.text)} and {printable(other.text)} are the same store.")
     started = time.monotonic()
     with one.open(create=False) as read, other.open(create=True) as written, _bar(progress) as on_progress:
         from_, to = versioned(read), versioned(written)
