@@ -48,11 +48,12 @@ def pytest_xdist_auto_num_workers() -> int:
 
 
 class ByFile(LoadFileScheduling):  # type: ignore[misc]  # xdist ships no types
-    """One process runs all tests of a file, and those of all providers: importing the SDKs of vendors takes seconds."""
+    """One process runs all tests of a file, or of a folder that has to import vendors' SDKs or start a server."""
 
     def _split_scope(self, nodeid: str) -> str:
-        providers = "tests/llm/providers"
-        return providers if nodeid.startswith(providers) else super()._split_scope(nodeid)
+        file: str = super()._split_scope(nodeid)
+        folder = file.rpartition("/")[0]
+        return folder if folder in ("tests/llm/providers", "tests/storage_postgres") else file
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> ByFile:

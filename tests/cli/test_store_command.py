@@ -94,7 +94,10 @@ def test_a_plugin_without_options_is_named_alone(converge: Converge) -> None:
 @pytest.mark.parametrize(
     ("name", "expected"),
     [
-        ("sqlit:x.db", "Error: sqlit:x.db: no store plugin is named 'sqlit'; installed: file, memory, sqlite."),
+        (
+            "sqlit:x.db",
+            "Error: sqlit:x.db: no store plugin is named 'sqlit'; installed: file, memory, postgres, sqlite.",
+        ),
         ("state.db", "Error: state.db: this is a path, and a store needs its kind, too; write sqlite:state.db"),
         ("sqlite:path=x.db,durabilty=power", "durabilty: is not an option; valid options are path, durability."),
         ("sqlite:path=x.db,durability=none", "x.db,durability=none durability: "),

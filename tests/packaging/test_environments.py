@@ -79,6 +79,7 @@ DOCUMENTED: dict[str, dict[str, str]] = {
     },
     CLI: {"converge.cli.main": "cli main"},
     FILE: {"converge.extensions.storage.file": "FileStore"},
+    "converge-storage-postgres": {"converge.extensions.storage.postgres": "PostgresStore"},
     SQLITE: {"converge.extensions.storage.sqlite": "SQLiteStore"},
     WEBSOCKET: {"converge.network.transport.websocket": "WebSocketHub WebSocketTransport"},
     LLM: {"converge.extensions.llm": "Budget ChatProvider DecisionRules LLMAgent LLMProvider MemoryWindow"},

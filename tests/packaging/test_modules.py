@@ -25,6 +25,7 @@ PUBLIC = {
     "converge.extensions.otel": ".",
     "converge.extensions.storage": "memory",
     "converge.extensions.storage.file": ".",
+    "converge.extensions.storage.postgres": ".",
     "converge.extensions.storage.sqlite": ".",
     "converge.mcp_server": ".",
     "converge.network": "discovery errors identity_registry network nodes replay_window",

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 _OURS: Final = {
+    ("store", "postgres"): "converge-storage-postgres",
     ("store", "sqlite"): "converge-storage-sqlite",
     ("store", "file"): "converge-storage-file",
     ("transport", "websocket"): "converge-websocket",

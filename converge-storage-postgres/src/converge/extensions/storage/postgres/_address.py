@@ -1,0 +1,82 @@
+"""From a URL to the parameters of a connection, with safe defaults."""
+
+from __future__ import annotations
+
+import os
+import re
+import ssl
+from ipaddress import ip_address
+from pathlib import Path
+from typing import NamedTuple
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict
+
+__all__ = ["Address", "parse"]
+
+_SCHEMA = "converge"
+_SCHEMA_IN_URL = re.compile(r"(?<=[?&])schema=([^&]*)&?")
+_DEFAULTS = {
+    "fallback_application_name": "converge",
+    "target_session_attrs": "read-write",  # of several hosts, the primary
+    "client_encoding": "UTF8",
+    "connect_timeout": "5",
+    "keepalives_idle": "10",  # the listener sends nothing, so only these tell it that the server is gone
+    "keepalives_interval": "5",
+    "keepalives_count": "3",
+}
+
+
+class Address(NamedTuple):
+    """Where a store is. As a text it has no password."""
+
+    parameters: dict[str, str]
+    schema: str
+
+    def __repr__(self) -> str:
+        user, host, port, database = (self.parameters.get(name, "") for name in ("user", "host", "port", "dbname"))
+        query = "" if self.schema == _SCHEMA else f"?schema={self.schema}"
+        return f"postgresql://{user and user + '@'}{host}{port and ':' + port}/{database}{query}"
+
+
+def parse(url: str, password: str | None, schema: str | None) -> Address:
+    """The address in a libpq URL or connection string; a `ValueError` does not quote it, as it may have a password."""
+    if schema is None:
+        schema = found[1] if (found := _SCHEMA_IN_URL.search(url)) else _SCHEMA
+    if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", schema):
+        raise ValueError(f"the schema {schema!r} must be up to 63 lower-case letters, digits and underscores")
+    try:
+        given = {name: str(value) for name, value in conninfo_to_dict(_SCHEMA_IN_URL.sub("", url)).items()}
+    except psycopg.ProgrammingError:
+        given = None
+    # libpq takes the rest of a password with an @ or a / for the host or the database, and would print it.
+    if given is None or any("@" in given.get(name, "") for name in ("host", "port", "dbname")):
+        raise ValueError(
+            "the url is not valid; write postgresql://USER@HOST:PORT/DATABASE?OPTION=VALUE with the options of libpq, "
+            "and percent-encode special characters"
+        )
+    if password is not None:
+        given["password"] = password
+    return Address(_DEFAULTS | _tls_defaults(given) | given, schema)
+
+
+def _tls_defaults(given: dict[str, str]) -> dict[str, str]:
+    """Verify the certificate of a server on another machine. The default of libpq accepts any server."""
+
+    def setting(name: str) -> str:
+        return given.get(name) or os.environ.get(f"PG{name.upper()}", "")
+
+    hosts = (setting("hostaddr") or setting("host")).split(",")
+    if setting("sslmode") or (all(map(_is_local, hosts)) and not setting("service")):  # a service may name any host
+        return {}
+    if setting("sslrootcert") or setting("service") or Path("~/.postgresql/root.crt").expanduser().exists():
+        return {"sslmode": "verify-full"}
+    # The OpenSSL in psycopg's wheel does not know where this system keeps its certificates; Python's does.
+    return {"sslmode": "verify-full", "sslrootcert": ssl.get_default_verify_paths().cafile or "system"}
+
+
+def _is_local(host: str) -> bool:
+    try:
+        return host in ("", "localhost") or host.startswith("/") or ip_address(host).is_loopback
+    except ValueError:  # a name
+        return False

@@ -1,0 +1,42 @@
+"""One real server for all tests here, and a schema for each."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from uuid import uuid4
+
+import psycopg
+import pytest
+from local_postgres import LocalPostgres
+
+from tests.storage_postgres.proxy import Proxy
+
+
+@pytest.fixture(scope="session")
+def server() -> Iterator[LocalPostgres]:
+    # With these settings, a crash loses every commit that did not ask for a flush.
+    with LocalPostgres(synchronous_commit="off", wal_writer_delay="10s") as running:
+        yield running
+
+
+@pytest.fixture
+def schema(server: LocalPostgres) -> Iterator[str]:
+    name = f"test_{uuid4().hex}"
+    yield name
+    execute(server, f"DROP SCHEMA IF EXISTS {name} CASCADE")
+
+
+@pytest.fixture
+def url(server: LocalPostgres, schema: str) -> str:
+    return f"{server.url}?schema={schema}"
+
+
+@pytest.fixture
+def proxy(server: LocalPostgres) -> Iterator[Proxy]:
+    with Proxy(server.port) as running:
+        yield running
+
+
+def execute(server: LocalPostgres, statements: str) -> None:
+    with psycopg.connect(server.url, autocommit=True) as connection:
+        connection.execute(statements)

@@ -1,0 +1,49 @@
+"""The command on PostgreSQL."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+from converge.application._plugins import ConfiguredPlugins
+from converge.application.config import Config
+from converge.coordination.task_manager import TaskManager
+from converge.core.task import Task
+from converge.extensions.storage.postgres import PostgresStore
+from converge.extensions.storage.sqlite import SQLiteStore
+from tests.e2e.conftest import EXAMPLE, Audit
+
+
+def test_two_hosts_share_the_audit_and_end_together(tmp_path: Path) -> None:
+    corpus = Audit(tmp_path, files=30, functions=5).corpus
+    command = [sys.executable, str(EXAMPLE.parent / "cluster" / "two_hosts.py"), str(corpus)]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert "4 of 4 members told" in done.stdout
+    assert "different settings" not in done.stderr
+    assert sum(json.loads((tmp_path / "report.json").read_text())["members"].values()) == 30
+
+
+def test_a_project_moves_from_sqlite_with_its_results_claims_and_open_tasks(url: str, tmp_path: Path) -> None:
+    with SQLiteStore(tmp_path / "old.db") as old:
+        tasks = TaskManager(old)
+        tasks.submit_many([Task("done"), Task("held"), Task("open")])
+        tasks.claim_many("anna", ["done", "held"])
+        tasks.report("anna", "done", 1)
+        subprocess.check_output(
+            [sys.executable, "-m", "converge.cli", "store", "copy", "sqlite:old.db", url], cwd=tmp_path
+        )
+    with PostgresStore(url) as new:
+        tasks = TaskManager(new)
+        assert tasks.wait("done").result == 1
+        assert [task.id for task in tasks.list_pending_tasks()] == ["open"]
+        assert tasks.release_orphans("anna") == ["held"]
+
+
+def test_messages_go_through_the_store_unless_a_transport_is_named() -> None:
+    assert ConfiguredPlugins(Config()).transport_table() == {"use": "local"}
+    assert ConfiguredPlugins(Config(store={"use": "postgres"})).transport_table() == {"use": "store"}
+    named = Config(store={"use": "postgres"}, transport={"use": "local"})
+    assert ConfiguredPlugins(named).transport_table() == {"use": "local"}

@@ -1,0 +1,107 @@
+"""Addresses, passwords, TLS, privileges and formats."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from local_postgres import LocalPostgres
+
+from converge.application._store_names import named_store
+from converge.core.errors import ConvergeError, StoreError
+from converge.extensions.storage.postgres import PostgresStore, _schema
+from converge.extensions.storage.postgres._address import parse
+from converge.plugins import default_manager
+from tests.storage_postgres.conftest import execute
+
+
+@pytest.mark.parametrize(
+    ("address", "environment", "sslmode"),
+    [
+        ("postgresql://db/agents", {}, "verify-full"),
+        ("postgresql://localhost,db/agents", {}, "verify-full"),
+        ("host=localhost hostaddr=192.0.2.1", {}, "verify-full"),
+        ("service=agents", {}, "verify-full"),
+        ("", {"PGHOST": "db"}, "verify-full"),
+        ("postgresql://db/agents?schema=a&sslmode=disable", {}, "disable"),
+        ("postgresql://db/agents", {"PGSSLMODE": "require"}, None),
+        ("postgresql://[::1]/agents", {}, None),
+        ("postgresql:///agents?host=/run/postgresql&schema=a", {}, None),
+    ],
+)
+def test_a_server_on_another_machine_is_verified_unless_told_otherwise(
+    monkeypatch: pytest.MonkeyPatch, address: str, environment: dict[str, str], sslmode: str | None
+) -> None:
+    monkeypatch.setattr("os.environ", environment)
+    assert parse(address, None, None).parameters.get("sslmode") == sslmode
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "postgresql://anna:hunter2@127.0.0.1:1/agents",
+        "postgresql://anna:x@hunter2@127.0.0.1:1/agents",
+        "postgresql://anna:hunter2/x@127.0.0.1:1/agents",
+        "postgresql://anna:hunter2%zz@127.0.0.1:1/agents",
+        "postgres://127.0.0.1:1/agents?password=hunter2&colour=red",
+        "postgresq://anna:hunter2@db/agents",
+        "postgresql+psycopg://anna:hunter2@db/agents",
+        "postgresql:/anna:hunter2@db/agents",
+    ],
+)
+def test_no_error_shows_a_password(address: str) -> None:
+    with pytest.raises(ConvergeError) as caught:
+        named_store(address).open(create=True)
+    assert "hunter2" not in "".join(traceback.format_exception(caught.value))
+
+
+def test_a_user_who_owns_a_schema_connects_with_a_password_and_tls(monkeypatch: pytest.MonkeyPatch) -> None:
+    if not shutil.which("openssl"):
+        pytest.skip("needs openssl to make a certificate")
+    with LocalPostgres() as server:
+        data = server.folder / "data"
+        execute(server, "CREATE USER anna PASSWORD 'hunter2'; CREATE SCHEMA converge AUTHORIZATION anna")
+        url = f"postgresql://anna@localhost:{server.port}/postgres?sslmode=verify-full&sslrootcert={data}/server.crt"
+        with pytest.raises(StoreError, match=r"add \?sslmode=disable"):
+            PostgresStore(url)
+        server.crash()
+        command = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost -keyout server.key -out server.crt"
+        subprocess.run(command.split(), cwd=data, check=True, capture_output=True)
+        shutil.chown(data / "server.key", data.stat().st_uid)
+        (data / "pg_hba.conf").write_text("hostssl all anna 127.0.0.1/32 scram-sha-256\n")
+        server.settings["ssl"] = "on"
+        server.start()
+
+        with pytest.raises(StoreError, match="Set PGPASSWORD"):
+            PostgresStore(url, "wrong")
+        with pytest.raises(StoreError, match="does not match host name"):
+            PostgresStore(url.replace("localhost", "127.0.0.1"), "hunter2")
+        with pytest.raises(StoreError, match="GRANT CREATE"):
+            PostgresStore(url, "hunter2", "another")
+        monkeypatch.setenv("SECRET", "hunter2")
+        store = default_manager().build("store", {"use": "postgres", "url": url, "password": {"env": "SECRET"}})
+        assert isinstance(store, PostgresStore)
+        with store:
+            assert store.put_if_absent("k", 1)
+            assert repr(store) == f"PostgresStore('postgresql://anna@localhost:{server.port}/postgres')"
+
+
+def test_the_schema_of_another_application_is_left_alone(server: LocalPostgres, url: str, schema: str) -> None:
+    execute(server, f"CREATE SCHEMA {schema} CREATE TABLE orders ()")
+    with pytest.raises(StoreError, match="choose an empty schema"):
+        PostgresStore(url)
+
+
+def test_a_store_is_migrated_once_and_then_refused_by_older_versions(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with PostgresStore(url) as store:
+        store.put("k", 1)
+    with monkeypatch.context() as newer, ThreadPoolExecutor(4) as hosts:
+        newer.setattr(_schema, "MIGRATIONS", [*_schema.MIGRATIONS, "CREATE TABLE {schema}.more ()"])
+        for store in hosts.map(PostgresStore, [url] * 4):
+            with store:
+                assert store.get("k") == 1
+    with pytest.raises(StoreError, match=r"format 2.*upgrade converge-storage-postgres"):
+        PostgresStore(url)
