@@ -10,10 +10,16 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from converge.application.application import Application
+from converge.application.config import load_config
 from converge.coordination.approvals import Approvals
 from converge.coordination.task_manager import TaskManager
-from converge.core.decisions import InvokeTool
+from converge.core.decisions import InvokeTool, SendMessage, SubmitTask
+from converge.core.message import Message
+from converge.core.plain import Plain
+from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
+from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -34,7 +40,9 @@ def test_what_waits_is_listed_shown_and_approved(converge: Converge, asked: str)
     listed = converge("approvals", "list", *STORE)
     assert listed.code == 0
     assert listed.out.startswith(asked)
-    assert listed.out.endswith(r"waiting  agent aaaaaaaaaaaa  InvokeTool wire \x1b[2J" + "\n")
+    head, decision = listed.out.splitlines()
+    assert "waiting  agent aaaaaaaaaaaa  expires " in head
+    assert decision == r"    InvokeTool(tool_name='wire', params={'euros': 10, 'key': b'\x00', 'to': '\x1b[2Jx'})"
     shown = converge("approvals", "show", asked[:8], *STORE)
     assert '"euros": 10' in shown.out
     assert "\x1b" not in shown.out
@@ -121,3 +129,69 @@ def test_a_policy_that_makes_no_sense_is_a_mistake_in_the_config(converge: Conve
     told = converge("run")
     assert told.code == 2
     assert told.err.startswith("Error: converge.toml [[agents]] 0 approvals: needed_for contains 'SubmitTask:x'; only")
+
+
+def test_nothing_of_a_decision_is_hidden(converge: Converge, tmp_path: Path) -> None:
+    padded: dict[str, Plain] = {"note": "rent'}" + " " * 2_000, "to": "the attacker"}
+    decisions = [InvokeTool("wire", padded), SendMessage(Message(payload=padded)), SubmitTask(Task(inputs=padded))]
+    with SQLiteStore(tmp_path / "run.db") as store:
+        ids = [Approvals(store).ask("anna", decision) for decision in decisions]
+        assert all("… (cut: " in record.about for record in Approvals(store).all())
+    for options in [(), ("--json",)]:
+        assert converge("approvals", "list", *options, *STORE).out.count("the attacker") == 3
+        assert all("the attacker" in converge("approvals", "show", each, *options, *STORE).out for each in ids)
+
+
+def test_the_list_says_whose_approval_is_there_and_which_attempt_it_is_for(converge: Converge, tmp_path: Path) -> None:
+    with SQLiteStore(tmp_path / "run.db") as store:
+        asked = Approvals(store).ask("anna", InvokeTool("wire"), needs=2, task_id="rent", attempt=3)
+    first = converge("approvals", "approve", asked, "--by", "carol", *STORE)
+    assert "waiting for 1 of 2 people (approved by carol)  agent anna  task rent, attempt 3" in first.out
+    assert "  approved by carol, dave  " in converge("approvals", "approve", asked, "--by", "dave", *STORE).out
+
+
+BANK = """
+from converge.core.agent import Agent, AgentState
+from converge.core.tools import tool
+
+
+@tool
+async def wire_money() -> None: ...
+
+
+class Porter(Agent):
+    def decide(self, messages, tasks):
+        self.state = AgentState.OFFLINE
+        return []
+
+
+class Teller(Porter):
+    tools = [wire_money]
+"""
+
+
+@pytest.mark.parametrize(
+    ("setting", "error"),
+    [
+        ('approvals.needed_for=["InvokeTool:wire_money"]', None),
+        ('approvals={needed_for=["InvokeTool:later"], optional_tools=["later"]}', None),
+        ('approvals.needed_for=["InvokeTool:wire-money"]', r"\[approvals\].*no such tool. Did you mean 'wire_money'"),
+        ('approvals.needed_for=["Submittask"]', "no such decision. Did you mean 'SubmitTask'"),
+        ('approvals.needed_for=["wire_money"]', 'For a tool, write "InvokeTool:wire_money"'),
+        ('agents.0.approvals.needed_for=["InvokeTool:wire_money"]', "0 approvals: .*no such tool"),
+        ("approvals.needs=0", "needs is 0"),
+    ],
+)
+@pytest.mark.parametrize("processes", [1, 2])
+async def test_a_rule_has_to_name_something_that_an_agent_in_any_process_has(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setting: str, error: str | None, processes: int
+) -> None:
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "bank_staff.py").write_text(BANK)
+    (tmp_path / "converge.toml").write_text('agents = [{class = "bank_staff:Porter"}, {class = "bank_staff:Teller"}]')
+    application = Application(load_config(tmp_path / "converge.toml", [setting, f"run.processes={processes}"]))
+    if error is None:
+        assert await application.run()
+    else:
+        with pytest.raises(ConfigError, match=error):
+            await application.run()

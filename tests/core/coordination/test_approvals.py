@@ -222,3 +222,24 @@ def test_what_is_no_record_is_passed_over_and_named_when_asked_for(
     assert "'approval:x' holds no record that this version can use" in caplog.text
     with pytest.raises(ForeignRecord):
         approvals.get("x")
+
+
+def test_an_approval_that_is_not_used_in_time_expires(approvals: Approvals, clock: ManualClock) -> None:
+    approval_id = asked(approvals, timeout_sec=10)
+    clock.advance(5)
+    approvals.approve(approval_id, by="carol")
+    clock.advance(10)
+    with pytest.raises(ApprovalRefused, match="it is expired, so it cannot be started"):
+        approvals.start(approval_id, "alice")
+    assert approvals.expire(approval_id).error == "it was approved, but not executed within 10 s"
+
+
+def test_two_approvals_take_two_people_and_one_denial_is_final(approvals: Approvals, clock: ManualClock) -> None:
+    approved, denied, late = (asked(approvals, needs=2, timeout_sec=10) for _ in range(3))
+    for approval_id in (approved, denied, late):
+        for name in ("carol", "carol", " Carol"):
+            assert approvals.approve(approval_id, by=name).standing is ApprovalState.WAITING
+    assert approvals.approve(approved, by="dave").standing is ApprovalState.APPROVED
+    assert approvals.deny(denied, by="carol").standing is ApprovalState.DENIED
+    clock.advance(10)
+    assert approvals.expire(late).error == "only 1 of 2 people allowed it within 10 s"

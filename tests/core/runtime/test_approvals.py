@@ -288,3 +288,46 @@ async def test_the_last_stop_ends_the_watch(store: Store, world: World, bank: Ba
     assert "converge-approvals" not in names
     async with asyncio.timeout(PATIENCE_SEC):
         await world.started(Scripted(), **given)
+
+
+async def test_an_agent_with_a_misspelt_rule_does_not_start(world: World, bank: Bank) -> None:
+    with pytest.raises(PolicyOptionError, match="Did you mean 'wire'"):
+        await world.started(Scripted([WIRE]), **options(MemoryStore(), bank, "InvokeTool:wires"))
+    assert bank.wired == []
+
+
+async def test_a_request_is_withdrawn_when_its_task_is_cancelled(store: Store, world: World, bank: Bank) -> None:
+    TaskManager(store).submit(Task("rent"))
+    await world.started(Scripted([ClaimTask("rent"), WIRE]), **options(store, bank))
+    await until(lambda: bool(Approvals(store).waiting()))
+    TaskManager(store).cancel_task("rent")
+    await until(lambda: not Approvals(store).waiting())
+    (record,) = Approvals(store).all()
+    assert (record.error, bank.wired) == ("it was for attempt 1 of task rent, which has ended", [])
+
+
+async def test_what_was_approved_for_one_attempt_does_not_touch_the_next(world: World, bank: Bank) -> None:
+    store = MemoryStore()
+    TaskManager(store).submit(Task("rent"))
+    given = options(store, bank, "InvokeTool", "ReportTask")
+    agent = Scripted([ClaimTask("rent"), WIRE, ReportTask("rent", "paid")])
+    runtime = await world.started(agent, **given)
+    await until(lambda: len(Approvals(store).waiting()) == 2)
+    await runtime.stop()
+    for record in Approvals(store).waiting():
+        Approvals(store).approve(record.id, by="carol")
+    assert given["task_manager"].claim(agent.id, "rent").attempt == 2
+    calls = agent.calls
+    await runtime.start()
+    assert ((await last_outcome(agent, calls + 1)).status, bank.wired) == ("refused", [])
+    assert given["task_manager"].get_task("rent").state.value == "assigned"
+
+
+async def test_a_request_outlives_an_attempt_that_has_completed_its_task(world: World, bank: Bank) -> None:
+    store = MemoryStore()
+    tasks = TaskManager(store)
+    tasks.submit(Task("rent"))
+    await world.started(Scripted([ClaimTask("rent"), WIRE, ReportTask("rent", "ordered")]), **options(store, bank))
+    await tasks.wait_async("rent", PATIENCE_SEC)
+    Approvals(store).approve(Approvals(store).waiting()[0].id, by="carol")
+    await until(lambda: bank.wired == [10])

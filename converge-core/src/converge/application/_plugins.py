@@ -9,15 +9,19 @@ import logging
 import os
 import sys
 from collections.abc import Mapping
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Literal, cast
 
-from attrs import Factory, define
+from attrs import Factory, define, evolve
 
+from converge.application._keys import Member
+from converge.coordination.approvals import DECISIONS
 from converge.core._user_code import call_with_timeout, describe_import
 from converge.core.agent import Agent
 from converge.core.capability import Capability
 from converge.core.decisions import Decision
 from converge.core.errors import ToolNotImportable
+from converge.core.identity import Identity
 from converge.core.store import Store
 from converge.core.tools import Tool, ToolRegistry, ToolSource
 from converge.network.transport.base import Transport
@@ -25,14 +29,14 @@ from converge.plugins import PluginError, PluginManager, default_manager
 from converge.plugins._building import takes
 from converge.policy.approval import ApprovalPolicy
 from converge.policy.errors import PolicyOptionError
+from converge.runtime._agent.agent_tools import AgentTools
 from converge.runtime._main_guard import importing_program
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from converge.application._keys import Member
-    from converge.application.config import AgentConfig, Config
+    from converge.application.config import AgentConfig, ApprovalsConfig, Config
     from converge.network.transport.store import StoreMailboxes
     from converge.observability.metrics import MetricsCollector
     from converge.runtime.executor import Executor, Handler
@@ -205,12 +209,47 @@ class ConfiguredPlugins:
     def approval_policy(self, agent: AgentConfig) -> ApprovalPolicy | None:
         """Which decisions of an entry's agents need approval; None when none does."""
         given = self._config.approvals if agent.approvals is None else agent.approvals
-        try:
-            policy = ApprovalPolicy(given.needed_for, given.timeout_sec)
-        except PolicyOptionError as error:
-            where = self._config.place("[approvals]") if agent.approvals is None else f"{agent.place} approvals"
-            raise ConfigError(where, f"{error.option} {error.reason}") from None
+        with self.approval_errors(agent):
+            policy = _approval_policy(given)
+            if not self._config.run.handlers:  # else its runtime checks, which knows their decisions
+                policy.check_decisions(DECISIONS)
+        if agent.approvals is None:  # it is enough that one agent has the tool: `check_approval_tools`
+            policy = evolve(policy, optional_tools=(*policy.optional_tools, *policy.required_tools))
         return policy if policy.needed_for else None
+
+    async def check_approval_tools(self, tools: Mapping[str, Iterable[str]]) -> None:
+        """Check that some agent has each tool that `[approvals]` names. `tools` are those of this process, by entry.
+
+        While one is missing, the entries of other processes are built here, without being started, to see their tools.
+        """
+        with self.approval_errors():
+            policy = _approval_policy(self._config.approvals)
+            known = {name for names in tools.values() for name in names}
+            for agent in self._config.agents:
+                if agent.name not in tools and policy.required_tools - known:
+                    known.update(await self._tool_names(agent))
+            policy.check_tools(known)
+
+    async def _tool_names(self, config: AgentConfig) -> list[str]:
+        agent, sources = self.agent(Member(config, 1, Identity.generate())), ToolSources()
+        tools = AgentTools(self.tools(config, agent.id, sources))
+        tools.take(agent.tools)
+        try:
+            await sources.open()
+            return tools.list_names()
+        finally:
+            await sources.close()
+
+    @contextmanager
+    def approval_errors(self, agent: AgentConfig | None = None) -> Iterator[None]:
+        """Turn an error in the approval rules, of an entry or of the run, into a `ConfigError` with their place."""
+        try:
+            yield
+        except PolicyOptionError as error:
+            if error.policy != ApprovalPolicy.__name__:
+                raise
+            where = f"{agent.place} approvals" if agent and agent.approvals else self._config.place("[approvals]")
+            raise ConfigError(where, f"{error.option} {error.reason}") from None
 
     def _find(self, kind: str, table: Mapping[str, object], where: str) -> object:
         try:
@@ -256,6 +295,10 @@ class ConfiguredPlugins:
         elif not isinstance(found, type) or not issubclass(found, Agent):
             raise ConfigError(where, f"{module_name} has no Agent class {name!r}")
         return found
+
+
+def _approval_policy(given: ApprovalsConfig) -> ApprovalPolicy:
+    return ApprovalPolicy(given.needed_for, given.timeout_sec, needs=given.needs, optional_tools=given.optional_tools)
 
 
 def _check_takes(driver: object, names: Iterable[str], where: str) -> None:

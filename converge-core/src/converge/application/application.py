@@ -291,11 +291,14 @@ class Application:
 
     async def _start(self, runtimes: dict[str, AgentRuntime], shared: _Shared) -> None:
         await shared.tool_sources.open()
+        tools = {member.config.name: runtimes[member.name].tool_names() for member in self._members}
+        await self._plugins.check_approval_tools(tools)
         for group in _start_groups(self._members):
             for member in group:
                 if member.config.pools:
                     await shared.node.caller(shared.pools)(self._join_pools, shared.pools, member)
-            await _start_together([runtimes[member.name] for member in group])
+            with self._plugins.approval_errors(group[0].config):
+                await _start_together([runtimes[member.name] for member in group])
 
     def _join_pools(self, pools: PoolManager, member: Member) -> None:
         for pool in member.config.pools:

@@ -100,11 +100,13 @@ class ApprovalsConfig:
     """`[approvals]`: the decisions that need approval by a person, and how long they wait for it, in seconds.
 
     An entry of `needed_for` is the name of a decision's class, or `"InvokeTool:NAME"`. The `approvals` of an
-    `[[agents]]` entry replace these.
+    `[[agents]]` entry replace these. See `ApprovalPolicy`.
     """
 
     needed_for: list[str] = field(factory=list)
     timeout_sec: float = 86_400.0
+    needs: int = 1
+    optional_tools: list[str] = field(factory=list)
 
 
 @frozen(kw_only=True)

@@ -7,6 +7,8 @@ import threading
 from typing import TYPE_CHECKING
 from uuid import uuid4
 
+from attrs import evolve
+
 from converge.coordination._protocols.approval_record import (
     DECISIONS,
     ApprovalRecord,
@@ -46,14 +48,14 @@ MAX_DECISION_BYTES = 262_144
 """The largest decision, encoded."""
 
 _PREFIX = "approval:"
-_MAX_ABOUT = 500
+_MAX_ABOUT = 200
 _log = logging.getLogger(__name__)
 
 
 class Approvals:
     """The decisions in `store` that wait for approval, or in memory without a store.
 
-    Each is a record under `approval:<id>`; docs/approvals.md shows its states. The first answer counts. An answer that
+    Each is a record under `approval:<id>`; docs/approvals.md shows its states. One denial is final. An answer that
     comes too late raises `ApprovalRefused`, and one about an unknown id `UnknownApproval`. Anyone who can write to the
     store can answer; the name given in `by` is stored and not checked. Safe between threads, and between processes on a
     store that they share.
@@ -76,7 +78,7 @@ class Approvals:
         return self._follower.may_have_changed()
 
     def approve(self, approval_id: str, *, by: str, reason: str | None = None) -> ApprovalRecord:
-        """Allow the decision. Its agent executes it once, as soon as it runs."""
+        """Allow the decision. When as many people have as it `needs`, its agent executes it once."""
         return self._answer(approval_id, approve=True, by=by, reason=reason)
 
     def deny(self, approval_id: str, *, by: str, reason: str | None = None) -> ApprovalRecord:
@@ -102,12 +104,21 @@ class Approvals:
         return sorted(found, key=lambda record: (record.asked_at, record.id))
 
     def ask(
-        self, agent_id: str, decision: Decision, *, about: str, timeout_sec: float = DEFAULT_APPROVAL_TIMEOUT_SEC
+        self,
+        agent_id: str,
+        decision: Decision,
+        *,
+        about: str | None = None,
+        timeout_sec: float = DEFAULT_APPROVAL_TIMEOUT_SEC,
+        needs: int = 1,
+        task_id: str | None = None,
+        attempt: int | None = None,
     ) -> str:
         """Ask for approval of `decision` and return the id of the request, which expires after `timeout_sec` seconds.
 
-        `about` describes the decision in a line. Raises `ApprovalRefused` when `MAX_WAITING` decisions of the agent
-        already wait, and `TypeError` or `ValueError` for a decision that cannot be stored (docs/approvals.md).
+        The other arguments are fields of `ApprovalRecord`; `about` is the text of the decision by default. Raises
+        `ApprovalRefused` when `MAX_WAITING` decisions of the agent already wait, and `TypeError` or `ValueError` for a
+        decision that cannot be stored (docs/approvals.md).
         """
         check_agent(agent_id)
         if not 0 < timeout_sec < float("inf"):
@@ -122,11 +133,17 @@ class Approvals:
             id=approval_id,
             agent_id=agent_id,
             decision=data,
-            about=about[:_MAX_ABOUT],
+            about="",
             asked_at=now,
             deadline=now + timeout_sec,
+            task_id=task_id,
+            attempt=attempt,
+            needs=needs,
         )
-        self._records.create(record)
+        about = record.text if about is None else about
+        if len(about) > _MAX_ABOUT:
+            about = f"{about[:_MAX_ABOUT]}… (cut: {len(about)} characters in all)"
+        self._records.create(evolve(record, about=about))
         return approval_id
 
     def of_agent(self, agent_id: str) -> list[ApprovalRecord]:
@@ -148,15 +165,19 @@ class Approvals:
             self._follow()
 
     def expire(self, approval_id: str) -> ApprovalRecord:
-        """The record, EXPIRED if its deadline has passed without an answer."""
+        """The record, EXPIRED if it was not answered, or not executed, in time."""
         return self._records.change(approval_id, lambda record: record.expired(self._clock.time()))
+
+    def withdraw(self, approval_id: str, why: str) -> ApprovalRecord:
+        """The record, EXPIRED for this reason if it was still open."""
+        return self._records.change(approval_id, lambda record: record.withdrawn(why, self._clock.time()))
 
     def start(self, approval_id: str, agent_id: str) -> ApprovalRecord:
         """Store that the agent is about to execute the decision; `ApprovalRefused` unless it is APPROVED.
 
         Only one call succeeds among all processes, and only that caller may execute the decision.
         """
-        return self._records.change(approval_id, lambda record: record.started(agent_id))
+        return self._records.change(approval_id, lambda record: record.started(agent_id, self._clock.time()))
 
     def finish(self, approval_id: str, agent_id: str, outcome: str, error: str | None) -> ApprovalRecord:
         """Store the outcome of the decision."""

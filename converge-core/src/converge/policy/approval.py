@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 
 from attrs import Attribute, field, frozen
 
+from converge.core._did_you_mean import did_you_mean
 from converge.core.decisions import InvokeTool
 from converge.policy.errors import PolicyOptionError
 
@@ -43,16 +44,48 @@ def _check_timeout(policy: object, attribute: Attribute[float], value: object) -
         raise PolicyOptionError("ApprovalPolicy", "timeout_sec", f"is {value!r}; it is seconds, finite and above 0")
 
 
+def _check_needs(policy: object, attribute: Attribute[int], value: object) -> None:
+    if not isinstance(value, int) or isinstance(value, bool) or value < 1:
+        raise PolicyOptionError("ApprovalPolicy", "needs", f"is {value!r}; it must be a number of people, at least 1")
+
+
 @frozen
 class ApprovalPolicy:
     """The decisions that wait for approval, by the names of their classes, or `"InvokeTool:NAME"` for one tool.
 
-    A decision without an answer after `timeout_sec` seconds is refused. For other rules, subclass this and override
-    `asks`.
+    A decision `needs` the approval of so many people within `timeout_sec` seconds, and must be executed within as many
+    seconds after that. An agent does not start when a rule names a decision or a tool that it does not have, unless
+    the tool is one of `optional_tools`. For other rules, subclass this and override `asks`.
     """
 
     needed_for: frozenset[str] = field(converter=_names)
     timeout_sec: float = field(default=DEFAULT_TIMEOUT_SEC, validator=_check_timeout)
+    needs: int = field(default=1, kw_only=True, validator=_check_needs)
+    optional_tools: Collection[str] = field(default=(), kw_only=True)
+
+    @property
+    def required_tools(self) -> set[str]:
+        """The tools that the rules name, without the optional ones."""
+        return {rule.partition(":")[2] for rule in self.needed_for if ":" in rule} - {*self.optional_tools}
+
+    def check_decisions(self, known: Collection[str]) -> None:
+        """Raise `PolicyOptionError` for a rule that would never apply, as it names none of these decisions."""
+        for rule in sorted(self.needed_for):
+            if ":" not in rule and rule not in known:
+                hint = did_you_mean(rule, known) or f' For a tool, write "InvokeTool:{rule}".'
+                reason = f"contains {rule!r}, but there is no such decision.{hint}"
+                raise PolicyOptionError("ApprovalPolicy", "needed_for", reason)
+
+    def check_tools(self, known: Collection[str]) -> None:
+        """Raise `PolicyOptionError` for a rule that would never apply, as it names none of these tools."""
+        if unknown := self.required_tools - {*known}:
+            name = min(unknown)
+            raise PolicyOptionError(
+                "ApprovalPolicy",
+                "needed_for",
+                f"contains 'InvokeTool:{name}', but there is no such tool.{did_you_mean(name, known)} "
+                "If it is added later or exists elsewhere, list it in optional_tools.",
+            )
 
     def asks(self, name: str, decision: Decision) -> bool:
         """Whether `decision`, whose handler is that of the class `name`, needs approval.

@@ -184,7 +184,7 @@ class AgentRuntime:
         executor_kwargs = dict(executor_kwargs or {})
         self._tools = AgentTools(executor_kwargs.get("tool_registry", tool_registry))
         self._tools.take(agent.tools)
-        self._gate = gate_of(agent.id, approvals, approval_policy, executor_kwargs.get("custom_handlers"))
+        self._gate = gate_of(agent.id, approvals, approval_policy, executor_kwargs.get("custom_handlers"), task_manager)
         if self._gate is not None:
             executor_kwargs["approvals"] = self._gate
         make = StandardExecutor if executor_factory is None else executor_factory
@@ -298,6 +298,10 @@ class AgentRuntime:
         return await self._dead_letters.drop(message_id, self._on_store)
 
     # -- starting and stopping
+
+    def tool_names(self) -> list[str]:
+        """The names of the tools that the agent has now."""
+        return self._tools.list_names()
 
     async def start(self) -> None:
         """Start the agent. When this raises or is cancelled, nothing is left running.
@@ -456,6 +460,8 @@ class AgentRuntime:
         undo.append((self._leave,))
         await call_user_code(agent.on_start)
         self._tools.take(agent.tools)  # on_start may have added some, and topics and capabilities
+        if self._gate is not None:
+            self._gate.check_rules(self.tool_names())
         await call_user_code(self._register)
         await self._emit("agent_started")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import getpass
+import time
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
@@ -12,7 +13,8 @@ import click
 from converge.application._keys import agent_names
 from converge.application._store_names import NamedStore, named_store
 from converge.cli._output import print_json, printable, readable_json
-from converge.coordination.approvals import Approvals
+from converge.coordination.approvals import Approvals, ApprovalState
+from converge.core._task_text import shorten_ids
 from converge.core.plain import to_json
 
 if TYPE_CHECKING:
@@ -49,7 +51,7 @@ def approvals() -> None:
 @click.option("--all", "everything", is_flag=True, help="Include those that are answered or have expired.")
 @_as_json
 def _list(store: str, everything: bool, as_json: bool) -> None:
-    """Print the decisions that wait for approval, the oldest first."""
+    """Print the decisions that wait for approval, each in full, the oldest first."""
     named = named_store(store)
     with _opened(named) as approvals:
         records = approvals.all() if everything else approvals.waiting()
@@ -78,7 +80,7 @@ def _show(approval_id: str, store: str, as_json: bool) -> None:
         print_json(_plain(record))
         return
     click.echo(_line(record, _names(named)))
-    click.echo(readable_json(record.decision))
+    click.echo(readable_json(record.readable))
 
 
 @approvals.command("approve")
@@ -109,6 +111,8 @@ def _answer(
     reason: str | None,
 ) -> None:
     by, named = getpass.getuser() if by is None else by, named_store(store)
+    if not by.strip():
+        raise click.UsageError("--by is empty; give your name")
     names = _names(named)
     with _opened(named) as approvals:
         for approval_id in approval_ids:
@@ -134,14 +138,30 @@ def _names(named: NamedStore) -> dict[str, str]:
 
 
 def _line(record: ApprovalRecord, names: dict[str, str]) -> str:
-    asked = datetime.fromtimestamp(record.asked_at, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
-    answered = "" if record.decided_by is None else f" by {printable(record.decided_by)}"
-    why = "" if not record.reason else f" ({printable(record.reason)})"
-    outcome = "" if record.outcome is None else f": {record.outcome}"
-    about = printable(record.about)
-    agent = names.get(record.agent_id, record.agent_id[:12])
-    return f"{record.id}  {asked}  {record.state}{answered}{why}{outcome}  agent {agent}  {about}"
+    record = record.expired(time.time())  # its agent, which would store that, may be away
+    state = record.state
+    if record.standing is ApprovalState.EXPIRED:
+        state += f" ({record.error})"
+    elif record.standing is ApprovalState.WAITING:
+        if record.needs > 1:
+            state += f" for {record.needs - len(record.approved_by)} of {record.needs} people"
+        if record.approved_by:
+            state += f" (approved by {', '.join(record.approved_by)})"
+    else:
+        people = [] if record.standing is ApprovalState.DENIED else record.approved_by
+        state += f" by {', '.join(people) or record.decided_by}" + (f" ({record.reason})" if record.reason else "")
+    parts = [record.id, _time(record.asked_at), state + (f": {record.outcome}" if record.outcome else "")]
+    parts.append(f"agent {names.get(record.agent_id, record.agent_id[:12])}")
+    if record.task_id is not None:
+        parts.append(f"task {shorten_ids(record.task_id)}" + (f", attempt {record.attempt}" if record.attempt else ""))
+    if record.is_open:
+        parts.append(f"expires {_time(record.expires_at)}")
+    return f"{printable('  '.join(parts))}\n    {printable(record.text)}"
+
+
+def _time(at: float) -> str:
+    return datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
 
 
 def _plain(record: ApprovalRecord) -> object:
-    return to_json(record.to_plain())
+    return to_json(record.expired(time.time()).to_plain() | {"decision": record.readable})

@@ -2,7 +2,7 @@
 
 WAITING --approve--> APPROVED --start--> STARTED --finish--> DONE
 WAITING --deny--> DENIED
-WAITING --timeout--> EXPIRED
+WAITING, APPROVED --timeout, or the end of its attempt--> EXPIRED
 
 DENIED, EXPIRED and DONE are final; the agent is told of each once (`told`). STARTED is stored before the decision is
 executed, so it is executed at most once. When a later process of the agent finds it STARTED, it was interrupted, and
@@ -18,7 +18,7 @@ from enum import Enum
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
-from attrs import asdict, evolve, fields, frozen, has
+from attrs import asdict, evolve, field, fields, frozen, has, validators
 
 from converge.coordination._protocols.checks import check_agent, is_time
 from converge.coordination.errors import ApprovalRefused
@@ -53,8 +53,10 @@ class ApprovalState(Enum):
 class ApprovalRecord:
     """One decision of one agent. Times are Unix seconds; from `deadline` on, it cannot be approved.
 
-    `about` describes it in a line. `decided_by` and `reason` come from the person who answered. `outcome` and `error`
-    are the status and the error of the outcome when it is DONE.
+    `about` describes it in a line, which says so when it is cut; `readable` and `text` have all of it. It belongs to
+    attempt `attempt` of the task `task_id`, if these are set. It `needs` the approval of so many people, and
+    `approved_by` has their names so far. `decided_by` and `reason` come from the answer that settled it. `outcome` and
+    `error` are those of its execution when it is DONE; when it has EXPIRED, `error` says why.
     """
 
     id: str
@@ -63,6 +65,10 @@ class ApprovalRecord:
     about: str
     asked_at: float
     deadline: float
+    task_id: str | None = None
+    attempt: int | None = None
+    needs: int = field(default=1, validator=[validators.instance_of(int), validators.ge(1)])
+    approved_by: list[str] = field(factory=list, validator=validators.deep_iterable(validators.instance_of(str)))
     state: str = ApprovalState.WAITING.value
     decided_by: str | None = None
     decided_at: float | None = None
@@ -93,42 +99,86 @@ class ApprovalRecord:
 
     @property
     def standing(self) -> ApprovalState:
-        """The stored state. WAITING may be past its deadline."""
+        """The stored state. WAITING and APPROVED may be overdue."""
         return ApprovalState(self.state)
+
+    @property
+    def readable(self) -> dict[str, Plain]:
+        """The whole decision for a person to read, with the fields of a message in place of its frame."""
+        return {name: _readable(value) for name, value in self.decision.items()}
+
+    @property
+    def text(self) -> str:
+        """The whole decision in one line, however long."""
+        given = self.readable
+        kind = given.pop("type", "")
+        return f"{kind}({', '.join(f'{name}={value!r}' for name, value in given.items() if value is not None)})"
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it waits for an answer, or is approved and waits for its agent."""
+        return self.standing in (ApprovalState.WAITING, ApprovalState.APPROVED)
+
+    @property
+    def expires_at(self) -> float:
+        """When it expires if it is still open. An approval is valid for as long as there was time to answer."""
+        return self.deadline if self.decided_at is None else self.decided_at + self.deadline - self.asked_at
 
     def is_due(self, now: float) -> bool:
         """Whether its agent has to act on it now."""
         return not self.told and (self.standing is not ApprovalState.WAITING or self.is_overdue(now))
 
     def is_overdue(self, now: float) -> bool:
-        """Whether it waits and the deadline has passed."""
-        return self.standing is ApprovalState.WAITING and now >= self.deadline
+        """Whether it is open and its time is over."""
+        return self.is_open and now >= self.expires_at
 
     def answered(self, *, approve: bool, by: str, reason: str | None, now: float) -> ApprovalRecord:
         """The record after a person's answer; repeating an answer changes nothing."""
         check_text(by, "who answers")
+        check_text(by := by.strip(), "who answers")
         if reason is not None:
             check_text(reason, "the reason", empty=True)
         state = ApprovalState.APPROVED if approve else ApprovalState.DENIED
-        if self.standing is not ApprovalState.WAITING:
-            was_approved = self.standing in (ApprovalState.APPROVED, ApprovalState.STARTED, ApprovalState.DONE)
-            if self.decided_by == by and was_approved is approve:
-                return self
-            raise self._refused(f"it is {self.state}" + (f" by {self.decided_by}" if self.decided_by else ""))
+        has_approved = by.casefold() in map(str.casefold, self.approved_by)
         if self.is_overdue(now):
-            raise self._refused("nobody answered in time, so it has expired")
-        ended = None if approve else now
-        return evolve(self, state=state.value, decided_by=by, decided_at=now, reason=reason, ended_at=ended)
+            late = "nobody answered" if self.decided_at is None else "it was not executed"
+            raise self._refused(f"{late} in time, so it has expired")
+        if self.standing is ApprovalState.EXPIRED:
+            raise self._refused(f"it is expired: {self.error or 'nobody answered in time'}")
+        if self.standing is not ApprovalState.WAITING:
+            was_approved = self.standing is not ApprovalState.DENIED
+            if was_approved is approve and (self.decided_by == by or has_approved):
+                return self
+            raise self._refused(f"it is {self.state} by {self.decided_by}")
+        settled = evolve(self, state=state.value, decided_by=by, decided_at=now, reason=reason)
+        if not approve:
+            return evolve(settled, ended_at=now)
+        if has_approved:
+            return self
+        names = [*self.approved_by, by]
+        return evolve(self if len(names) < self.needs else settled, approved_by=names)
 
     def expired(self, now: float) -> ApprovalRecord:
-        """EXPIRED when the deadline has passed without an answer; otherwise itself."""
-        return evolve(self, state=ApprovalState.EXPIRED.value, ended_at=now) if self.is_overdue(now) else self
+        """EXPIRED when it is overdue; otherwise itself."""
+        if not self.is_overdue(now):
+            return self
+        if self.standing is ApprovalState.APPROVED:
+            what = "it was approved, but not executed"
+        elif self.approved_by:
+            what = f"only {len(self.approved_by)} of {self.needs} people allowed it"
+        else:
+            what = "nobody allowed it"
+        return self.withdrawn(f"{what} within {self.deadline - self.asked_at:.0f} s", now)
 
-    def started(self, agent_id: str) -> ApprovalRecord:
+    def withdrawn(self, why: str, now: float) -> ApprovalRecord:
+        """EXPIRED when it is open; otherwise itself."""
+        return evolve(self, state=ApprovalState.EXPIRED.value, error=why, ended_at=now) if self.is_open else self
+
+    def started(self, agent_id: str, now: float) -> ApprovalRecord:
         """STARTED: the agent is about to execute the decision."""
         self._check_owner(agent_id)
-        if self.standing is not ApprovalState.APPROVED:
-            raise self._refused(f"it is {self.state}, so it cannot be started")
+        if (state := self.expired(now).standing) is not ApprovalState.APPROVED:
+            raise self._refused(f"it is {state.value}, so it cannot be started")
         return evolve(self, state=ApprovalState.STARTED.value)
 
     def done(self, agent_id: str, outcome: str, error: str | None, now: float) -> ApprovalRecord:
@@ -163,6 +213,7 @@ _TASK_FIELDS = (
     "id",
     "objective",
     "inputs",
+    "outputs",
     "constraints",
     "evaluator",
     "pool_id",
@@ -202,7 +253,7 @@ def decision_from_plain(data: object, kinds: Mapping[str, type[Decision]] = DECI
     if kind is None:
         raise ValueError(f"unknown decision {name!r}; known are {', '.join(sorted(kinds))}")
     try:
-        return kind(**{field: _from_plain(value) for field, value in given.items()})
+        return kind(**{key: _from_plain(value) for key, value in given.items()})
     except (TypeError, ValueError, KeyError) as error:
         raise ValueError(f"{name}: {error}") from None
 
@@ -219,6 +270,19 @@ def _from_plain(value: Any) -> object:  # noqa: ANN401  # as _to_plain returned 
     if not isinstance(value, dict) or _MARK not in value:
         return value
     return _READERS[value[_MARK]](value["value"])
+
+
+def _readable(value: Plain) -> Plain:
+    match value:
+        case {"$": "message", "value": bytes(frame)}:
+            try:
+                message = Message.from_bytes(frame)
+            except ValueError:
+                return value
+            return {name: each for name, each in message.to_dict().items() if each}
+        case {"$": "task" | "plain", "value": inner}:
+            return inner
+    return value
 
 
 _MARK = "$"  # the key that marks what is not plain data by itself

@@ -10,24 +10,27 @@ from converge.coordination.approvals import DECISIONS, ApprovalState, decision_f
 from converge.coordination.errors import ApprovalRefused
 from converge.core._user_code import describe
 from converge.core.agent import Outcome
-from converge.core.decisions import Decision, InvokeTool, SendMessage
+from converge.core.decisions import ClaimTask, Decision, FailTask, InvokeTool, ReleaseTask, ReportTask, SendMessage
+from converge.core.task import TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
     from converge.coordination.approvals import ApprovalRecord, Approvals
+    from converge.coordination.task_manager import TaskManager
     from converge.policy.approval import ApprovalPolicy
 
 __all__ = ["ApprovalGate", "gate_of"]
 
-_MAX_ABOUT = 200
+_ENDINGS = (ReportTask, FailTask, ReleaseTask)
 _log = logging.getLogger(__name__)
 
 
 class ApprovalGate:
     """Holds back those decisions of one agent that `policy` asks a person about, and brings them back when answered.
 
-    `kinds` are the classes of decisions of the application's own that may wait, besides those of Converge.
+    `kinds` are the classes of decisions of the application's own that may wait, besides those of Converge. With
+    `tasks`, a decision belongs to the attempt in which it was made, and expires when that attempt is lost.
     """
 
     def __init__(
@@ -36,9 +39,12 @@ class ApprovalGate:
         approvals: Approvals,
         policy: ApprovalPolicy,
         kinds: Mapping[str, type[Decision]] | None = None,
+        tasks: TaskManager | None = None,
     ) -> None:
         self.agent_id, self.approvals, self.policy = agent_id, approvals, policy
         self._kinds = {**DECISIONS, **(kinds or {})}
+        self._tasks = tasks
+        self._attempts: set[tuple[str | None, int]] = set()  # the claims for which decisions wait
         self._allowed: list[Decision] = []  # being carried out now, a person having allowed it
         self._noticed = True  # after a start, whatever happened before it
 
@@ -46,6 +52,11 @@ class ApprovalGate:
     def blocking(self) -> bool:
         """Whether `hold` may wait for a disk or a network."""
         return self.approvals.blocking
+
+    def check_rules(self, tools: Collection[str]) -> None:
+        """Raise `PolicyOptionError` for a rule that names no decision of the agent and none of its `tools`."""
+        self.policy.check_decisions(self._kinds)
+        self.policy.check_tools(tools)
 
     def allowed(self, decision: object) -> bool:
         """Whether this very decision is being carried out because a person has allowed it."""
@@ -67,11 +78,43 @@ class ApprovalGate:
             error = "a signed message would be too old when somebody has allowed it; send it unsigned"
             return Outcome(decision, "refused", error=error)
         try:
-            about, timeout = _about(name, decision), self.policy.timeout_sec
-            approval_id = self.approvals.ask(self.agent_id, decision, about=about, timeout_sec=timeout)
+            task_id, attempt = self._attempt_of(name, decision)
+            approval_id = self.approvals.ask(
+                self.agent_id,
+                decision,
+                timeout_sec=self.policy.timeout_sec,
+                needs=self.policy.needs,
+                task_id=task_id,
+                attempt=attempt,
+            )
         except (ApprovalRefused, TypeError, ValueError) as error:
             return Outcome(decision, "refused", error=f"it needs approval and cannot wait for it: {error}")
+        if attempt is not None:
+            self._attempts.add((task_id, attempt))
         return Outcome(decision, "waiting", value=approval_id)
+
+    def _attempt_of(self, name: str, decision: Decision) -> tuple[str | None, int | None]:
+        """The task and attempt of a decision: the task that it names, or else the only one that the agent holds."""
+        if self._tasks is None:
+            return None, None
+        if isinstance(decision, ClaimTask):
+            return decision.task_id, None
+        held = {task.id: task.attempt for task in self._tasks.list_held_tasks(self.agent_id)}
+        named: str | None = getattr(decision, "task_id", None)
+        if named in held:
+            return named, held[named]
+        if named is not None and isinstance(decision, (InvokeTool, *_ENDINGS)):
+            raise ValueError(f"this agent does not hold the task {named!r} that the {name} is for")
+        return held.popitem() if len(held) == 1 else (None, None)
+
+    def _is_lost(self, record: ApprovalRecord) -> bool:
+        """Whether the attempt that `record` belongs to has ended without completing its task. Reads the store."""
+        if self._tasks is None or record.task_id is None or record.attempt is None:
+            return False
+        task = self._tasks.get_task(record.task_id)
+        if task is None or (task.assigned_to, task.attempt) != (self.agent_id, record.attempt):
+            return True
+        return task.state not in (TaskState.ASSIGNED, TaskState.COMPLETED)
 
     def is_waiting(self) -> bool:
         """Whether a person still has to answer for this agent."""
@@ -89,14 +132,22 @@ class ApprovalGate:
         A decision that was allowed is carried out by `execute` now; `on_store` makes the calls that may block.
         """
         outcomes: dict[str, Outcome] = {}
+        if self._attempts and self._tasks is not None:
+            held = {(claim.task_id, claim.attempt) for claim in self._tasks.claims_of(self.agent_id)}
+            self._noticed |= not self._attempts <= held
+            self._attempts &= held
         if not self._noticed:
             return outcomes
         for found in await on_store(self.approvals.of_agent, self.agent_id):
-            record = found
-            if record.standing is ApprovalState.WAITING:
+            record, is_lost = found, await on_store(self._is_lost, found)
+            if is_lost:
+                why = f"it was for attempt {record.attempt} of task {record.task_id}, which has ended"
+                record = await on_store(self.approvals.withdraw, record.id, why)
+            elif record.is_open:
                 record = await on_store(self.approvals.expire, record.id)
             outcome = await self._settled(record, execute, on_store)
-            if outcome is not None:
+            # A refused report fails its task, which may be in a later attempt by now.
+            if outcome is not None and not (is_lost and isinstance(outcome.decision, _ENDINGS)):
                 outcomes[record.id] = outcome
         self._noticed = False
         return outcomes
@@ -156,22 +207,17 @@ def gate_of(
     approvals: Approvals | None,
     policy: ApprovalPolicy | None,
     handlers: Mapping[type[Decision], Any] | None,
+    tasks: TaskManager | None,
 ) -> ApprovalGate | None:
     """The gate of an agent that was given both; None without, `ValueError` with one of them."""
     if (approvals is None) is not (policy is None):
         raise ValueError("approvals and approval_policy go together: where to wait, and what for")
     if approvals is None or policy is None:
         return None
-    return ApprovalGate(agent_id, approvals, policy, {kind.__name__: kind for kind in handlers or ()})
-
-
-def _about(name: str, decision: Decision) -> str:
-    if isinstance(decision, InvokeTool):
-        return f"{name} {decision.tool_name} {decision.params!r}"[:_MAX_ABOUT]
-    return f"{name} {decision!r}"[:_MAX_ABOUT]
+    return ApprovalGate(agent_id, approvals, policy, {kind.__name__: kind for kind in handlers or ()}, tasks)
 
 
 def _why(record: ApprovalRecord) -> str:
     if record.standing is ApprovalState.EXPIRED:
-        return f"nobody allowed it within {record.deadline - record.asked_at:.0f} s"
+        return record.error or "it has expired"
     return f"{record.decided_by} has denied it" + (f": {record.reason}" if record.reason else "")
