@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 __all__ = ["SQLiteOptions", "SQLiteStore"]
 
 _ROW = "SELECT version, crc, value FROM kv WHERE key = ?"
+_ROWS = "SELECT key, version, crc, value FROM kv WHERE key IN (?{})"
 _VERSIONS = "SELECT key, version FROM kv WHERE key IN (?{}) AND value IS NOT NULL"
 _ASKED_AT_ONCE = 500
 _KEYS = "SELECT key FROM kv WHERE key >= ? AND key < ? AND value IS NOT NULL ORDER BY key"
@@ -100,17 +101,29 @@ class SQLiteStore(VersionedStore):
         value, version = decode(str(self._database.path), key, rows[0])
         return None if value is DELETED else (value, version)
 
+    def get_many(self, keys: Iterable[str]) -> dict[str, tuple[Plain, int]]:
+        found: dict[str, tuple[Plain, int]] = {}
+        place = str(self._database.path)
+        for raw, *row in self._select(_ROWS, keys):
+            key = self._text(raw)
+            value, version = decode(place, key, row)
+            if value is not DELETED:
+                found[key] = value, version
+        return found
+
     def versions_of(self, keys: Iterable[str]) -> dict[str, int]:
-        raw = [check_key(key).encode() for key in keys]
         found: dict[str, int] = {}
+        for key, version in self._select(_VERSIONS, keys):
+            if not isinstance(version, int):
+                raise StoreCorruption(self._text(key), str(self._database.path), "a column has the wrong type")
+            found[self._text(key)] = version
+        return found
+
+    def _select(self, statement: str, keys: Iterable[str]) -> Iterator[tuple[SQLiteValue, ...]]:
+        raw = [check_key(key).encode() for key in keys]
         for start in range(0, len(raw), _ASKED_AT_ONCE):
             some = raw[start : start + _ASKED_AT_ONCE]
-            rows = self._database.read(_VERSIONS.format(", ?" * (len(some) - 1)), tuple(some))
-            for key, version in rows:
-                if not isinstance(version, int):
-                    raise StoreCorruption(self._text(key), str(self._database.path), "a column has the wrong type")
-                found[self._text(key)] = version
-        return found
+            yield from self._database.read(statement.format(", ?" * (len(some) - 1)), tuple(some))
 
     def compare_and_set(self, key: str, value: Plain, expected: int) -> int:
         packed = pack(value)
