@@ -11,7 +11,6 @@ import asyncio
 import errno
 import logging
 import math
-import re
 import threading
 from collections import Counter
 from contextlib import nullcontext, suppress
@@ -27,7 +26,7 @@ from converge.coordination._tasks.cache import (
     TimedTask,
     is_same_lease,
 )
-from converge.coordination._tasks.record import Claim, FailedAttempt, TaskEvent, TaskRecord
+from converge.coordination._tasks.record import Claim, FailedAttempt, TaskEvent, TaskRecord, retry_id
 from converge.coordination._tasks.store import TaskStore
 from converge.coordination.errors import ClaimLost, InvalidTransition, TaskConflict, UnknownTask
 from converge.core._store.memory import MemoryStore
@@ -69,7 +68,6 @@ MAX_TOGETHER = 1_000
 
 _POLL_SEC, _MAX_POLL_SEC = 0.005, 0.1  # how often a waiting caller reads its task: at first, and after a few seconds
 _TOO_LARGE = (errno.ENOSPC, errno.EFBIG)
-_RETRY_ID = re.compile(r"(?P<base>.*)~(?P<number>[1-9][0-9]*)", re.DOTALL)
 _log = logging.getLogger(__name__)
 _R = TypeVar("_R")
 
@@ -454,10 +452,18 @@ class TaskManager:
         """
         _raised(self._carry_out([ReleaseMove(agent_id, task_id, after_sec, claim)])[0])
 
+    def revoke_claim(self, task_id: str, *, by: str, attempt: int | None = None) -> None:
+        """Take a task from the agent that holds it and make it PENDING. For an operator, whom `by` names.
+
+        The attempt does not count, and its result will be rejected. Any agent may claim the task next, including the
+        same one. Raises `InvalidTransition` when nobody holds it, or when it is no longer at `attempt`.
+        """
+        self._change(task_id, TaskRecord.revoke, by, attempt)
+
     def cancel_task(self, task_id: str, reason: str | None = None, *, agent_id: str | None = None) -> bool:
         """Whether this call cancelled the task; False when it had ended or does not exist.
 
-        `reason` and `agent_id`, the agent that cancels it, are kept in its history and in `error`.
+        `reason` and `agent_id`, the agent or person that cancels it, are kept in its history and in `error`.
         """
         return _raised(self._carry_out([CancelMove(agent_id, task_id, reason)])[0]) is True
 
@@ -610,32 +616,33 @@ class TaskManager:
         dead: list[TaskRecord] = []
         outdated: list[str] = []
         hinted = self._tasks.dead_ids()
-        found = self._tasks.read_many([*hinted, *map(_retry_id, hinted)])
+        found = self._tasks.read_many([*hinted, *map(retry_id, hinted)])
         for task_id in hinted:
             record, _ = found.get(task_id, (None, 0))
             if record is None or record.is_open:
                 continue  # another process is just failing it, or tried to; the hint stays
-            if not record.is_dead or _retry_id(task_id) in found:
+            if not record.is_dead or retry_id(task_id) in found:
                 outdated.append(task_id)
             elif pool_id is None or record.pool_id == pool_id:
                 dead.append(record)
         self._tasks.remove_dead_hints(outdated)
         return [record.to_task() for record in sorted(dead, key=lambda record: record.ended_at)]
 
-    def requeue(self, task_id: str, *, constraints: Mapping[str, Plain] | None = None) -> str:
+    def requeue(self, task_id: str, *, constraints: Mapping[str, Plain] | None = None, by: str | None = None) -> str:
         """Submit a copy of a FAILED or CANCELLED task; the id of the copy: `<id>~2`, then `~3`, ….
 
         The old task stays as it is. The copy has the same request, with `constraints` merged into its own, and depends
         on the latest copies of its dependencies. Calling this twice, or in two processes, creates one copy.
-        Raises `InvalidTransition` when the task has not failed.
+        `by` becomes its `submitted_by`. Raises `InvalidTransition` when the task has not failed.
         """
         record, _ = self._read(task_id)
         if not record.has_failed:
             raise InvalidTransition(
                 f"task {task_id} is {record.state}; only a failed or cancelled one can be retried", task_id
             )
-        copy = record.to_first_task(_retry_id(task_id))
+        copy = record.to_first_task(retry_id(task_id))
         copy.constraints |= constraints or {}
+        copy.submitted_by = by
         existing = {*self._tasks.existing(copy.depends_on)}
         copy.depends_on = [self._latest_copy(name) for name in copy.depends_on if name in existing]
         self.submit(copy)
@@ -643,8 +650,8 @@ class TaskManager:
         return copy.id
 
     def _latest_copy(self, task_id: str) -> str:
-        while self._tasks.read_valid(_retry_id(task_id)) is not None:
-            task_id = _retry_id(task_id)
+        while self._tasks.read_valid(retry_id(task_id)) is not None:
+            task_id = retry_id(task_id)
         return task_id
 
     def forget(self, task_id: str) -> bool:
@@ -1210,9 +1217,3 @@ def _expire(record: TaskRecord, due: TaskRecord, now: float) -> TaskRecord:
 def _check_agent(agent_id: object, task_id: str) -> None:
     if not isinstance(agent_id, str) or not agent_id:
         raise ClaimLost(f"an agent id is a non-empty str, not {agent_id!r}", task_id)
-
-
-def _retry_id(task_id: str) -> str:
-    """The id of the copy that `requeue` submits for this task."""
-    copy = _RETRY_ID.fullmatch(task_id)
-    return f"{task_id}~2" if copy is None else f"{copy['base']}~{int(copy['number']) + 1}"

@@ -12,6 +12,7 @@ rejected unless both match the record (Kleppmann, "How to do distributed locking
 from __future__ import annotations
 
 import math
+import re
 import zlib
 from types import NoneType
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -28,7 +29,7 @@ from converge.core.topic import Topic
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-__all__ = ["MAX_HISTORY", "Claim", "FailedAttempt", "TaskEvent", "TaskRecord"]
+__all__ = ["MAX_HISTORY", "Claim", "FailedAttempt", "TaskEvent", "TaskRecord", "retry_id"]
 
 DEFAULT_CLAIM_TTL_SEC = 300.0
 _SHORTEST_SEC = 0.1  # of a lease and a timeout, so that nobody renews all the time or is late before the start
@@ -44,6 +45,7 @@ MAX_HISTORY = 100
 _MAX_REASON_IN_HISTORY = 500
 _MAX_REASON_IN_LOG = 300
 _PROCESS_DIED = "its process died"
+_RETRY_ID = re.compile(r"(?P<base>.*)~(?P<number>[1-9][0-9]*)", re.DOTALL)
 _MAX_DEATHS = 5  # a task that kills its process takes the work of others with it each time
 _PENDING, _ASSIGNED = TaskState.PENDING.value, TaskState.ASSIGNED.value  # .value is a property, slow in a hot path
 _COMPLETED, _FAILED = TaskState.COMPLETED.value, TaskState.FAILED.value
@@ -469,6 +471,14 @@ class TaskRecord:
         released = self._with(not_started=self.not_started + 1)
         return released._requeue("released", None, now, now + pause if pause else None)
 
+    def revoke(self, by: str, attempt: int | None, now: float) -> TaskRecord:
+        """Taken from its claimant by an operator: PENDING at once; the attempt does not count."""
+        if not self.is_assigned:
+            raise InvalidTransition(f"task {self.id} is {self.state}; only a running one can be released", self.id)
+        if attempt not in (None, self.attempt):
+            raise InvalidTransition(f"attempt {attempt} of task {self.id} is over; it is at {self.attempt}", self.id)
+        return self._with(not_started=self.not_started + 1)._requeue("released", _storable(f"released by {by}"), now)
+
     def stop(self, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
         """Given back by a claimant that stops, perhaps half done: PENDING again while attempts are left."""
         self._check_claimant(agent_id, attempt)
@@ -601,6 +611,12 @@ class TaskRecord:
                 raise ValueError(f"{name} is {wanted}, not {value!r}")
         if len(_valid_shapes) < _MAX_SHAPES:
             _valid_shapes.add(shape)
+
+
+def retry_id(task_id: str) -> str:
+    """The id of the copy that `requeue` submits for this task."""
+    copy = _RETRY_ID.fullmatch(task_id)
+    return f"{task_id}~2" if copy is None else f"{copy['base']}~{int(copy['number']) + 1}"
 
 
 def _storable(reason: str) -> str:

@@ -139,11 +139,11 @@ class TaskStore:
         if len(found) < limit:
             ids = dict.fromkeys([*self.open_ids(), *(record.id for record in found)])
             for state in states:
-                ids |= dict.fromkeys(self._ended_last(state, limit))
+                ids |= dict.fromkeys(self.ended_last(state, limit))
             found = [record for record, _ in self.read_many(ids).values() if record.state in states]
         return sorted(found, key=lambda record: record.ended_at, reverse=True)[:limit]
 
-    def _ended_last(self, state: str, limit: int) -> list[str]:
+    def ended_last(self, state: str, limit: int) -> list[str]:
         """The ids of at least `limit` tasks that ended in this state, as far as there are lists of them."""
         ids: list[str] = []
         for key in reversed(self.store.list(f"{_ENDED}{state}:")):

@@ -1,0 +1,275 @@
+"""A read-only view of a store, for the commands, the HTTP API and the dashboard.
+
+It uses no manager, because managers tidy up while they read.
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+from collections import Counter
+from functools import cached_property
+from operator import attrgetter
+from typing import TYPE_CHECKING, Generic, Literal, TypeAlias, TypeVar
+
+from converge.coordination._pools import PoolRecord
+from converge.coordination._protocols.approval_record import ApprovalRecord, ApprovalState
+from converge.coordination._tasks.record import retry_id
+from converge.coordination._tasks.store import TaskStore
+from converge.coordination._why import Facts, Reason, why
+from converge.coordination.contract_net import Contract
+from converge.core._store.records import Follower
+from converge.core._task_text import shorten_ids
+from converge.core.clock import AwakeClock, Clock, SystemClock
+from converge.core.errors import CursorExpired
+from converge.core.store import DELETED, MAX_KEY_BYTES, versioned
+from converge.network.nodes import NodeDirectory
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Mapping
+
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.core.plain import Plain
+    from converge.core.store import Store, VersionedStore
+    from converge.core.topic import Topic
+    from converge.network.discovery import DiscoveryService
+    from converge.network.nodes import NodeRecord
+
+__all__ = ["Status", "StoreView", "Table"]
+
+Status: TypeAlias = Literal["running", "waiting", "failed", "done", "cancelled", "retried"]
+"""The state of a task as people see it. A task stops being "failed" when somebody retries it."""
+
+_STATUS: dict[str, Status] = {"assigned": "running", "pending": "waiting", "completed": "done"}
+_MAX_ID_BYTES = MAX_KEY_BYTES - len("task:")
+_MAX_LOOKED_UP = 50_000
+_T = TypeVar("_T")
+_log = logging.getLogger(__name__)
+
+
+class StoreView:
+    """What is going on in `store`, as of the last `refresh`. It never writes, and is for one thread at a time.
+
+    Nothing is read before it is needed. Explaining one task reads that task and those it waits for. The first listing
+    reads all open tasks and about `history` of the latest ones in each final state; after that it follows the change
+    feed. `names` are those of agents that may have stopped, by id.
+    """
+
+    def __init__(
+        self, store: Store, *, history: int = 500, names: Mapping[str, str] | None = None, clock: Clock | None = None
+    ) -> None:
+        self.store = versioned(store)
+        self._history, self._names = history, dict(names or {})
+        self._clock: Clock = SystemClock() if clock is None else clock
+        self._tasks = TaskStore(store, lambda _counter, _number: None, AwakeClock(self._clock))
+        self._nodes = NodeDirectory(store, self._clock)
+        self._pools = Table(self.store, "pool:", PoolRecord.from_plain)
+        self._approvals = Table(self.store, "approval:", ApprovalRecord.from_plain)
+        self._contracts = Table(self.store, "contract:", Contract.from_plain)
+        self._cursor: int | None = None  # None until the first listing
+        self._listed: dict[str, TaskRecord] = {}
+        self._looked_up: dict[str, TaskRecord | None] = {}
+        self._prefetched: set[str] = set()
+        self._trim_at = 0
+        self.now = self._clock.time()
+        """The Unix time of the last refresh."""
+
+    def refresh(self) -> None:
+        """Catch up with the store and the clock. Costs in proportion to what has changed."""
+        self.now = self._clock.time()
+        for cached in ("_facts", "_failed_ids", "_contracts_now"):
+            self.__dict__.pop(cached, None)
+        self._prefetched.clear()
+        if self._cursor:  # from 0, the feed does not report deletions
+            try:
+                self._follow(self._cursor)
+            except CursorExpired:
+                pass
+            else:
+                return
+        self._cursor, self._listed, self._looked_up = None, {}, {}
+
+    # -- tasks
+
+    def task(self, task_id: str) -> TaskRecord | None:
+        """The task with exactly this id, however old; None when there is none."""
+        if task_id in self._listed:
+            return self._listed[task_id]
+        self._look_up([task_id])
+        return self._looked_up[task_id]
+
+    def tasks(
+        self, status: Status | None = None, *, pool: str | None = None, limit: int | None = None
+    ) -> list[TaskRecord]:
+        """The open and the recent tasks, optionally of one status and pool; the one that changed last comes first."""
+        found = [
+            task
+            for task in self._load().values()
+            if (status is None or self.status(task) == status) and pool in (None, task.pool_id)
+        ]
+        found = heapq.nlargest(len(found) if limit is None else limit, found, key=attrgetter("ended_at"))
+        self._prefetch(found)
+        return found
+
+    def status(self, task: TaskRecord) -> Status:
+        """Under which heading the task is listed."""
+        if task.is_dead:
+            return "failed" if task.id in self._failed_ids else "retried"
+        return _STATUS.get(task.state, "cancelled")
+
+    def counts(self, pool: str | None = None) -> Counter[Status]:
+        """How many tasks have each status. Of those that have ended, only the recent ones count.
+
+        The exception is "failed" without `pool`, which counts them all.
+        """
+        listed = self._load()
+        counts = Counter(self.status(task) for task in listed.values() if pool in (None, task.pool_id))
+        if pool is None and len(self._failed_ids) > self._history:
+            counts["failed"] += len(self._failed_ids.difference(listed))
+        return counts
+
+    def why(self, task: TaskRecord) -> Reason:
+        """Why the task is where it is."""
+        if task.depends_on:
+            self._prefetch([task])
+        return why(task, self._facts)
+
+    def sentence(self, task: TaskRecord) -> str:
+        """`why` as one line of printable text, in local time."""
+        return self.why(task).text(self.now)
+
+    # -- everything else
+
+    def nodes(self) -> list[NodeRecord]:
+        """The running processes with their agents, the oldest first.
+
+        A killed process stays until its heartbeat is overdue, or until its agents run in a newer one.
+        """
+        nodes: list[NodeRecord] = []
+        seen: set[str] = set()
+        for node in sorted(self._nodes.nodes(), key=attrgetter("started_at"), reverse=True):
+            names = {agent.id: agent.name for agent in node.agents}
+            if not names or not seen.issuperset(names):
+                nodes.append(node)
+                seen.update(names)
+                self._names |= names
+        return nodes[::-1]
+
+    def name(self, agent_id: str) -> str:
+        """The name of an agent, or the start of its id when the name is not known."""
+        return self._facts.names.get(agent_id) or shorten_ids(agent_id)
+
+    def pools(self) -> list[PoolRecord]:
+        """All pools, sorted by id."""
+        return sorted(self._pools.read().values(), key=attrgetter("id"))
+
+    def approvals(self, *, waiting: bool = True) -> list[ApprovalRecord]:
+        """The decisions that a person can answer now, or else all the others; the oldest first."""
+        found = [
+            each
+            for each in self._approvals.read().values()
+            if waiting == (each.standing is ApprovalState.WAITING and not each.is_overdue(self.now))
+        ]
+        return sorted(found, key=attrgetter("asked_at"))
+
+    # -- reading
+
+    @cached_property
+    def _facts(self) -> Facts:
+        agents = {agent.id: agent for node in self.nodes() for agent in node.agents}
+        return Facts(
+            now=self.now,
+            task=self.task,
+            agents=agents,
+            names=self._names,
+            pools={pool.id: frozenset(pool.members) for pool in self.pools()},
+            topics=self._topics,
+            contract=lambda task_id: self._contracts_now.get(task_id),  # noqa: PLW0108  # read only when needed
+        )
+
+    @cached_property
+    def _failed_ids(self) -> set[str]:
+        return {*self._tasks.dead_ids()}
+
+    @cached_property
+    def _contracts_now(self) -> Mapping[str, Contract]:
+        return self._contracts.read()
+
+    @cached_property
+    def _discovery(self) -> DiscoveryService:
+        from converge.network.discovery import DiscoveryService  # few tasks have a topic
+
+        return DiscoveryService(self.store, clock=self._clock)
+
+    def _topics(self, agent_id: str) -> Collection[Topic]:
+        descriptor = self._discovery.get(agent_id) or self._discovery.get(agent_id, refresh_from_store=True)
+        return () if descriptor is None else descriptor.topics
+
+    def _load(self) -> dict[str, TaskRecord]:
+        if self._cursor is None:
+            cursor = self._tasks.cursor()  # taken first, so that the feed repeats what changes while this reads
+            ids = [*self._tasks.open_ids(), *sorted(self._failed_ids)[: self._history]]
+            for state in ("completed", "failed", "cancelled"):
+                ids += self._tasks.ended_last(state, self._history)
+            self._listed = {task.id: task for task, _ in self._tasks.read_many(dict.fromkeys(ids)).values()}
+            self._cursor, self._trim_at = cursor, len(self._listed) + self._history
+            self._looked_up.clear()  # they are older than the cursor
+        return self._listed
+
+    def _follow(self, cursor: int) -> None:
+        self._cursor, changes = self._tasks.changes(cursor)
+        for task_id, task, _ in changes:
+            self._looked_up.pop(task_id, None)
+            if task is None:
+                self._listed.pop(task_id, None)
+            else:
+                self._listed[task_id] = task
+        if len(self._looked_up) > _MAX_LOOKED_UP:
+            self._looked_up.clear()
+        if len(self._listed) > self._trim_at:
+            self._trim()
+
+    def _trim(self) -> None:
+        kept: Counter[Status] = Counter()
+        for task in sorted(self._listed.values(), key=attrgetter("ended_at"), reverse=True):
+            status = self.status(task)
+            kept[status] += 1
+            if not task.is_open and kept[status] > self._history:
+                del self._listed[task.id]
+        self._trim_at = len(self._listed) + self._history
+
+    def _prefetch(self, tasks: Collection[TaskRecord]) -> None:
+        """Read what explaining these tasks needs, with one call of the store for each level of dependencies."""
+        self._look_up(retry_id(task.id) for task in tasks if task.has_failed)
+        while needed := {name for task in tasks if task.is_pending for name in task.depends_on} - self._prefetched:
+            self._look_up(needed)
+            self._prefetched |= needed
+            tasks = [*filter(None, map(self.task, needed))]
+
+    def _look_up(self, task_ids: Iterable[str]) -> None:
+        if missing := [each for each in task_ids if each not in self._listed and each not in self._looked_up]:
+            found = self._tasks.read_many(each for each in missing if len(each.encode()) <= _MAX_ID_BYTES)
+            self._looked_up |= {each: found[each][0] if each in found else None for each in missing}
+
+
+class Table(Generic[_T]):
+    """The records under one prefix of a store, kept up to date by its change feed."""
+
+    def __init__(self, store: VersionedStore, prefix: str, from_plain: Callable[[Plain], _T]) -> None:
+        self._follower, self._prefix, self._from_plain = Follower(store, prefix), prefix, from_plain
+        self._records: dict[str, _T] = {}
+
+    def read(self) -> Mapping[str, _T]:
+        """The records by id. One that this version cannot read is logged and left out."""
+        is_complete, changes = self._follower.poll()
+        if is_complete:
+            self._records.clear()
+        for key, value, _ in changes:
+            record_id = key.removeprefix(self._prefix)
+            self._records.pop(record_id, None)
+            if value is not DELETED:
+                try:
+                    self._records[record_id] = self._from_plain(value)
+                except (KeyError, TypeError, ValueError) as error:
+                    _log.warning("ignoring the record %r: %s", key, error)
+        return self._records
