@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from converge.app._worker import awaiting, current_agent
 from converge.coordination.errors import UnknownTask
+from converge.core._task_text import current_user
 from converge.core._user_code import FailureStreak, call_in_thread
 from converge.core.errors import ConvergeError, StoreError
 from converge.core.tools import current_call
@@ -93,6 +94,7 @@ class Client:
         agent = self._agent_here()
         if agent is None:
             self._check_place()
+            task.submitted_by = current_user()
             self.tasks.submit(task)
             return
         tasks, task.submitted_by = self._tasks_of(agent), agent.id
@@ -157,7 +159,7 @@ class Client:
         """Cancel a task; in an event loop soon."""
         agent = self._agent_here()
         tasks = self._tasks_of(agent)
-        cancel = partial(tasks.cancel_task, task.id, reason, agent_id=None if agent is None else agent.id)
+        cancel = partial(tasks.cancel_task, task.id, reason, agent_id=current_user() if agent is None else agent.id)
         if agent is not None and tasks.blocking and in_event_loop():
             self._write(task, agent.context.node, _after(self._writes.get(task.id), agent.context.run, cancel))
         else:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import getpass
+import os
 import re
+from functools import cache
 from reprlib import Repr
 from typing import TYPE_CHECKING
 
@@ -11,7 +14,7 @@ if TYPE_CHECKING:
 
     from converge.core.plain import Plain
 
-__all__ = ["call_text", "shorten_ids"]
+__all__ = ["call_text", "current_user", "shorten_ids"]
 
 _MAX_LENGTH = 100
 _ID = re.compile(r"\b([0-9a-f]{8})(?:(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{56})\b")
@@ -28,6 +31,15 @@ class _ShortRepr(Repr):
 
 
 _short = _ShortRepr()
+
+
+@cache
+def current_user() -> str:
+    """The name under which this process submits, cancels and approves when no agent does."""
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):  # a container may run under an id that has no account
+        return f"uid {os.getuid()}"
 
 
 def shorten_ids(text: str) -> str:

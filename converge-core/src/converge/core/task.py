@@ -66,7 +66,7 @@ class Task:
     the same id, so that submitting one again, in whatever process, finds the first. `claimed_at` is in Unix seconds.
     `attempt` counts the claims so far and is the fencing epoch of the present one; `error` says why it FAILED or was
     CANCELLED. `traceparent` is the trace in which it was submitted (W3C Trace Context) and `submitted_by` the id of the
-    agent that did; a task that differs in these alone is the same task.
+    agent, or the name of the user, that did; a task that differs in these alone is the same task.
 
     Raises `ValueError` for an id beside an `idempotency_key` that gives another.
     """
