@@ -8,7 +8,7 @@ from __future__ import annotations
 import heapq
 import logging
 from collections import Counter
-from functools import cached_property
+from functools import cache, cached_property
 from operator import attrgetter
 from typing import TYPE_CHECKING, Generic, Literal, TypeAlias, TypeVar
 
@@ -42,6 +42,7 @@ Status: TypeAlias = Literal["running", "waiting", "failed", "done", "cancelled",
 
 _STATUS: dict[str, Status] = {"assigned": "running", "pending": "waiting", "completed": "done"}
 _MAX_ID_BYTES = MAX_KEY_BYTES - len("task:")
+_MAX_BEHIND = 20_000
 _MAX_LOOKED_UP = 50_000
 _T = TypeVar("_T")
 _log = logging.getLogger(__name__)
@@ -80,7 +81,8 @@ class StoreView:
         for cached in ("_facts", "_failed_ids", "_contracts_now"):
             self.__dict__.pop(cached, None)
         self._prefetched.clear()
-        if self._cursor:  # from 0, the feed does not report deletions
+        # From 0, the feed does not report deletions. After a long pause, loading again costs less than catching up.
+        if self._cursor and self._tasks.cursor() - self._cursor < len(self._listed) + _MAX_BEHIND:
             try:
                 self._follow(self._cursor)
             except CursorExpired:
@@ -110,6 +112,15 @@ class StoreView:
         found = heapq.nlargest(len(found) if limit is None else limit, found, key=attrgetter("ended_at"))
         self._prefetch(found)
         return found
+
+    def tasks_by_id(self, task_ids: Collection[str]) -> list[TaskRecord]:
+        """Those of the tasks that exist, with at most one call of the store."""
+        self._look_up(task_ids)
+        return [*filter(None, map(self.task, task_ids))]
+
+    def find(self, start: str, *, limit: int) -> list[TaskRecord]:
+        """The first tasks whose ids begin with `start`, however old."""
+        return self.tasks_by_id(self._tasks.ids(start)[:limit])
 
     def status(self, task: TaskRecord) -> Status:
         """Under which heading the task is listed."""
@@ -183,12 +194,14 @@ class StoreView:
             agents=agents,
             names=self._names,
             pools={pool.id: frozenset(pool.members) for pool in self.pools()},
-            topics=self._topics,
-            contract=lambda task_id: self._contracts_now.get(task_id),  # noqa: PLW0108  # read only when needed
+            approvals={(each.task_id, each.attempt): each for each in reversed(self.approvals())},
+            topics=cache(self._topics),
+            contract=lambda task_id: self._contracts_now.get(task_id),  # read only when needed
         )
 
     @cached_property
     def _failed_ids(self) -> set[str]:
+        """Read after the tasks: a hint is written before its task fails, and removed when it is retried."""
         return {*self._tasks.dead_ids()}
 
     @cached_property
@@ -202,13 +215,13 @@ class StoreView:
         return DiscoveryService(self.store, clock=self._clock)
 
     def _topics(self, agent_id: str) -> Collection[Topic]:
-        descriptor = self._discovery.get(agent_id) or self._discovery.get(agent_id, refresh_from_store=True)
+        descriptor = self._discovery.get(agent_id, refresh_from_store=True)
         return () if descriptor is None else descriptor.topics
 
     def _load(self) -> dict[str, TaskRecord]:
         if self._cursor is None:
             cursor = self._tasks.cursor()  # taken first, so that the feed repeats what changes while this reads
-            ids = [*self._tasks.open_ids(), *sorted(self._failed_ids)[: self._history]]
+            ids = [*self._tasks.open_ids(), *self._tasks.dead_ids()[: self._history]]
             for state in ("completed", "failed", "cancelled"):
                 ids += self._tasks.ended_last(state, self._history)
             self._listed = {task.id: task for task, _ in self._tasks.read_many(dict.fromkeys(ids)).values()}
@@ -242,9 +255,8 @@ class StoreView:
         """Read what explaining these tasks needs, with one call of the store for each level of dependencies."""
         self._look_up(retry_id(task.id) for task in tasks if task.has_failed)
         while needed := {name for task in tasks if task.is_pending for name in task.depends_on} - self._prefetched:
-            self._look_up(needed)
+            tasks = self.tasks_by_id(needed)
             self._prefetched |= needed
-            tasks = [*filter(None, map(self.task, needed))]
 
     def _look_up(self, task_ids: Iterable[str]) -> None:
         if missing := [each for each in task_ids if each not in self._listed and each not in self._looked_up]:

@@ -8,24 +8,24 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Callable, Collection, Mapping
 from difflib import get_close_matches
 from enum import IntEnum
 from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
 
 from attrs import field, frozen
 
+from converge.coordination._protocols.approval_record import ApprovalRecord
 from converge.coordination._tasks.cache import Filter
-from converge.coordination._tasks.record import retry_id
+from converge.coordination._tasks.record import TaskRecord, retry_id
+from converge.coordination.contract_net import Contract
 from converge.core._task_text import shorten_ids
+from converge.core.topic import Topic
+from converge.network.nodes import AgentStatus
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
+    from collections.abc import Sequence
 
-    from converge.coordination._protocols.approval_record import ApprovalRecord
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination.contract_net import Contract
-    from converge.core.topic import Topic
-    from converge.network.nodes import AgentStatus
 
 __all__ = ["Facts", "Level", "Name", "Part", "Reason", "Time", "duration", "why"]
 
@@ -235,7 +235,7 @@ def _find_offer(task: TaskRecord, facts: Facts) -> Reason:
             return nobody("nobody who could do it subscribes to its topic ", _code(task.topic["namespace"]))
     healthy = [agent for agent in able if agent.last_error is None]
     if not healthy:
-        text = f" could do it but {_is(able)} failing{_detail(able[0].last_error)}"
+        text = f" could do it but reported an error{_detail(able[0].last_error)}"
         return Reason("agents_failing", Level.STUCK, (*_agents(able, facts), text))
     if free := [agent for agent in healthy if agent.task_id is None]:
         return Reason("ready", Level.WAITING, ("waits to be claimed by ", *_agents(free, facts, "or")))
@@ -277,7 +277,7 @@ def _held(task: TaskRecord, facts: Facts) -> Reason:
     since: _Parts = (Time(task.claimed_at), *([f" (attempt {task.attempt})"] if task.attempt > 1 else []))
     held = (who, " has held it since ", *since)
     if agent.last_error is not None:
-        return Reason("failing", Level.STUCK, (*held, f" and is failing{_detail(agent.last_error)}"))
+        return Reason("failing", Level.STUCK, (*held, f" and reported an error{_detail(agent.last_error)}"))
     is_up_to_date = (agent.task_id, agent.since) == (task.id, task.claimed_at)
     if is_up_to_date and agent.idle_since is not None and facts.now - agent.idle_since >= _IDLE_SEC:
         return Reason("idle", Level.STUCK, (*held, " and shows no sign of work"))
