@@ -2,11 +2,11 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-DISTRIBUTIONS := converge-core converge-cli converge-storage-file converge-storage-sqlite converge-storage-postgres converge-websocket converge-otel converge-llm converge-mcp
+DISTRIBUTIONS := converge-core converge-cli converge-storage-file converge-storage-sqlite converge-storage-postgres converge-websocket converge-otel converge-llm converge-mcp converge-dashboard
 MANIFESTS := pyproject.toml $(DISTRIBUTIONS:%=%/pyproject.toml)
 EDITABLE := $(DISTRIBUTIONS:%=-e ./%)
 
-.PHONY: demo test check soak docs bench build clean
+.PHONY: demo test check soak docs screenshots bench build clean
 
 demo: $(VENV)/installed  ## run the audit of the standard library
 	$(BIN)/converge run examples/audit/converge.toml --progress
@@ -31,6 +31,9 @@ soak: $(VENV)/developing  ## the long runs, a real model, and the tests of `make
 docs: $(VENV)/developing  ## build the documentation into docs/_build
 	$(BIN)/python -m pip install --quiet --group docs
 	$(BIN)/python -m sphinx -W --keep-going -q docs docs/_build
+
+screenshots: $(VENV)/developing  ## take the pictures of the dashboard in docs/images; needs chromium
+	$(BIN)/python -m tests.dashboard.screenshots docs/images
 
 bench: $(VENV)/developing  ## run the benchmarks
 	$(BIN)/python -m pip install --quiet --group bench

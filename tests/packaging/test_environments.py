@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 CORE, CLI, FILE, SQLITE = "converge-core", "converge-cli", "converge-storage-file", "converge-storage-sqlite"
 WEBSOCKET, OTEL, LLM, MCP = "converge-websocket", "converge-otel", "converge-llm", "converge-mcp"
+DASHBOARD = "converge-dashboard"
 WHEEL: Mode = "wheel"
 EDITABLE: Mode = "editable"
 WAYS: dict[str, dict[str, Mode]] = {
@@ -83,6 +84,7 @@ DOCUMENTED: dict[str, dict[str, str]] = {
     SQLITE: {"converge.extensions.storage.sqlite": "SQLiteStore"},
     WEBSOCKET: {"converge.network.transport.websocket": "WebSocketHub WebSocketTransport"},
     LLM: {"converge.extensions.llm": "Budget ChatProvider DecisionRules LLMAgent LLMProvider MemoryWindow"},
+    DASHBOARD: {"converge.dashboard": ""},
     OTEL: {"converge.extensions.otel": "OpenTelemetry OpenTelemetryOptions"},
     MCP: {"converge.extensions.mcp": "MCPTools MCPToolsOptions", "converge.mcp_server": "TaskTools server_of"},
 }
@@ -122,8 +124,9 @@ def environment(request: pytest.FixtureRequest, environments: Environments) -> E
 
 def modules_of(built: Built) -> set[str]:
     """All its modules but the contract tests, which need an extra."""
-    dotted = {path.removesuffix(".py").removesuffix("/__init__").replace("/", ".") for path in built.wheel.paths}
-    return {name for name in dotted if not name.startswith("converge.testing") and not name.endswith("py.typed")}
+    paths = [path for path in built.wheel.paths if path.endswith(".py")]
+    dotted = {path.removesuffix(".py").removesuffix("/__init__").replace("/", ".") for path in paths}
+    return {name for name in dotted if not name.startswith("converge.testing")}
 
 
 def test_every_module_and_documented_name_can_be_imported_with_the_declared_dependencies_only(
@@ -180,7 +183,11 @@ def test_the_transports_and_commands_that_are_found_are_those_of_the_installed_d
         "print(json.dumps([[each.name for each in manager.list(kind)] for kind in ('transport', 'command')]))"
     )
     brought = WEBSOCKET in environment.modes
-    commands = [*["hub"] * brought, *["mcp"] * (MCP in environment.modes)]
+    commands = [
+        *["dashboard"] * (DASHBOARD in environment.modes),
+        *["hub"] * brought,
+        *["mcp"] * (MCP in environment.modes),
+    ]
     assert environment.evaluate(code) == [["local", "store", *["websocket"] * brought], commands]
 
 

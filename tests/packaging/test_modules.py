@@ -19,6 +19,7 @@ PUBLIC = {
     "converge.core": (
         ". agent capability clock decisions errors identity message plain pool store task tools topic trust"
     ),
+    "converge.dashboard": ".",
     "converge.extensions.crypto": ".",
     "converge.extensions.llm": ". chat errors",
     "converge.extensions.mcp": ".",

@@ -78,7 +78,9 @@ def test_a_wheel_carries_the_modules_of_its_tree_and_nothing_else(one: Built) ->
     tree = one.source / "src"
     modules = {str(path.relative_to(tree)) for path in tree.rglob("*.py")}
     markers = {str(path.relative_to(tree)) for path in tree.rglob("py.typed")}
-    assert one.wheel.paths == modules | markers
+    names = ("dashboard.css", "dashboard.js", "icon.svg", "index.html", "pages.html")
+    assets = {f"converge/dashboard/{name}" for name in names if "converge/dashboard/__init__.py" in modules}
+    assert one.wheel.paths == modules | markers | assets
     assert modules
 
 

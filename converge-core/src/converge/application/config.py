@@ -53,11 +53,13 @@ class RunConfig:
     released every `release_interval_sec` seconds. Keys and the lock of the run are in `state`, a folder relative to the
     config file. `executor` is the name of a plugin or a `use` table, and so is each of `handlers`, which execute custom
     decisions. `only` names the `[[agents]]` entries that run on this host; without it, all do.
+    With `dashboard`, which is true or `HOST:PORT`, `converge run` also serves the dashboard.
     """
 
     processes: int = field(default=1, validator=[validators.ge(1), validators.le(256)])
     until: str | None = None
     only: list[str] = field(factory=list)
+    dashboard: bool | str = False
     release_interval_sec: float = field(default=1.0, validator=validators.gt(0))
     state: Path = Path(".converge")
     executor: str | dict[str, object] = "standard"

@@ -36,6 +36,8 @@ _OURS: Final = {
     ("command", "hub"): "converge-websocket",
     ("hooks", "otel"): "converge-otel",
     ("tool", "mcp"): "converge-mcp",
+    ("command", "dashboard"): "converge-dashboard",
+    ("hooks", "replay"): "converge-dashboard",
     ("command", "mcp"): "converge-mcp",
 }
 """What to install for a plugin of our own. A hint never repeats what the user typed: that name may be anybody's."""

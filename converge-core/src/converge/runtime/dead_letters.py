@@ -38,6 +38,14 @@ class DeadLetter(NamedTuple):
     failures: int
     since: float
 
+    @classmethod
+    def from_plain(cls, value: Plain) -> DeadLetter:
+        """The dead letter in a stored value; `ValueError` when it is not one."""
+        match value:
+            case {"frame": bytes(frame), "error": str(error), "failures": int(failures), "since": float(since)}:
+                return cls(Message.from_bytes(frame, len(frame)), error, failures, since)
+        raise ValueError("it is not a dead letter")
+
 
 class DeadLetterQueue:
     """The dead letters of the agent `agent_id`; beyond `max_messages` the oldest are dropped and counted in `dropped`.
@@ -175,11 +183,9 @@ class DeadLetterQueue:
     def _read(self, key: str) -> DeadLetter | None:
         assert self._store is not None  # only `stored` calls this
         try:
-            match self._store.get(key):
-                case {"frame": bytes(frame), "error": str(error), "failures": int(failures), "since": float(since)}:
-                    return DeadLetter(Message.from_bytes(frame, len(frame)), error, failures, since)
+            return DeadLetter.from_plain(self._store.get(key))
         except (MessageDecodeError, StoreError) as error:
             _log.warning("the dead letter %r cannot be read and is left alone: %s", key, describe(error))
-            return None
-        _log.warning("the record %r is not a dead letter; it is left alone", key)
+        except ValueError:
+            _log.warning("the record %r is not a dead letter; it is left alone", key)
         return None

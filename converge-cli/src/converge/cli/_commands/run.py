@@ -6,8 +6,9 @@ import asyncio
 import json
 import os
 import signal
+import subprocess
 import sys
-from contextlib import suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,6 +19,8 @@ from converge.cli._output import is_in_foreground
 from converge.core._did_you_mean import did_you_mean
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from converge.application._signals import StopRequest
     from converge.application.config import Config
 
@@ -96,8 +99,34 @@ def run(
             click.echo(f"Only {file.name} itself can submit tasks to its memory; {hint}", err=True)
         if progress is None:
             progress = loaded.run.until is not None and sys.stderr.isatty()
-        if not asyncio.run(_run(loaded, settings, progress, debug, request)):
-            raise SystemExit(_EXIT_INTERRUPTED)
+        with _dashboard(loaded, settings) if loaded.run.dashboard else nullcontext():
+            if not asyncio.run(_run(loaded, settings, progress, debug, request)):
+                raise SystemExit(_EXIT_INTERRUPTED)
+
+
+@contextmanager
+def _dashboard(config: Config, settings: tuple[str, ...]) -> Iterator[None]:
+    """Serve the dashboard from a process of its own, so that it takes no time from the agents' event loop.
+
+    The process ends when its standard input closes, so it does not outlive a run that is killed.
+    """
+    from converge.application._private import private
+    from converge.plugins import default_manager
+    from converge.runtime.errors import ConfigError
+
+    default_manager().find("command", "dashboard")  # its error says what to install
+    if config.store["use"] == "memory":
+        text = "the dashboard cannot see a store in memory; use one that processes share, such as sqlite:converge.db"
+        raise ConfigError(config.place("[run] dashboard"), text)
+    command = [sys.executable, "-P", "-m", "converge.cli", "dashboard", "--with-run"]
+    if isinstance(config.run.dashboard, str):
+        command.append(f"--listen={config.run.dashboard}")
+    with subprocess.Popen(command, stdin=subprocess.PIPE, text=True, start_new_session=True) as child:  # noqa: S603  # our own command
+        assert child.stdin is not None  # it is a pipe
+        child.stdin.write(json.dumps([str(config.file), settings]) + "\n")  # not as arguments: they may hold a password
+        child.stdin.flush()
+        with private(child.stdin.fileno()):
+            yield
 
 
 def _not_found(file: Path) -> str:

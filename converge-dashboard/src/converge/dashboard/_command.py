@@ -1,0 +1,112 @@
+"""`converge dashboard`."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import secrets
+import socket
+import sys
+import threading
+from contextlib import suppress
+from pathlib import Path
+
+import click
+
+from converge.application._keys import agent_names
+from converge.application._store_names import NamedStore, named_store
+from converge.application.config import load_config
+from converge.core._task_text import current_user
+from converge.observability._http import Address
+
+__all__ = ["dashboard"]
+
+_KEY_VARIABLE = "CONVERGE_DASHBOARD_KEY"
+_NICENESS = 5  # when processors are scarce, agents go first
+
+
+@click.command()
+@click.option(
+    "--store",
+    envvar="CONVERGE_STORE",
+    default="converge.toml",
+    help="What to show, such as sqlite:converge.db.  [env: CONVERGE_STORE; default: the store of ./converge.toml]",
+)
+@click.option(
+    "--listen",
+    "address",
+    type=Address.parse,
+    metavar="HOST:PORT",
+    default="127.0.0.1:7400",
+    show_default=True,
+    help="Where to serve it; port 0 picks a free one.",
+)
+@click.option("--allow-host", "hosts", multiple=True, metavar="NAME", help="A host name that browsers may use for it.")
+@click.option("--with-run", is_flag=True, hidden=True)
+def dashboard(store: str, address: Address, hosts: tuple[str, ...], with_run: bool) -> None:
+    """Show in a browser what is running, what is stuck and why.
+
+    The link that it prints contains a key. Anyone who has it can see all tasks, and approve, retry and cancel in your
+    name.
+    """
+    named = _attach_to_run() if with_run else named_store(store)
+    if not address.is_local and not hosts:
+        raise click.UsageError(
+            f"Other machines can reach {address}, and the dashboard has no TLS. Use an SSH tunnel, or put a proxy with "
+            "TLS in front of it and pass its host name: converge dashboard --allow-host NAME"
+        )
+    from converge.dashboard._server import Dashboard  # `converge run` imports this module, and needs no web server
+
+    state = Path(".converge") if named.config is None else named.config.state
+    with named.open(create=with_run) as opened, _listen(address) as listener:
+        if not opened.shared:
+            raise click.UsageError(
+                f"{named.where}: the store {named.table['use']!r} lives in one process, so the dashboard cannot see "
+                "it. Use one that processes share, such as sqlite:converge.db."
+            )
+        key, host = _key(state / "dashboard.key"), address.host if address.is_local else hosts[0]
+        server = Dashboard(opened, key=key, user=current_user(), hosts=[host, *hosts], names=agent_names(state))
+        click.echo(f"Dashboard: http://{Address(host, listener.getsockname()[1])}/#key={key}", err=with_run)
+        os.nice(_NICENESS)
+        with suppress(KeyboardInterrupt):
+            server.serve(listener)
+
+
+def _attach_to_run() -> NamedStore:
+    """The store of the `converge run` at the other end of standard input. This process ends when that one does."""
+
+    def exit_with_run() -> None:
+        os.read(sys.stdin.fileno(), 1)
+        os._exit(0)  # at once, because the next run needs the port; there is nothing to save
+
+    file, settings = json.loads(sys.stdin.readline())
+    threading.Thread(target=exit_with_run, daemon=True).start()
+    config = load_config(file, settings)
+    return NamedStore(file, config.store, config)
+
+
+def _listen(address: Address) -> socket.socket:
+    try:
+        return socket.create_server(address, family=socket.AF_INET6 if ":" in address.host else socket.AF_INET)
+    except OSError as error:
+        raise click.ClickException(
+            f"the dashboard cannot listen on {address}: {str(error.strerror).partition(' (')[0]}. "
+            'Choose another port with --listen PORT, or with dashboard = "PORT" under [run].'
+        ) from None
+
+
+def _key(file: Path) -> str:
+    """The key from the environment, or else from `file`, which is kept so that open tabs survive a restart."""
+    key, source = os.environ.get(_KEY_VARIABLE), _KEY_VARIABLE
+    if key is None:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        with (
+            suppress(FileExistsError),
+            os.fdopen(os.open(file, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "w") as new,
+        ):
+            new.write(secrets.token_urlsafe(24))
+        key, source = file.read_text().strip(), str(file)
+    if not re.fullmatch(r"[A-Za-z0-9_-]{16,}", key):
+        raise click.UsageError(f"{source} must hold at least 16 letters, digits, - or _. Remove it to get a new key.")
+    return key
