@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import re
@@ -68,6 +69,7 @@ def dashboard(store: str, address: Address, hosts: tuple[str, ...], with_run: bo
         key, host = _key(state / "dashboard.key"), address.host if address.is_local else hosts[0]
         server = Dashboard(opened, key=key, user=current_user(), hosts=[host, *hosts], names=agent_names(state))
         click.echo(f"Dashboard: http://{Address(host, listener.getsockname()[1])}/#key={key}", err=with_run)
+        gc.freeze()  # a full collection would add 0.2 s to a page with 10,000 open tasks (benchmarks/dashboard.py)
         os.nice(_NICENESS)
         with suppress(KeyboardInterrupt):
             server.serve(listener)

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Dashboard"]
 
-_POLL_SEC = 0.4
+_POLL_SEC = 0.3
 _FILES = {"/": "index.html", **{f"/{name}": name for name in ("dashboard.css", "dashboard.js", "icon.svg")}}
 _HEADERS = {
     "Content-Security-Policy": (

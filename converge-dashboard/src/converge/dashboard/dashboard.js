@@ -88,8 +88,9 @@ function patchChildren(parent, next) {
 }
 
 function patch(node, next) {
-  if (node?.isEqualNode(next)) return node;
-  if (node?.nodeType !== Node.ELEMENT_NODE) return next;
+  if (!node) return next;
+  if (node.isEqualNode(next)) return node;
+  if (node.nodeType === Node.TEXT_NODE) return Object.assign(node, { data: next.data });
   for (const name of node.getAttributeNames()) if (!next.hasAttribute(name)) node.removeAttribute(name);
   for (const { name, value } of next.attributes) node.setAttribute(name, value);
   patchChildren(node, next);
@@ -119,29 +120,24 @@ function setText(element, text) {
 
 // -- actions
 
-async function act(button) {
+function act(button) {
   const action = JSON.parse(button.dataset.action); // read now: the page may change behind the dialog
-  if (button.dataset.confirm) {
-    if (!(await confirmed(button))) return;
-    action.reason = $("#reason").value || null;
-  }
+  if (!button.dataset.confirm) return send(action);
+  $("#question").textContent = `${button.textContent}?`;
+  $("#consequence").textContent = button.dataset.confirm;
+  $("#confirm").textContent = `Yes, ${button.name}`;
+  $("#confirm").onclick = () => send({ ...action, reason: $("#reason").value || null });
+  Object.assign($("#reason"), { value: "", hidden: button.name === "release" });
+  $("dialog").showModal();
+}
+
+async function send(action) {
   try {
     const response = await fetch("actions", { method: "POST", headers: authorization(), body: JSON.stringify(action) });
     toast(await response.text(), response.ok);
   } catch {
     toast("The dashboard did not answer. When it is back, check whether this took effect.", false);
   }
-}
-
-function confirmed(button) {
-  $("#question").textContent = `${button.textContent}?`;
-  $("#consequence").textContent = button.dataset.confirm;
-  $("#confirm").textContent = `Yes, ${button.name}`;
-  Object.assign($("#reason"), { value: "", hidden: button.name === "release" });
-  const dialog = $("dialog");
-  dialog.returnValue = "no";
-  dialog.showModal();
-  return new Promise((resolve) => (dialog.onclose = () => resolve(dialog.returnValue === "yes")));
 }
 
 function toast(text, ok) {
