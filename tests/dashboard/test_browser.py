@@ -1,0 +1,152 @@
+"""The dashboard in Chromium, by keyboard alone. `benchmarks/dashboard.py` measures how fast it updates."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+
+from converge.coordination.approvals import Approvals
+from converge.coordination.task_manager import TaskManager
+from converge.core.task import Task
+from converge.extensions.storage.sqlite import SQLiteStore
+from tests.dashboard.browser import CHROMIUM, Browser, chromium, wait_until
+from tests.dashboard.scene import KEY, fill, serving
+
+pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="chromium not found; on Debian: apt install chromium")
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with chromium() as browser:
+        yield browser
+        assert browser.exceptions == []
+
+
+@pytest.fixture
+def tasks(browser: Browser) -> Iterator[TaskManager]:
+    """The tasks of the scene, which the browser is showing."""
+    tasks = TaskManager()
+    fill(tasks.store)
+    with serving(tasks.store) as url:
+        browser.open(url)
+        browser.see("The key is missing or wrong.")
+        browser.open(f"{url}#key={KEY}")
+        browser.see("5 things need you")
+        assert KEY not in browser.evaluate("location.href")
+        yield tasks
+
+
+def test_a_person_approves_releases_retries_finds_and_cancels(browser: Browser, tasks: TaskManager) -> None:
+    browser.press("j\r")
+    browser.see('"euros": 4200', "pre")
+    browser.press("jachecked\r")
+    browser.see("Approved by carol: checked.")
+    assert [each.state for each in Approvals(tasks.store).all()] == ["approved"]
+
+    browser.press("1")
+    browser.see("4 things need you")
+    browser.press("jl\r")
+    browser.see("3 things need you")
+    assert tasks.history("summary")[-1].reason == "released by carol"
+
+    browser.press("jjj")
+    tasks.submit(Task("newcomer", required_capabilities=["sing"]))
+    browser.see("Nobody offers sing.")
+    browser.see("SMTP is down", ".row:focus")  # although a row has appeared above it
+    browser.press("r")
+    browser.see("Retried 3.")
+    assert tasks.list_dead() == []
+
+    browser.press("/")
+    browser.see("Tasks", "h1")
+    browser.press("editt")
+    browser.see("All 1\n", ".filters")
+    browser.press("\r\r")
+    browser.see("poster", "h1")
+    browser.press("jcnot yet\x1b")
+    wait_until(lambda: browser.text(".row:focus"))
+    browser.press("ca typo\r")
+    browser.see("Cancelled by carol", ".why")
+    assert tasks.history("poster")[-1].reason == "cancelled by carol: a typo"
+
+
+def test_hostile_names_stay_text_and_fit_on_a_phone(browser: Browser, tasks: TaskManager) -> None:
+    name = """'"></title></svg><img src=x onerror="window.owned=1">&id=#/../{{7*7}}""" + "W" * 80
+    browser.emulate(360, 640, "dark")
+    tasks.submit(
+        Task(name, name, {name: name}, required_capabilities=[name], pool_id=name, depends_on=["book:outline"])
+    )
+    tasks.claim(name, name)
+    tasks.fail_task(name, name)
+    for keys, selector in (("", ".rows"), ("jjjjjj\r", ".why")):
+        browser.press(keys)
+        browser.see(f"Failed: {name}", selector)
+        assert browser.evaluate("document.querySelectorAll('img, image, [onerror]').length") == 0
+        assert browser.evaluate("document.documentElement.scrollWidth") <= 360
+    browser.press("jr")
+    browser.see(f"retried as {name}~2")
+    browser.evaluate("document.body.append(Object.assign(document.createElement('script'), {text: 'window.owned=1'}))")
+    assert browser.evaluate("window.owned") is None
+
+
+CONFIG = """
+store = { use = "sqlite", path = "tasks.db" }
+plugins = { hooks = ["replay"] }
+agents = [{ class = "greeter:Greeter" }]
+"""
+GREETER = """
+from converge.core.agent import Agent
+from converge.core.decisions import ClaimTask, ReportTask, SendMessage
+from converge.core.message import Message
+
+class Greeter(Agent):
+    def decide(self, messages, tasks):
+        for task in tasks:
+            hello = SendMessage(Message(payload={"hello": task.id}))
+            return [hello, ReportTask(task.id, None)] if task.assigned_to else [ClaimTask(task.id)]
+        return []
+"""
+
+
+@contextmanager
+def run(folder: Path, address: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
+    """`converge run` with a dashboard, and the link that it prints. At the end it is killed."""
+    command = [sys.executable, "-m", "converge.cli", "run", "--set", f"run.dashboard={address}"]
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("CONVERGE_")}
+    with subprocess.Popen(command, cwd=folder, env=environment, stderr=subprocess.PIPE, text=True) as process:
+        assert process.stderr
+        try:
+            line = next(line for line in process.stderr if ": running on" not in line)
+            assert line.startswith("Dashboard: http://127.0.0.1:")
+            yield process, line.split()[1]
+        finally:
+            process.kill()
+        assert "Traceback" not in process.stderr.read()  # returns once the dashboard has ended, too
+
+
+def test_an_open_page_survives_a_restart_of_the_run_and_misses_nothing(browser: Browser, tmp_path: Path) -> None:
+    (tmp_path / "converge.toml").write_text(CONFIG)
+    (tmp_path / "greeter.py").write_text(GREETER)
+    with run(tmp_path, "127.0.0.1:0") as (_, link):
+        browser.open(link)
+        browser.see("greeter")
+        browser.press("2")
+        browser.see("No tasks found.")
+    assert (tmp_path / ".converge/dashboard.key").stat().st_mode & 0o777 == 0o600
+    browser.see("Not connected")
+    with SQLiteStore(tmp_path / "tasks.db") as store:
+        TaskManager(store).submit(Task("meanwhile"))
+    with run(tmp_path, urlsplit(link).netloc) as (process, _):
+        browser.see("greeter completed it")
+        assert browser.text("#problem") == ""
+        browser.press("6")
+        browser.see('{"hello": "meanwhile"}')
+        process.terminate()
+        assert process.wait() == 130

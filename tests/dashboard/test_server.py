@@ -1,0 +1,159 @@
+"""The dashboard without a browser: what it refuses, what its pages hold, and the errors of its command."""
+
+from __future__ import annotations
+
+import json
+import re
+import socket
+from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+from unittest.mock import patch
+from urllib.parse import urlsplit
+
+import pytest
+from click.testing import CliRunner
+
+from converge.application.config import Config
+from converge.cli._commands.run import _dashboard
+from converge.coordination.approvals import Approvals
+from converge.coordination.task_manager import TaskManager
+from converge.core.decisions import InvokeTool
+from converge.core.errors import StoreError
+from converge.core.message import Message
+from converge.core.task import Task
+from converge.dashboard._command import dashboard
+from converge.dashboard._pages import Pages
+from converge.dashboard._replay import summarize
+from converge.extensions.storage.memory import MemoryStore
+from converge.extensions.storage.sqlite import SQLiteStore
+from converge.runtime.errors import ConfigError
+from tests.dashboard.scene import KEY, fill, serving
+
+WITH_KEY = {"Authorization": f"Bearer {KEY}"}
+
+
+@pytest.fixture(scope="module")
+def store() -> MemoryStore:
+    fill(store := MemoryStore())
+    return store
+
+
+@pytest.fixture(scope="module")
+def address(store: MemoryStore) -> Iterator[str]:
+    with serving(store) as url:
+        yield urlsplit(url).netloc
+
+
+def ask(address: str, path: str, headers: dict[str, str] = WITH_KEY, **action: object) -> tuple[int, str]:
+    """The status and the first line of the response."""
+    with closing(HTTPConnection(address)) as connection:
+        connection.request("POST" if action else "GET", path, json.dumps(action) if action else None, headers)
+        response = connection.getresponse()
+        assert response.headers["Content-Security-Policy"].startswith("default-src 'none'; script-src 'self';")
+        return response.status, response.readline().decode()
+
+
+def text_of(html: str) -> str:
+    return " ".join(re.sub("<[^>]*>", "", html).split())
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ({}, 401),
+        ({"Authorization": "Bearer ä"}, 401),
+        (WITH_KEY | {"Host": "evil.example:7400"}, 421),
+        (WITH_KEY | {"Host": "localhost.evil.example"}, 421),
+        (WITH_KEY | {"Origin": "http://127.0.0.1:1"}, 403),
+        (WITH_KEY | {"Origin": "null"}, 403),
+    ],
+)
+def test_strangers_can_neither_look_nor_act(
+    address: str, store: MemoryStore, headers: dict[str, str], status: int
+) -> None:
+    before = store.changes()
+    assert ask(address, "/events/now", headers)[0] == status
+    assert ask(address, "/actions", headers, name="cancel", ids=["poster"])[0] == status
+    assert store.changes() == before
+
+
+@pytest.mark.parametrize("host", ["localhost:8000", "[::1]:7400", "[::1]", "dash.example"])
+def test_tunnels_and_allowed_proxies_get_through(address: str, host: str) -> None:
+    assert ask(address, "/", {"Host": host, "Origin": f"https://{host}"})[0] == 200
+
+
+@pytest.mark.parametrize(
+    ("page", "text"),
+    [
+        ("now", "Nobody offers review. This holds up 2 other tasks."),
+        ("tasks?q=smtp", "All 3 Running 0 Waiting 0 Failed 3"),
+        ("tasks?pool=editors&status=waiting&start=x", "Waits its turn: editor-1 and editor-2 are busy."),
+        ("tasks?start=50", "Newer"),
+        ("task?id=book:outline", "Submitted · dave"),
+        ("task?id=book:proof", "book:announcewaiting"),
+        ("task?id=invoice-9", "clerk needs approval for"),
+        ("task", "Task not found"),
+        ("agents", "office process 4711"),
+        ("approvals", "clerk needs approval for attempt 1 of invoice-9"),
+        ("pools", "Which cover? editors blue2 red0 2 of 3 voted."),
+        ("messages", "writer1 message Dead letters editor-1 to writer"),
+        ("layout", "Page not found"),
+    ],
+)
+def test_a_page_shows_the_store_and_writes_nothing(address: str, store: MemoryStore, page: str, text: str) -> None:
+    before = store.changes()
+    _, event = ask(address, f"/events/{page}")
+    assert text in text_of(json.loads(event.removeprefix("data: "))["html"])
+    assert store.changes() == before
+
+
+def test_a_page_says_when_the_store_is_away_and_recovers(address: str, store: MemoryStore) -> None:
+    with closing(HTTPConnection(address)) as connection:
+        with patch.object(store, "changes", side_effect=StoreError("connection refused")):
+            connection.request("GET", "/events/now", headers=WITH_KEY)
+            lines = connection.getresponse()
+            assert any(b"may be out of date: connection refused" in line for line in lines)
+        assert any(b"need you" in line for line in lines)
+
+
+def test_an_action_that_comes_too_late_says_so(address: str) -> None:
+    late = ask(address, "/actions", name="cancel", ids=["book:outline", "reminder"])
+    assert late == (409, "Cancelled 1 of 2: task book:outline has already ended")
+    assert ask(address, "/actions", name="release", ids=["summary"], attempt=7)[0] == 409
+    assert ask(address, "/actions", name="approve", ids=[""])[0] == 409
+    assert ask(address, "/actions", name="forget", ids=[])[0] == 400
+
+
+def test_nothing_is_cut_or_hidden_silently() -> None:
+    tasks = TaskManager()
+    Approvals(tasks.store).ask("a", InvokeTool("pay", {"note": "x" * 150_000, "to": "\u202emallory"}))
+    parts = tasks.submit_many(Task(str(number)) for number in range(20))
+    tasks.submit(Task("\u202e", "x" * 100_007, depends_on=parts))
+    pages = Pages(tasks.store)
+    approval, task = text_of(pages.render("approvals", {})), text_of(pages.render("task", {"id": "\u202e"}))
+    assert "x" * 150_000 in approval
+    assert r"\u202emallory" in approval
+    assert "\u202e" not in task
+    assert "at least 12 more tasks" in task
+    assert "7 more characters" in task
+    assert str(summarize(Message(payload={"a": "x" * 1_000}), 0)["payload"]).endswith("… (9 more characters)")
+
+
+def test_the_command_says_what_to_do_when_it_cannot_start(tmp_path: Path) -> None:
+    def error(*arguments: str) -> str:
+        environment = {"CONVERGE_STORE": f"sqlite:{tmp_path}/a.db", "CONVERGE_DASHBOARD_KEY": "short"}
+        result = CliRunner().invoke(dashboard, arguments, env=environment)
+        assert result.exit_code
+        return result.stderr
+
+    SQLiteStore(tmp_path / "a.db").close()
+    assert "write HOST:PORT" in error("--listen", "here")
+    assert "has no TLS. Use an SSH tunnel" in error("--listen", "192.0.2.1:0")
+    assert "Use one that processes share" in error("--listen", "0", "--store", "memory")
+    assert "CONVERGE_DASHBOARD_KEY must hold at least 16" in error("--listen", "0")
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        assert "already in use. Choose another port" in error("--listen", str(taken.getsockname()[1]))
+    with pytest.raises(ConfigError, match="cannot see a store in memory"), _dashboard(Config(), ()):
+        pass
