@@ -56,7 +56,7 @@ async def sent(server: HttpServer, request: bytes, *, end: bool = False) -> byte
 
 
 def get(path: str, method: str = "GET", headers: str = "") -> bytes:
-    return f"{method} {path} HTTP/1.1\r\nHost: x\r\n{headers}\r\n".encode()
+    return f"{method} {path} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n".encode()
 
 
 def status(answer: bytes) -> int:
@@ -90,8 +90,8 @@ async def test_head_is_the_same_without_the_body(server: HttpServer) -> None:
         (b"GET /well HTTP/1.1\r\n\r\n", 400),  # no Host
         (b"\x16\x03\x01\x02\x00\x01" + bytes(100), 400),  # TLS
         (get("/well", headers="X: " + "a" * MAX_REQUEST_BYTES + "\r\n"), 431),
-        (b"GET /" + b"a" * MAX_REQUEST_BYTES + b" HTTP/1.1\r\nHost: x\r\n\r\n", 431),
-        (b"GET /well HTTP/1.1\r\nHost: x\r\nX" + b"\x00" * 20 + b": y\r\n\r\n", 400),
+        (b"GET /" + b"a" * MAX_REQUEST_BYTES + b" HTTP/1.1\r\nHost: localhost\r\n\r\n", 431),
+        (b"GET /well HTTP/1.1\r\nHost: localhost\r\nX" + b"\x00" * 20 + b": y\r\n\r\n", 400),
     ],
 )
 async def test_everything_else_is_refused_with_its_code(server: HttpServer, request_: bytes, code: int) -> None:
@@ -169,3 +169,18 @@ def test_an_address_is_read_and_written(text: str, address: Address) -> None:
 def test_what_is_no_address_is_refused_with_the_form(text: str) -> None:
     with pytest.raises(AddressError, match=r"HOST:PORT|in brackets"):
         Address.parse(text)
+
+
+@pytest.mark.parametrize(
+    ("host", "code"),
+    [
+        *((host, 200) for host in ("LOCALHOST:80", "127.0.0.1", "[::1]:80", "localhost\r\nOrigin: http://localhost:3")),
+        *((host, 403) for host in ("evil.example", "127.0.0.1.evil.example", "evil.example@localhost", "[", "")),
+        *((f"localhost\r\nOrigin: {origin}", 403) for origin in ("http://evil.example", "null")),
+    ],
+)
+async def test_a_web_page_of_another_host_reads_nothing_unless_the_server_is_public(host: str, code: int) -> None:
+    request = f"GET /well HTTP/1.1\r\nHost: {host}\r\n\r\n".encode()
+    for public in (False, True):
+        async with HttpServer({"/well": well}, LOCAL, public=public) as server:
+            assert status(await sent(server, request)) == (200 if public else code)

@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from attrs import frozen
 
 from converge.application._private import private
-from converge.core._user_code import call_directly
+from converge.core._user_code import call_directly, call_in_thread
 from converge.observability._http import Address, HttpServer, Response
 from converge.observability.errors import AddressError
 from converge.observability.metrics import CONTENT_TYPE, Family, MetricsCollector, Sample, format_families
+from converge.plugins._options import InvalidOptions, read_secret
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -26,8 +27,9 @@ if TYPE_CHECKING:
 
     from converge.application.config import Config
     from converge.coordination.task_manager import TaskManager
+    from converge.core.store import Store
     from converge.network.transport.base import Transport
-    from converge.observability._http import Route
+    from converge.observability._http import Handler, Route
     from converge.runtime._inbox import Inbox
     from converge.runtime.lifecycle import Lifecycle
     from converge.runtime.loop import AgentRuntime
@@ -42,7 +44,7 @@ __all__ = [
     "Report",
     "ReportClient",
     "answer_reports",
-    "check_address",
+    "check_http",
     "merge_reports",
     "serve_health",
 ]
@@ -61,6 +63,7 @@ _OF_THE_STORE = frozenset({"converge_tasks", "converge_task_oldest_pending_secon
 _PROGRESS_TIMEOUT_SEC = 0.5
 _OLDEST_INTERVAL_SEC = 10.0
 _MAX_LINE_BYTES = 4 * 1024 * 1024
+_MIN_TOKEN_LENGTH = 16
 _STARTED_AT = time.time()
 _log = logging.getLogger(__name__)
 
@@ -127,6 +130,11 @@ class ProcessMonitor:
         self._look_at = 0.0  # for the oldest pending tasks, by the monotonic clock
         self._node = node
         self._remove = metrics.add_source(self._samples)
+
+    @property
+    def store(self) -> Store | None:
+        """The store of the tasks that it counts."""
+        return None if self._tasks is None else self._tasks.store
 
     def close(self) -> None:
         """Stop watching."""
@@ -268,18 +276,19 @@ def _merged_health(parts: list[Health], missing: list[str]) -> Health:
 # ---- HTTP
 
 
-def check_address(config: Config) -> None:
-    """Raise a `ConfigError` when the address in `[http]` is invalid, or needs `public = true`."""
-    _server(config, {})
+def check_http(config: Config) -> None:
+    """Raise a `ConfigError` when the address or the token in `[http]` cannot be used."""
+    _server(config, {}, {})
+    _token(config)
 
 
 @asynccontextmanager
 async def serve_health(
-    config: Config, get_report: GetReport, on_listening: Callable[[str], None]
+    config: Config, get_report: GetReport, on_listening: Callable[[str], None], store: Store | None
 ) -> AsyncIterator[None]:
     """Serve `/health`, `/ready` and `/metrics` as `[http]` asks for, while the block runs. `on_listening` gets the URL.
 
-    `OSError` when the address cannot be listened on.
+    With a token, the task API on `store` is served too. `OSError` when the address cannot be listened on.
     """
 
     async def health() -> Response:
@@ -291,7 +300,14 @@ async def serve_health(
     async def metrics() -> Response:
         return Response(format_families((await get_report()).families), content_type=CONTENT_TYPE)
 
-    server = _server(config, {"/health": health, "/ready": ready, "/metrics": metrics})
+    routes: dict[str, Route] = {"/health": health, "/ready": ready, "/metrics": metrics}
+    mounts: dict[str, Handler] = {}
+    if (token := _token(config)) is not None and store is not None:
+        from converge.application._task_api import TaskApi  # most runs have none
+
+        api = await call_in_thread("converge-open", TaskApi, store, token)
+        routes["/openapi.json"], mounts["/tasks/"] = api.openapi, api.handle
+    server = _server(config, routes, mounts)
     if server is None:
         yield
         return
@@ -301,11 +317,26 @@ async def serve_health(
             yield
 
 
-def _server(config: Config, routes: Mapping[str, Route]) -> HttpServer | None:
+def _token(config: Config) -> str | None:
+    if config.http.token is None:
+        return None
+    place = config.place("[http] token")
+    if config.http.listen is None:
+        raise ConfigError(place, 'the task API needs an address; add listen = "127.0.0.1:9464"')
+    try:
+        token = read_secret(config.http.token).reveal().strip()
+    except InvalidOptions as invalid:
+        raise ConfigError(place, invalid.problems[0][1]) from None
+    if len(token) < _MIN_TOKEN_LENGTH:
+        raise ConfigError(place, f"it needs at least {_MIN_TOKEN_LENGTH} characters; try `openssl rand -hex 32`")
+    return token
+
+
+def _server(config: Config, routes: Mapping[str, Route], mounts: Mapping[str, Handler]) -> HttpServer | None:
     if config.http.listen is None:
         return None
     try:
-        return HttpServer(routes, Address.parse(config.http.listen), public=config.http.public)
+        return HttpServer(routes, Address.parse(config.http.listen), public=config.http.public, mounts=mounts)
     except AddressError as error:
         raise ConfigError(config.place("[http] listen"), str(error)) from None
 

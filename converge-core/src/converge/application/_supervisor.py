@@ -77,13 +77,18 @@ async def run(
         if on_start is not None:
             on_start()
         if config.run.processes == 1:
-            application = Application(config, watch=lambda monitor: serve_health(config, monitor.report, on_listening))
+            application = Application(
+                config, watch=lambda monitor: serve_health(config, monitor.report, on_listening, monitor.store)
+            )
             with watch_loop():
                 return await application.run(on_progress, stop)
         members(config)  # creates the keys, so that the children only read them
         async with AsyncExitStack() as stack:
-            if on_progress is not None:
+            store = None
+            if on_progress is not None or config.http.token is not None:
                 tasks = await stack.enter_async_context(in_thread(_tasks_of(config)))
+                store = tasks.store
+            if on_progress is not None:
                 await stack.enter_async_context(reporting(tasks, on_progress))
             options = partial(
                 ChildOptions,
@@ -94,7 +99,7 @@ async def run(
             )
             processes = [_Process(number, on_output or _print_line) for number in range(config.run.processes)]
             supervisor = _Supervisor(config, options, processes)
-            await stack.enter_async_context(serve_health(config, supervisor.report, on_listening))
+            await stack.enter_async_context(serve_health(config, supervisor.report, on_listening, store))
             return await supervisor.run(stop)
 
     with run_lock(config.state) as lock:

@@ -17,7 +17,7 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from converge.application._health import ProcessMonitor, check_address
+from converge.application._health import ProcessMonitor, check_http
 from converge.application._keys import Member, members
 from converge.application._plugins import ConfiguredPlugins, ToolSources
 from converge.coordination.approvals import Approvals
@@ -83,7 +83,7 @@ def check(config: Config, plugins: PluginManager | None = None) -> None:
     if not config.agents:
         raise ConfigError(config.file.name, "there are no [[agents]] to run")
     ConfiguredPlugins(config, plugins).check()
-    check_address(config)
+    check_http(config)
     pools = {pool.id for pool in config.pools}
     for agent in config.agents:
         for name in agent.pools:

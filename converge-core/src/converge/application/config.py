@@ -79,11 +79,13 @@ class PluginsConfig:
 class HttpConfig:
     """`[http]`: serve `/health`, `/ready` and `/metrics` at `listen`, which is `HOST:PORT`.
 
-    `public` allows an address that other machines can reach.
+    `public` allows an address that other machines can reach. `token = { env = "NAME" }` turns the task API on; only a
+    run reads the variable.
     """
 
     listen: str | None = None
     public: bool = False
+    token: str | dict[str, object] | None = field(default=None, repr=False)
 
 
 @frozen(kw_only=True)

@@ -1,6 +1,6 @@
-"""A small HTTP server for what watches over a process: GET and HEAD of a few paths, and nothing else.
+"""A small HTTP server for the health checks, the metrics and the task API of a process.
 
-It has no authentication and no TLS, so it listens on this machine unless it is told that the network is trusted.
+It has no TLS, so it listens on this machine unless it is told that the network is trusted.
 Requests are parsed by h11 (RFC 9112). A connection is closed after its answer.
 """
 
@@ -9,7 +9,11 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import logging
+import re
+from functools import partial
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeAlias
+from urllib.parse import parse_qsl, unquote
 
 from converge.observability.errors import AddressError
 
@@ -20,34 +24,29 @@ if TYPE_CHECKING:
     import h11
 
 __all__ = [
+    "MAX_BODY_BYTES",
     "MAX_CONNECTIONS",
     "MAX_REQUEST_BYTES",
     "REQUEST_TIMEOUT_SEC",
     "Address",
+    "Handler",
     "HttpServer",
+    "Request",
     "Response",
     "Route",
 ]
 
 MAX_REQUEST_BYTES: Final = 8_192
 """The most that the line and the headers of a request may take."""
+MAX_BODY_BYTES: Final = 1024 * 1024
 MAX_CONNECTIONS: Final = 64
-"""How many may be open at one time; a further one is answered with 503 and closed."""
+"""How many may be open at one time, besides those with a `Handler`; a further one is answered with 503 and closed."""
 REQUEST_TIMEOUT_SEC: Final = 5.0
 """How long a connection has to send its request, and to take the answer."""
 
 _ANSWER_TIMEOUT_SEC = 10.0
 _ALLOWED = ("GET", "HEAD")
-_PHRASES = {
-    200: "OK",
-    400: "Bad Request",
-    404: "Not Found",
-    405: "Method Not Allowed",
-    408: "Request Timeout",
-    431: "Request Header Fields Too Large",
-    500: "Internal Server Error",
-    503: "Service Unavailable",
-}
+_HOST = re.compile(r"(?:https?://)?(?:\[([0-9a-f:]+)\]|([a-z0-9.]+))(?::[0-9]+)?")
 _log = logging.getLogger(__name__)
 
 
@@ -57,7 +56,24 @@ class Response(NamedTuple):
     body: str
     status: int = 200
     content_type: str = "text/plain; charset=utf-8"
+    headers: tuple[tuple[str, str], ...] = ()
 
+
+class Request(NamedTuple):
+    """What a handler gets. `path` is the decoded rest after its prefix, and header names are in lower case.
+
+    The body is not read before `read_body` is called. The server answers for what that raises.
+    """
+
+    method: str
+    path: str
+    query: dict[str, str]
+    headers: dict[str, str]
+    read_body: Callable[[], Awaitable[bytes]]
+
+
+Handler: TypeAlias = "Callable[[Request], Awaitable[Response]]"
+"""Answers any method below a prefix. It has to limit how many requests it handles, and for how long."""
 
 Route: TypeAlias = "Callable[[], Awaitable[Response]]"
 """Gives the answer for its path. One that raises is a 500 without details; the log has them."""
@@ -94,13 +110,21 @@ class Address(NamedTuple):
 
 
 class HttpServer:
-    """Serves `routes` (path → route) at `address`, from the start of an `async with` block to its end.
+    """Serves `routes` (path → route) and `mounts` (prefix → handler) at `address`, during an `async with` block.
 
+    Unless it is `public`, it refuses a `Host` or `Origin` that is not this machine, which defeats DNS rebinding.
     `AddressError` for an address that other machines reach, unless `public` says that they may; an `OSError` that names
     the address when it cannot be listened on. `url` is where it is. For one event loop.
     """
 
-    def __init__(self, routes: Mapping[str, Route], address: Address, *, public: bool = False) -> None:
+    def __init__(
+        self,
+        routes: Mapping[str, Route],
+        address: Address,
+        *,
+        public: bool = False,
+        mounts: Mapping[str, Handler] | None = None,
+    ) -> None:
         if not address.is_local and not public:
             raise AddressError(
                 str(address),
@@ -108,6 +132,8 @@ class HttpServer:
                 "proxy that asks who it is, or say that the network is trusted (public)",
             )
         self._routes, self._address = dict(routes), address
+        self._mounts, self._public = dict(mounts or {}), public
+        self._with_handlers = 0  # how many of the connections
         self._server: asyncio.Server | None = None
         self._connections: set[asyncio.Task[None]] = set()
 
@@ -163,19 +189,19 @@ class HttpServer:
         import h11
 
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_REQUEST_BYTES)
-        if len(self._connections) > MAX_CONNECTIONS:
+        if len(self._connections) - self._with_handlers > MAX_CONNECTIONS:
             response, head = _error(503), False
         else:
-            response, head = await self._response(connection, reader)
+            response, head = await self._response(connection, reader, writer)
         body = response.body.encode()
         headers = [
             ("Content-Type", response.content_type),
             ("Content-Length", str(len(body))),
             ("Cache-Control", "no-store"),
             ("Connection", "close"),
-            *([("Allow", ", ".join(_ALLOWED))] if response.status == 405 else ()),
+            *response.headers,
         ]
-        head_bytes = f"HTTP/1.1 {response.status} {_PHRASES[response.status]}\r\n".encode() + b"".join(
+        head_bytes = f"HTTP/1.1 {response.status} {HTTPStatus(response.status).phrase}\r\n".encode() + b"".join(
             f"{name}: {value}\r\n".encode() for name, value in headers
         )
         writer.write(head_bytes + b"\r\n" + (b"" if head else body))
@@ -185,26 +211,65 @@ class HttpServer:
             while await reader.read(MAX_REQUEST_BYTES):  # until the other side has it: a close now could lose it
                 pass
 
-    async def _response(self, connection: h11.Connection, reader: asyncio.StreamReader) -> tuple[Response, bool]:
+    async def _response(
+        self, connection: h11.Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> tuple[Response, bool]:
         """What to answer, and whether without its body."""
         import h11
 
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_SEC):
                 request = await _request(connection, reader)
+            if request is None:
+                raise ConnectionResetError("it was closed before it had asked")
+            return await self._dispatch(request, partial(_body, connection, reader, writer)), request.method == b"HEAD"
         except TimeoutError:
             return _error(408), False
         except h11.RemoteProtocolError as error:
-            return _error(431 if error.error_status_hint == 431 else 400), False
-        if request is None:
-            raise ConnectionResetError("it was closed before it had asked")
-        method, path = request.method.decode("ascii"), request.target.decode("ascii", "replace").partition("?")[0]
+            return _error(error.error_status_hint if error.error_status_hint in (413, 431) else 400), False
+
+    async def _dispatch(self, request: h11.Request, read_body: Callable[[], Awaitable[bytes]]) -> Response:
+        headers = {name.decode(): value.decode(errors="replace") for name, value in request.headers}
+        if not self._public and not all(_is_local(headers[name]) for name in ("host", "origin") if name in headers):
+            return Response("Host or Origin is not this machine; use 127.0.0.1, or make the server public\n", 403)
+        method, (path, _, query) = request.method.decode(), request.target.decode(errors="replace").partition("?")
+        for prefix, handler in self._mounts.items():
+            if path.startswith(prefix) and (rest := unquote(path.removeprefix(prefix))):
+                parameters = dict(parse_qsl(query, keep_blank_values=True))
+                self._with_handlers += 1
+                try:
+                    return await handler(Request(method, rest, parameters, headers, read_body))
+                finally:
+                    self._with_handlers -= 1
         route = self._routes.get(path)
         if route is None:
-            return Response(f"there is {', '.join(sorted(self._routes))}\n", 404), method == "HEAD"
+            return Response(f"there is {', '.join(sorted(self._routes))}\n", 404)
         if method not in _ALLOWED:
-            return _error(405), False
-        return await _routed(path, route), method == "HEAD"
+            return _error(405)._replace(headers=(("Allow", ", ".join(_ALLOWED)),))
+        return await _routed(path, route)
+
+
+def _is_local(host_or_origin: str) -> bool:
+    found = _HOST.fullmatch(host_or_origin.lower())
+    return found is not None and Address(found[1] or found[2], 0).is_local
+
+
+async def _body(connection: h11.Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bytes:
+    import h11
+
+    if connection.they_are_waiting_for_100_continue:
+        writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+    body = bytearray()
+    async with asyncio.timeout(REQUEST_TIMEOUT_SEC):
+        while len(body) <= MAX_BODY_BYTES:
+            event = connection.next_event()
+            if event is h11.NEED_DATA:
+                connection.receive_data(await reader.read(MAX_REQUEST_BYTES))
+            elif isinstance(event, h11.Data):
+                body += event.data
+            else:
+                return bytes(body)
+    raise h11.RemoteProtocolError("the body is too large", error_status_hint=413)
 
 
 async def _request(connection: h11.Connection, reader: asyncio.StreamReader) -> h11.Request | None:
@@ -214,10 +279,10 @@ async def _request(connection: h11.Connection, reader: asyncio.StreamReader) -> 
     while True:
         event: Any = connection.next_event()
         if event is h11.NEED_DATA:
-            data = await reader.read(MAX_REQUEST_BYTES)
-            received += len(data)
-            if received > MAX_REQUEST_BYTES:
+            if received >= MAX_REQUEST_BYTES:
                 raise h11.RemoteProtocolError("the request is too large", error_status_hint=431)
+            data = await reader.read(MAX_REQUEST_BYTES - received)
+            received += len(data)
             connection.receive_data(data)
         elif isinstance(event, h11.Request):
             return event
@@ -235,4 +300,4 @@ async def _routed(path: str, route: Route) -> Response:
 
 
 def _error(status: int) -> Response:
-    return Response(f"{_PHRASES[status]}\n", status)
+    return Response(f"{HTTPStatus(status).phrase}\n", status)

@@ -227,7 +227,7 @@ def _converter() -> Converter:
     for leaf in _EXACT:
         converter.register_structure_hook(leaf, _leaf)
     converter.register_structure_hook(Enum, _enum)
-    converter.register_structure_hook(Secret, _secret)
+    converter.register_structure_hook(Secret, lambda value, _: read_secret(value))
     converter.register_structure_hook(type(None), _none)
     add = converter.register_structure_hook_func
     add(_is_class, _refuse_type)  # asked last: cattrs would guess where the hooks below do not apply
@@ -302,7 +302,8 @@ def _none(value: object, _: object) -> None:
         raise InvalidOptions(("", f"expected nothing, got {_value_text(value)}"))
 
 
-def _secret(value: object, _: object) -> Secret:
+def read_secret(value: object) -> Secret:
+    """The secret that `{ env = "NAME" }` stands for; `InvalidOptions` for anything else."""
     if isinstance(value, Secret):
         return value
     if not isinstance(value, Mapping) or set(value) != {"env"} or not isinstance(value["env"], str) or not value["env"]:

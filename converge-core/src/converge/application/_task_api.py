@@ -1,0 +1,236 @@
+"""Tasks for other programs: the HTTP API, and what the commands share with it."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import json
+import logging
+import threading
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote
+
+from converge.coordination._view import StoreView
+from converge.coordination.errors import TaskConflict, UnknownTask
+from converge.coordination.task_manager import TaskManager
+from converge.core._user_code import call_in_thread
+from converge.core.errors import StoreError
+from converge.core.plain import from_json, to_json
+from converge.core.task import Task
+from converge.observability._http import Response
+
+if TYPE_CHECKING:
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.core.plain import Plain
+    from converge.core.store import Store
+    from converge.network.discovery import DiscoveryService
+    from converge.observability._http import Request
+
+__all__ = ["MAX_REQUESTS", "MAX_WAIT_SEC", "TaskApi", "describe_task", "submit_call"]
+
+MAX_WAIT_SEC: Final = 300
+MAX_REQUESTS: Final = 100
+"""How many requests may be in progress, including those that wait for a result."""
+
+_STORE_TIMEOUT_SEC: Final = 30.0
+_OF_FUNCTIONS: Final = ("max_retries", "max_attempts", "retry_backoff_sec", "timeout_sec", "claim_ttl_sec")
+_PARAMETERS: Final = {"GET": ("wait",), "POST": ("wait", "pool", "priority")}
+_log = logging.getLogger(__name__)
+
+
+def submit_call(tasks: TaskManager, discovery: DiscoveryService, task: Task) -> None:
+    """Submit `task`, adding the constraints, such as retries, that the running workers of its function publish."""
+    from converge.network.discovery import DiscoveryQuery  # most commands submit nothing
+
+    if (submitted := tasks.get_task(task.id)) is not None:  # perhaps before the function got other options
+        defaults = submitted.constraints
+    else:
+        agents = discovery.query(DiscoveryQuery(capabilities=task.required_capabilities), refresh_from_store=True)
+        offered = (each for agent in agents for each in agent.capabilities if each.name == task.objective)
+        published = next((each.constraints for each in offered if each.constraints), {})
+        defaults = {name: value for name, value in published.items() if name in _OF_FUNCTIONS}
+    task.constraints = defaults | task.constraints
+    tasks.submit(task)
+
+
+def describe_task(view: StoreView, record: TaskRecord) -> dict[str, Plain]:
+    """All about a task, as the API and `--json` return it."""
+    task, reason = record.to_task(), view.why(record)
+    progress = ("result", "error", "attempt", "assigned_to", "submitted_by")
+    request = ("objective", "inputs", "constraints", "pool_id", "priority", "required_capabilities", "depends_on")
+    return {
+        "id": task.id,
+        "state": task.state.value,
+        "why": reason.text(view.now),
+        "why_code": reason.code,
+        **{name: getattr(task, name) for name in (*progress, *request)},
+        "history": [event._asdict() for event in record.events()],
+    }
+
+
+class TaskApi:
+    """`POST /tasks/NAME` and `GET /tasks/ID` on `store`, for clients that have `token`. For one event loop."""
+
+    def __init__(self, store: Store, token: str) -> None:
+        from converge.network.discovery import DiscoveryService  # as above
+
+        self._tasks, self._discovery = TaskManager(store), DiscoveryService(store)
+        self._view, self._view_lock = StoreView(store), threading.Lock()
+        self._token = token.encode()
+        self._slots = asyncio.Semaphore(MAX_REQUESTS)
+
+    async def handle(self, request: Request) -> Response:
+        """The answer to a request whose path is the name or the id."""
+        scheme, _, token = request.headers.get("authorization", "").partition(" ")
+        if scheme.lower() != "bearer" or not hmac.compare_digest(token.encode(), self._token):
+            return _error(401, "send the header Authorization: Bearer TOKEN", ("WWW-Authenticate", "Bearer"))
+        if request.method not in _PARAMETERS:
+            return _error(405, "use POST /tasks/NAME or GET /tasks/ID", ("Allow", "GET, POST"))
+        if self._slots.locked():
+            return _error(503, f"{MAX_REQUESTS} requests are in progress; try again", ("Retry-After", "1"))
+        async with self._slots:
+            return await self._answer(request, await request.read_body())
+
+    async def _answer(self, request: Request, body: bytes) -> Response:
+        try:
+            wait = _wait_of(request)
+            async with asyncio.timeout(wait + _STORE_TIMEOUT_SEC):
+                task_id = request.path
+                if request.method == "POST":
+                    task_id = await call_in_thread("converge-http", self._submit, request, body)
+                if wait:
+                    with suppress(TimeoutError):
+                        await self._tasks.wait_async(task_id, wait)
+                return await call_in_thread("converge-http", self._show, task_id)
+        except (StoreError, OSError) as error:
+            _log.warning("cannot answer %s /tasks/%r: %r", request.method, request.path, error)
+            return _error(503, "the store is not available; try again", ("Retry-After", "1"))
+        except UnknownTask:
+            return _error(404, "task not found; use the whole id that POST /tasks/NAME returned")
+        except TaskConflict:
+            return _error(409, "this Idempotency-Key was used for a different task; choose a new one")
+        except (TypeError, ValueError) as error:
+            return _error(400, str(error))
+
+    def _submit(self, request: Request, body: bytes) -> str:
+        try:
+            inputs = from_json(json.loads(body or b"{}"))
+        except (ValueError, RecursionError) as error:
+            raise ValueError(f"the body is not JSON: {error}") from None
+        if not isinstance(inputs, dict):
+            raise ValueError('the body must be a JSON object with the inputs by name, such as {"a": 2, "b": 3}')
+        priority = request.query.get("priority", "0")
+        if not priority.removeprefix("-").isdecimal():
+            raise ValueError(f"priority must be an integer, not {priority!r}")
+        task = Task(
+            objective=request.path,
+            inputs=inputs,
+            required_capabilities=[request.path],
+            pool_id=request.query.get("pool"),
+            priority=int(priority),
+            idempotency_key=request.headers.get("idempotency-key") or None,
+            submitted_by="http",
+        )
+        submit_call(self._tasks, self._discovery, task)
+        return task.id
+
+    def _show(self, task_id: str) -> Response:
+        with self._view_lock:
+            self._view.refresh()
+            if (task := self._view.task(task_id)) is None:
+                raise UnknownTask(task_id)
+            described = describe_task(self._view, task)
+        location = ("Location", f"/tasks/{quote(task_id, safe='')}")
+        return _json(202 if task.is_open else 200, to_json(described), location)
+
+    async def openapi(self) -> Response:
+        """The description of this API, in OpenAPI 3.1."""
+        return _json(200, _openapi())
+
+
+def _wait_of(request: Request) -> float:
+    """The seconds to wait for the result. `ValueError` for a parameter that is wrong or unknown."""
+    known = _PARAMETERS[request.method]
+    if unknown := request.query.keys() - known:
+        raise ValueError(f"unknown parameter {min(unknown)!r}; {request.method} takes {', '.join(known)}")
+    with suppress(ValueError):
+        if 0 <= (wait := float(request.query.get("wait", 0))) <= MAX_WAIT_SEC:
+            return wait
+    raise ValueError(f"wait must be a number of seconds from 0 to {MAX_WAIT_SEC}")
+
+
+def _json(status: int, value: object, *headers: tuple[str, str]) -> Response:
+    return Response(json.dumps(value) + "\n", status, "application/json", headers)
+
+
+def _error(status: int, text: str, *headers: tuple[str, str]) -> Response:
+    return _json(status, {"error": text}, *headers)
+
+
+def _openapi() -> dict[str, Any]:
+    def parameter(place: str, name: str, text: str, **schema: object) -> dict[str, object]:
+        return {"in": place, "name": name, "description": text, "required": place == "path", "schema": schema}
+
+    def response(text: str, schema: str = "Error") -> dict[str, object]:
+        content = {"application/json": {"schema": {"$ref": f"#/components/schemas/{schema}"}}}
+        return {"description": text, "content": content}
+
+    text, optional_text = {"type": "string"}, {"type": ["string", "null"]}
+    task = {
+        "id": text,
+        "state": {**text, "enum": ["pending", "assigned", "completed", "failed", "cancelled"]},
+        "why": {**text, "description": "The state and its reason, as a sentence for people."},
+        "why_code": {**text, "description": "The same as a word for programs."},
+        "result": {"description": "What the function returned, once the task is completed."},
+        "objective": {"description": "The name of the function."},
+        **dict.fromkeys(("error", "assigned_to", "submitted_by", "pool_id"), optional_text),
+        **{name: {"type": "integer"} for name in ("attempt", "priority")},
+        **{name: {"type": "object"} for name in ("inputs", "constraints")},
+        **{name: {"type": "array", "items": text} for name in ("required_capabilities", "depends_on")},
+        "history": {"type": "array", "items": {"type": "object"}},
+    }
+    wait = parameter("query", "wait", "Seconds to wait for the end.", type="number", minimum=0, maximum=MAX_WAIT_SEC)
+    responses = {
+        "200": response("The task has ended; `state` says how.", "Task"),
+        "202": response("The task has not ended yet.", "Task"),
+        "400": response("The request is wrong."),
+        "401": response("The token is missing or wrong."),
+        "503": response("The store is not available, or too many requests are in progress."),
+    }
+    submit = {
+        "operationId": "submitTask",
+        "summary": "Submit a task",
+        "parameters": [
+            parameter("path", "task", "The name of the function or capability.", type="string"),
+            wait,
+            parameter("query", "pool", "Only for agents in this pool.", type="string"),
+            parameter("query", "priority", "Tasks with a higher one are taken first.", type="integer"),
+            parameter("header", "Idempotency-Key", "Requests with the same key submit one task.", type="string"),
+        ],
+        "requestBody": {"description": "The inputs.", "content": {"application/json": {"schema": {"type": "object"}}}},
+        "responses": {
+            **responses,
+            "409": response("The key was used for a different task."),
+            "413": {"description": "The body is larger than 1 MiB."},
+        },
+    }
+    get = {
+        "operationId": "getTask",
+        "summary": "Get a task",
+        "parameters": [parameter("path", "task", "The id of the task.", type="string"), wait],
+        "responses": {**responses, "404": response("There is no such task.")},
+    }
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "Converge tasks", "version": "1"},
+        "security": [{"token": []}],
+        "paths": {"/tasks/{task}": {"post": submit, "get": get}},  # OpenAPI forbids two paths of the same shape
+        "components": {
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+            "schemas": {
+                "Task": {"type": "object", "properties": task, "required": [*task]},
+                "Error": {"type": "object", "properties": {"error": text}, "required": ["error"]},
+            },
+        },
+    }

@@ -1,0 +1,165 @@
+"""Tasks over HTTP."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from http.client import HTTPConnection
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from converge.application import _task_api
+from converge.application._supervisor import run
+from converge.application._task_api import TaskApi
+from converge.application.application import check
+from converge.application.config import load_config
+from converge.coordination.task_manager import TaskManager
+from converge.core.errors import StoreUnavailable
+from converge.core.task import Task
+from converge.extensions.storage.memory import MemoryStore
+from converge.observability import _http
+from converge.observability._http import MAX_BODY_BYTES, Address, HttpServer
+from converge.runtime.errors import ConfigError
+from tests.core.runtime.conftest import until
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+TOKEN = "t" * 16
+WITH_TOKEN = ['http.token={env = "TOKEN"}']
+
+
+async def call(url: str, request: str, body: str | None = None, **headers: str) -> tuple[int, Any]:
+    def send() -> tuple[int, Any]:
+        connection = HTTPConnection(url.removeprefix("http://"), timeout=60)
+        method, path = request.split()
+        given = {name.replace("_", "-"): value for name, value in headers.items()}
+        try:
+            connection.request(method, path, body, {"Authorization": f"Bearer {TOKEN}"} | given)
+            with connection.getresponse() as answer:
+                is_json = answer.headers["Content-Type"] == "application/json"
+                return answer.status, json.load(answer) if is_json else answer.read()
+        finally:
+            connection.close()
+
+    return await asyncio.to_thread(send)
+
+
+@pytest.fixture
+def tasks() -> TaskManager:
+    return TaskManager(MemoryStore())
+
+
+@pytest.fixture
+async def url(tasks: TaskManager, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[str]:
+    monkeypatch.setattr(_task_api, "MAX_REQUESTS", 3)
+    api = TaskApi(tasks.store, TOKEN)
+    routes, mounts = {"/openapi.json": api.openapi}, {"/tasks/": api.handle}
+    async with HttpServer(routes, Address("127.0.0.1", 0), mounts=mounts) as server:
+        yield server.url
+
+
+@pytest.fixture
+def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("TOKEN", TOKEN)
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "http_jobs.py").write_text("async def add(a: int, b: int) -> int:\n    return a + b")
+    (tmp_path / "converge.toml").write_text('http.listen = "127.0.0.1:0"\nagents = [{function = "http_jobs:add"}]')
+    return tmp_path / "converge.toml"
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        [],
+        WITH_TOKEN,
+        pytest.param([*WITH_TOKEN, "run.processes=2", 'store={use="sqlite", path="run.db"}'], marks=pytest.mark.soak),
+    ],
+)
+async def test_a_run_takes_tasks_only_when_it_has_a_token(file: Path, settings: list[str]) -> None:
+    urls, stop = list[str](), asyncio.Event()
+    job = asyncio.create_task(run(load_config(file, settings), settings=settings, on_listening=urls.append, stop=stop))
+    try:
+        await until(lambda: bool(urls) or job.done())
+        status, task = await call(urls[0], "POST /tasks/add?wait=50", '{"a": 2, "b": 3}')
+        assert status == (200 if settings else 404)
+        if settings:
+            assert (task["state"], task["result"], task["submitted_by"]) == ("completed", 5, "http")
+    finally:
+        stop.set()
+        await job
+
+
+@pytest.mark.parametrize(
+    ("setting", "error"),
+    [
+        ("http.token=hunter2", "read from the environment only"),
+        ('http.token={env = "SHORT"}', "at least 16 characters"),
+        ('http.token={env = "NO_SUCH_TOKEN"}', "NO_SUCH_TOKEN is not set"),
+        ('http={token = {env = "TOKEN"}}', "needs an address"),
+    ],
+)
+def test_a_token_that_cannot_be_used_is_refused_and_not_shown(
+    file: Path, monkeypatch: pytest.MonkeyPatch, setting: str, error: str
+) -> None:
+    monkeypatch.setenv("SHORT", "hunter2")
+    config = load_config(file, [setting])  # the other commands work without it
+    with pytest.raises(ConfigError, match=error) as raised:
+        check(config)
+    assert "hunter2" not in str(raised.value)
+
+
+async def test_a_task_says_why_it_waits_and_has_the_fields_of_the_description(url: str, tasks: TaskManager) -> None:
+    status, task = await call(url, "POST /tasks/add?wait=0.01&priority=-2&pool=p", json.dumps({"a": "x" * 100_000}))
+    assert (status, task["why"], task["priority"], task["pool_id"]) == (202, "No agent is running.", -2, "p")
+    _, described = await call(url, "GET /openapi.json", Authorization="")
+    assert task.keys() == described["components"]["schemas"]["Task"]["properties"].keys()
+    tasks.fail_task(task["id"], "no luck")
+    status, task = await call(url, f"GET /tasks/{task['id']}")
+    assert (status, task["state"], task["error"]) == (200, "failed", "no luck")
+    tasks.submit(Task("a/b é"))
+    assert (await call(url, "GET /tasks/a%2Fb%20%C3%A9"))[0] == 202
+
+
+async def test_a_key_submits_once(url: str) -> None:
+    first, again, other = [await call(url, "POST /tasks/add", f'{{"a": {a}}}', Idempotency_Key="k") for a in (1, 1, 2)]
+    assert (again, other[0]) == (first, 409)
+
+
+async def test_wrong_requests_submit_nothing(url: str, tasks: TaskManager) -> None:
+    for token in ("", "Bearer", f"Bearer {TOKEN}é", f"Basic {TOKEN}"):
+        for request in ("POST /tasks/add", "GET /tasks/x"):
+            assert (await call(url, request, Authorization=token))[0] == 401
+    for body in ("a=1", "[1]", "[" * 100_000, f'{{"a": {10**30}}}', '{"a": "\\ud800"}'):
+        assert (await call(url, "POST /tasks/add", body))[0] == 400, body[:20]
+    for query in ("wait=nan", "wait=-1", "wait=301", "wait=", "wiat=1", "priority=high", f"priority={10**30}"):
+        assert (await call(url, f"POST /tasks/add?{query}"))[0] == 400, query
+    for request in ("GET /tasks/x", "GET /tasks/x?wait=1", "POST /tasks/"):
+        assert (await call(url, request))[0] == 404
+    assert (await call(url, "DELETE /tasks/x"))[0] == 405
+    assert (await call(url, "POST /tasks/add", " " * (MAX_BODY_BYTES + 1)))[0] == 413
+    assert (await call(url, "POST /tasks/add", Host="evil.example"))[0] == 403
+    assert tasks.list_tasks() == []
+
+
+async def test_waiting_clients_do_not_keep_health_checks_out(
+    url: str, tasks: TaskManager, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waiting = asyncio.gather(*(call(url, "POST /tasks/add?wait=50") for _ in range(3)))
+    await until(lambda: tasks.progress().pending == 3)
+    monkeypatch.setattr(_http, "MAX_CONNECTIONS", 2)
+    assert (await call(url, "GET /openapi.json"))[0] == 200
+    assert await call(url, "POST /tasks/add") == (503, {"error": "3 requests are in progress; try again"})
+    for task in tasks.list_pending_tasks():
+        tasks.cancel_task(task.id)
+    assert [task["state"] for _, task in await waiting] == ["cancelled"] * 3
+
+
+async def test_a_client_learns_nothing_about_a_store_that_is_away(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def away(*_: object) -> None:
+        raise StoreUnavailable("db.internal refused the connection")
+
+    monkeypatch.setattr(MemoryStore, "get_versioned", away)
+    assert await call(url, "POST /tasks/add") == (503, {"error": "the store is not available; try again"})
