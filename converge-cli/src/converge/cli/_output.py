@@ -1,22 +1,48 @@
-"""Output of the commands: JSON, and text without control characters."""
+"""Output of the commands: tables, JSON, and text without control characters."""
 
 from __future__ import annotations
 
 import json
 import os
-from typing import TYPE_CHECKING, Final
+import shutil
+import sys
+import textwrap
+from typing import TYPE_CHECKING, Final, NoReturn
 
 import click
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from rich.console import Console
 
     from converge.core.plain import Plain
 
-__all__ = ["console", "is_in_foreground", "print_json", "printable", "readable_json"]
+__all__ = [
+    "EXIT_INTERRUPTED",
+    "EXIT_TIMED_OUT",
+    "console",
+    "counted",
+    "fail",
+    "is_in_foreground",
+    "print_json",
+    "printable",
+    "readable_json",
+    "table",
+]
 
+
+EXIT_TIMED_OUT: Final = 124  # as of timeout(1)
+EXIT_INTERRUPTED: Final = 130
 
 _UNBROKEN: Final = 10_000
+_MIN_LAST_COLUMN: Final = 40
+_COLOURS: Final = {
+    **dict.fromkeys(("done", "ok"), "green"),
+    **dict.fromkeys(("failed", "problem", "needs you"), "red"),
+    **dict.fromkeys(("cancelled", "warning"), "yellow"),
+    "running": "cyan",
+}
 
 
 def console(*, stderr: bool = False) -> Console:
@@ -43,6 +69,48 @@ def printable(text: str, *, lines: bool = False) -> str:
     return "".join(
         letter if letter.isprintable() or (lines and letter == "\n") else ascii(letter)[1:-1] for letter in text
     )
+
+
+def fail(text: str, code: int = 1) -> NoReturn:
+    """End the command with an error."""
+    click.echo(f"Error: {printable(text, lines=True)}", err=True)
+    raise SystemExit(code)
+
+
+def counted(number: int, noun: str) -> str:
+    """Such as "1 task" or "2,000 tasks"."""
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def table(header: Sequence[str], rows: Sequence[Sequence[str]], *, wrap: bool = True) -> str:
+    """Aligned columns of printable text, for `click.echo`. Without a terminal, each row is one line.
+
+    On a terminal, a last cell that does not fit is wrapped, below its row if there is little room; or cut, without
+    `wrap`. Importing rich for this would make each listing a fifth slower.
+    """
+    cells = [[printable(cell) for cell in row] for row in (header, *rows)]
+    widths = [max(map(len, column)) + 2 for column in zip(*cells, strict=True)][:-1]
+    columns = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
+    room, lines = max(columns - sum(widths), 1), list[str]()
+    for *first, last in cells:
+        start = "".join(
+            _styled(cell, bold=not lines) + " " * (width - len(cell)) for cell, width in zip(first, widths, strict=True)
+        )
+        if len(last) <= room:
+            lines.append((start + _styled(last, bold=not lines)).rstrip())
+        elif not wrap:
+            lines.append(f"{start}{last[: room - 1]}…")
+        elif room >= _MIN_LAST_COLUMN:
+            lines.append(start + ("\n" + " " * sum(widths)).join(textwrap.wrap(last, room)))
+        else:
+            lines += [start.rstrip(), textwrap.indent(textwrap.fill(last, max(columns - 4, 1)), "    ")]
+    return "\n".join(lines)
+
+
+def _styled(cell: str, *, bold: bool) -> str:
+    if os.environ.get("NO_COLOR") or not (bold or cell in _COLOURS):
+        return cell
+    return click.style(cell, fg=_COLOURS.get(cell), bold=bold)
 
 
 def print_json(value: object) -> None:

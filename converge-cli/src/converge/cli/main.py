@@ -6,20 +6,35 @@ import importlib
 import sys
 
 import click
+from click.shell_completion import CompletionItem
 
 __all__ = ["cli", "main"]
 
 _COMMANDS = {
+    "agents": "List the agents that are running.",
     "approvals": "List, approve and deny decisions that need approval.",
     "cancel": "Cancel tasks.",
+    "completion": "Print the completion script for a shell.",
+    "doctor": "Find what is wrong with this installation.",
+    "forget": "Delete tasks that have ended.",
+    "init": "Create a project to start from.",
     "plugins": "List and check the plugins that are installed.",
+    "pools": "List the pools and their members.",
+    "release": "Take running tasks from their agents.",
     "retry": "Submit failed tasks again.",
     "run": "Run the agents of a config file.",
+    "send": "Send a message to an agent.",
     "store": "Show, check and copy the contents of a store.",
     "submit": "Submit a task, and print its result if asked to.",
-    "tasks": "Show the tasks that changed last.",
+    "task": "Show all about one task.",
+    "tasks": "List the tasks that changed last.",
+    "top": "Watch what needs you, what runs and what waits.",
+    "why": "Say why a task is where it is.",
 }
-_MODULES = {"cancel": "tasks", "retry": "tasks", "submit": "tasks"}
+_MODULES = {
+    **dict.fromkeys(("cancel", "forget", "release", "retry", "submit"), "tasks"),
+    **dict.fromkeys(("agents", "pools", "task", "tasks", "top", "why"), "status"),
+}
 """Where a command is, if not in the module of its name."""
 
 
@@ -40,6 +55,11 @@ class _LazyGroup(click.Group):
         command = getattr(module, cmd_name)
         assert isinstance(command, click.Command)  # our own modules
         return command
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        commands = sorted((_from_plugins() | _COMMANDS).items())
+        found = [CompletionItem(name, help=text) for name, text in commands if name.startswith(incomplete)]
+        return found + click.Command.shell_complete(self, ctx, incomplete)  # a Group would import every command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
@@ -100,10 +120,9 @@ def main() -> None:
         code = _exit_code(error)
         if code is None:
             raise
-        from converge.cli._output import printable
+        from converge.cli._output import fail
 
-        click.echo(f"Error: {printable(str(error), lines=True)}", err=True)
-        sys.exit(code)
+        fail(str(error), code)
 
 
 def _exit_code(error: Exception) -> int | None:

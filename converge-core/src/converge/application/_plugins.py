@@ -116,15 +116,15 @@ class ConfiguredPlugins:
             raise ConfigError(place, f"the plugin {table['use']!r} made a {type(store).__name__}, not a Store")
         return store
 
-    def transport(self, member: Member, store: Store, mailboxes: StoreMailboxes) -> Transport:
+    def transport(self, identity: Identity, store: Store, mailboxes: StoreMailboxes) -> Transport:
         """The transport of one agent; those that use mailboxes in the store share them."""
         place = self._config.place("[transport]")
         transport = self.manager.build(
             "transport",
             self.transport_table(),
             where=place,
-            agent_id=member.identity.fingerprint,
-            identity=member.identity,
+            agent_id=identity.fingerprint,
+            identity=identity,
             store=store,
             mailboxes=mailboxes,
         )

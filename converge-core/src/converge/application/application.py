@@ -150,7 +150,7 @@ class Application:
             runtimes: dict[str, AgentRuntime] = {}
             mailboxes = StoreMailboxes(shared.store)
             for member in self._members:
-                transports.append(self._plugins.transport(member, shared.store, mailboxes))
+                transports.append(self._plugins.transport(member.identity, shared.store, mailboxes))
                 inboxes.append(Inbox())
                 runtimes[member.name] = self._runtime(member, shared, transports[-1], inboxes[-1])
             stack.push_async_callback(_stop, runtimes.values())

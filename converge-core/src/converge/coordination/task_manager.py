@@ -678,9 +678,9 @@ class TaskManager:
         process may be missed until that process has listed them, which it does 100 at a time and when it closes.
         `converge.coordination.retention` calls this regularly.
         """
+        self._fail_dependents()
         if limit is None:
             self._tasks.remove_hints()
-        self._fail_dependents()
         before, forgotten = self._clock.time() - older_than_sec, 0
         for each in TaskState if state is None else [state]:
             for key in self._tasks.ended_lists(each, before):

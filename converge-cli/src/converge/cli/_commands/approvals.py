@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import getpass
 import time
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -11,7 +10,8 @@ from typing import TYPE_CHECKING
 import click
 
 from converge.application._keys import agent_names
-from converge.application._store_names import NamedStore, named_store
+from converge.application._store_names import NamedStore
+from converge.cli._options import chosen_store, json_option, store_option, user
 from converge.cli._output import print_json, printable, readable_json
 from converge.coordination.approvals import Approvals, ApprovalState
 from converge.core._task_text import shorten_ids
@@ -24,15 +24,6 @@ if TYPE_CHECKING:
 
 __all__ = ["approvals"]
 
-_store = click.option(
-    "--store",
-    "store",
-    metavar="STORE",
-    envvar="CONVERGE_STORE",
-    default="converge.toml",
-    help="Named as for `converge store`.  [env: CONVERGE_STORE]",
-)
-_as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON for scripts.")
 _by = click.option("--by", metavar="NAME", default=None, help="Your name.  [default: your login name]")
 _reason = click.option("--reason", metavar="TEXT", default=None, help="The reason, for the agent and the record.")
 
@@ -47,12 +38,12 @@ def approvals() -> None:
 
 
 @approvals.command("list")
-@_store
+@store_option
 @click.option("--all", "everything", is_flag=True, help="Include those that are answered or have expired.")
-@_as_json
-def _list(store: str, everything: bool, as_json: bool) -> None:
+@json_option
+def _list(store: str | None, everything: bool, as_json: bool) -> None:
     """Print the decisions that wait for approval, each in full, the oldest first."""
-    named = named_store(store)
+    named = chosen_store(store)
     with _opened(named) as approvals:
         records = approvals.all() if everything else approvals.waiting()
     if as_json:
@@ -67,11 +58,11 @@ def _list(store: str, everything: bool, as_json: bool) -> None:
 
 @approvals.command("show")
 @click.argument("approval_id", metavar="ID")
-@_store
-@_as_json
-def _show(approval_id: str, store: str, as_json: bool) -> None:
+@store_option
+@json_option
+def _show(approval_id: str, store: str | None, as_json: bool) -> None:
     """Print the whole decision. The exit code is 1 when there is no approval with this ID."""
-    named = named_store(store)
+    named = chosen_store(store)
     with _opened(named) as approvals:
         record = approvals.get(_full_id(approvals, approval_id))
     if record is None:
@@ -87,8 +78,8 @@ def _show(approval_id: str, store: str, as_json: bool) -> None:
 @click.argument("approval_ids", metavar="ID...", nargs=-1, required=True)
 @_by
 @_reason
-@_store
-def _approve(approval_ids: tuple[str, ...], by: str | None, reason: str | None, store: str) -> None:
+@store_option
+def _approve(approval_ids: tuple[str, ...], by: str | None, reason: str | None, store: str | None) -> None:
     """Approve the decisions with these IDs."""
     _answer(store, Approvals.approve, approval_ids, by, reason)
 
@@ -97,20 +88,20 @@ def _approve(approval_ids: tuple[str, ...], by: str | None, reason: str | None, 
 @click.argument("approval_ids", metavar="ID...", nargs=-1, required=True)
 @_by
 @_reason
-@_store
-def _deny(approval_ids: tuple[str, ...], by: str | None, reason: str | None, store: str) -> None:
+@store_option
+def _deny(approval_ids: tuple[str, ...], by: str | None, reason: str | None, store: str | None) -> None:
     """Deny the decisions with these IDs."""
     _answer(store, Approvals.deny, approval_ids, by, reason)
 
 
 def _answer(
-    store: str,
+    store: str | None,
     answer: Callable[..., ApprovalRecord],
     approval_ids: tuple[str, ...],
     by: str | None,
     reason: str | None,
 ) -> None:
-    by, named = getpass.getuser() if by is None else by, named_store(store)
+    by, named = user() if by is None else by, chosen_store(store)
     if not by.strip():
         raise click.UsageError("--by is empty; give your name")
     names = _names(named)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from converge.cli._output import is_in_foreground
+from converge.cli._output import EXIT_INTERRUPTED, is_in_foreground
 from converge.core._did_you_mean import did_you_mean
 
 if TYPE_CHECKING:
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 __all__ = ["run"]
 
 _CONFIG = "converge.toml"
-_EXIT_INTERRUPTED = 130
 _STOP_TIMEOUT_SEC = 20.0  # a stop takes 10 s at most; processes that take 15 are killed before
 _LISTENING = "/health, /ready and /metrics at {}"
 _MAX_NAMES = 5
@@ -97,7 +96,7 @@ def run(
         if progress is None:
             progress = loaded.run.until is not None and sys.stderr.isatty()
         if not asyncio.run(_run(loaded, settings, progress, debug, request)):
-            raise SystemExit(_EXIT_INTERRUPTED)
+            raise SystemExit(EXIT_INTERRUPTED)
 
 
 def _not_found(file: Path) -> str:

@@ -1,67 +1,55 @@
-"""`converge submit`, `tasks`, `retry` and `cancel`: tasks from a shell."""
+"""`converge submit`, `retry`, `cancel`, `release` and `forget`: the commands that change tasks."""
 
 from __future__ import annotations
 
-import json
-import sys
+import re
 import time
-from contextlib import contextmanager
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
+from contextlib import closing, contextmanager
+from typing import TYPE_CHECKING, Final, cast
 
 import click
 
-from converge.application._store_names import named_store
-from converge.cli._output import console, print_json, printable, readable_json
+from converge.application._task_api import submit_call
+from converge.cli._options import (
+    chosen_store,
+    complete_id,
+    full_id,
+    json_object,
+    open_store,
+    store_option,
+    user,
+    wait_option,
+)
+from converge.cli._output import EXIT_INTERRUPTED, EXIT_TIMED_OUT, console, counted, fail, print_json, printable
 from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS
+from converge.coordination.errors import InvalidTransition, TaskError
 from converge.coordination.task_manager import TaskManager
 from converge.core._did_you_mean import did_you_mean
-from converge.core._task_text import call_text, shorten_ids
-from converge.core.plain import from_json, to_json
+from converge.core._task_text import shorten_ids
+from converge.core.plain import to_json
 from converge.core.task import Task, TaskState
+from converge.network.discovery import DiscoveryService
+from converge.network.nodes import NodeDirectory
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
-    from converge.coordination.task_manager import TaskEvent
     from converge.core.plain import Plain
     from converge.core.store import Store
-    from converge.network.nodes import NodeRecord
 
-__all__ = ["cancel", "retry", "submit", "tasks"]
+__all__ = ["cancel", "forget", "release", "retry", "submit"]
 
-_EXIT_TIMED_OUT: Final = 124  # as of timeout(1)
-_EXIT_INTERRUPTED: Final = 130
-_CONFIG: Final = "converge.toml"
 _STARTING_SEC: Final = 5.0
 _LOOK_INTERVAL_SEC: Final = 0.1
-_MAX_CALL: Final = 30
-_MAX_SCHEDULES: Final = 5
-_COLOURS: Final = {"completed": "green", "failed": "red", "cancelled": "yellow", "assigned": "cyan"}
-_OF_FUNCTIONS: Final = ("max_retries", "max_attempts", "retry_backoff_sec", "timeout_sec", "claim_ttl_sec")
-_STATES: Final = [state.value for state in TaskState if state is not TaskState.RUNNING]
+_UNITS: Final = {"s": 1, "min": 60, "h": 3_600, "d": 86_400, "w": 604_800}  # no "m": somebody would mean months
 
-
-def _seconds(context: click.Context, parameter: click.Parameter, text: str | None) -> float | None:
-    try:
-        return None if text is None else float(text)
-    except ValueError:
-        raise click.BadParameter(f"it takes seconds, not {text!r}; write a bare --wait at the end") from None
-
-
-_store = click.option(
-    "--store",
-    envvar="CONVERGE_STORE",
-    help="Where the tasks are, such as sqlite:converge.db.  [env: CONVERGE_STORE; default: that of ./converge.toml]",
-)
+_task_ids = click.argument("task_ids", metavar="ID...", nargs=-1, required=True, shell_complete=complete_id)
 
 
 @click.command()
 @click.argument("name")
 @click.argument("inputs", metavar="[INPUTS]", nargs=-1)
-@click.option(
-    "--wait", metavar="[SECONDS]", is_flag=False, flag_value="inf", callback=_seconds, help="Print the result."
-)
+@wait_option
 @click.option("--pool", help="Only for agents in this pool.")
 @click.option("--priority", type=int, default=0, help="Tasks with a higher one are taken first.  [default: 0]")
 @click.option("--retries", type=int, help="How often it is tried again when it fails.  [default: the function's own]")
@@ -70,7 +58,7 @@ _store = click.option(
 )
 @click.option("--id", "task_id", help="Its id.  [default: a new one]")
 @click.option("--key", help="Submit it only once, however often this is called with this key.")
-@_store
+@store_option
 def submit(
     name: str,
     inputs: tuple[str, ...],
@@ -85,7 +73,7 @@ def submit(
 ) -> None:
     """Submit a task for the function, or the capability, NAME, and print its id.
 
-    INPUTS is a JSON object, such as '{"a": 1, "b": 2}', or - to read it from standard input.
+    INPUTS is a JSON object, such as '{"a": 1, "b": 2}', or @FILE, or - for standard input.
 
     With --wait, the result is printed as JSON instead. The exit code is 1 when the task fails, and 124 when SECONDS are
     over; the task stays then, and also after Ctrl-C.
@@ -95,10 +83,9 @@ def submit(
         constraints |= {"max_retries": retries, "max_attempts": retries + DEFAULT_MAX_ATTEMPTS}
     if timeout is not None:
         constraints["timeout_sec"] = timeout
-    given = _inputs(name, inputs)
-    with _opened(store, create=True) as opened:
-        manager = TaskManager(opened)
-        _wait_for_agents(opened, name, min(wait or 0.0, _STARTING_SEC))
+    given = json_object(inputs, f"submit {name}")
+    with _manager(store, create=True) as manager:
+        _wait_for_agents(manager.store, name, min(wait or 0.0, _STARTING_SEC))
         try:
             task = Task(
                 cast("str", task_id),  # None draws one
@@ -107,140 +94,119 @@ def submit(
                 pool_id=pool,
                 required_capabilities=[name],
                 priority=priority,
+                constraints=constraints,
                 idempotency_key=key,
+                submitted_by=user(),
             )
-            submitted = manager.get_task(task.id)  # perhaps before the function got other options
-            of_function = _constraints_of(opened, name) if submitted is None else submitted.constraints
-            task.constraints = {**of_function, **constraints}
-            manager.submit(task)
+            submit_call(manager, DiscoveryService(manager.store), task)
         except (TypeError, ValueError) as error:
             raise click.ClickException(str(error)) from error
-        try:
-            if wait is None:
-                click.echo(task.id)
-            else:
-                _print_result(manager, task.id, wait)
-        except KeyboardInterrupt:
-            _end(_EXIT_INTERRUPTED, f"interrupted; {_stays(task.id)}")
+        _report(manager, task.id, wait)
 
 
 @click.command()
-@click.argument("task_id", metavar="[ID]", required=False)
-@click.option("--state", type=click.Choice(_STATES), help="Only tasks in this state.")
-@click.option("--limit", type=click.IntRange(min=1), default=20, show_default=True, help="How many to show.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON for scripts.")
-@_store
-def tasks(task_id: str | None, state: str | None, limit: int, as_json: bool, store: str | None) -> None:
-    """Show the tasks that changed last, or all about the one with this ID.
+@_task_ids
+@wait_option
+@store_option
+def retry(task_ids: tuple[str, ...], wait: float | None, store: str | None) -> None:
+    """Submit failed or cancelled tasks again, and print the ids of the new ones.
 
-    An ID may be shortened, here and in the other commands, as long as only one task begins with it.
+    With --wait and one ID, the result is printed instead, as by `converge submit`.
     """
-    with _opened(store) as opened:
-        manager = TaskManager(opened)
-        if task_id is not None:
-            found = manager.get_task(_full_id(manager, task_id))
-            assert found is not None  # its id was found
-            click.echo(readable_json(_plain(found, manager.history(found.id))))
-            return
-        listed = manager.list_tasks(None if state is None else TaskState(state), limit=limit)
-        histories = [manager.history(task.id) for task in listed]
-        if as_json:
-            print_json([to_json(_plain(*each)) for each in zip(listed, histories, strict=True)])
-            return
-        if listed:
-            _print_table(listed, histories, _agent_names(opened, listed))
-        else:
-            click.echo("no tasks" if state is None else f"no {state} tasks", err=True)
-        if schedules := _schedules(opened):
-            click.echo(f"next: {schedules}")
+    if wait is not None and len(task_ids) > 1:
+        raise click.UsageError("--wait takes one task; retry them one by one, or leave it out")
+    _for_each(task_ids, store, lambda manager, task_id: _report(manager, manager.requeue(task_id, by=user()), wait))
 
 
 @click.command()
-@click.argument("task_ids", metavar="ID...", nargs=-1, required=True)
-@_store
-def retry(task_ids: tuple[str, ...], store: str | None) -> None:
-    """Submit failed or cancelled tasks again, and print the ids of the new ones."""
-    with _opened(store) as opened:
-        manager = TaskManager(opened)
-        for task_id in task_ids:
-            click.echo(manager.requeue(_full_id(manager, task_id)))
-
-
-@click.command()
-@click.argument("task_ids", metavar="ID...", nargs=-1, required=True)
+@_task_ids
 @click.option("--reason", metavar="TEXT", help="The reason, for the record.")
-@_store
+@store_option
 def cancel(task_ids: tuple[str, ...], reason: str | None, store: str | None) -> None:
-    """Cancel tasks. The agents that work on them are told to stop.
+    """Cancel tasks. Their agents are told to stop, and tasks that depend on them fail.
 
     The exit code is 1 when one of them has ended already.
     """
-    with _opened(store) as opened:
-        manager = TaskManager(opened)
-        late = False
-        for task_id in (_full_id(manager, each) for each in task_ids):
-            if not manager.cancel_task(task_id, reason):
-                late = True
-                ended = manager.get_task(task_id)
-                state = "gone" if ended is None else ended.state.value
-                click.echo(f"Error: task {printable(task_id)} is {state} already", err=True)
-    if late:
-        raise SystemExit(1)
+
+    def act(manager: TaskManager, task_id: str) -> None:
+        if not manager.cancel_task(task_id, reason, agent_id=user()):
+            ended = manager.get_task(task_id)
+            raise InvalidTransition(f"task {task_id} is {ended.state.value if ended else 'gone'} already", task_id)
+        click.echo(f"Cancelled {printable(shorten_ids(task_id))}.")
+
+    _for_each(task_ids, store, act)
+
+
+@click.command()
+@_task_ids
+@store_option
+def release(task_ids: tuple[str, ...], store: str | None) -> None:
+    """Take running tasks from their agents, so that any agent can claim them again.
+
+    The attempt does not count, and its result will be rejected. The exit code is 1 when one of them is not running.
+    """
+
+    def act(manager: TaskManager, task_id: str) -> None:
+        manager.revoke_claim(task_id, by=user())
+        click.echo(f"Released {printable(shorten_ids(task_id))}.")
+
+    _for_each(task_ids, store, act)
+
+
+def _age(context: click.Context, parameter: click.Parameter, text: str | None) -> float | None:
+    if text is None:
+        return None
+    if (found := re.fullmatch(r"(\d+(?:\.\d+)?) ?([a-z]+)", text)) is None or found[2] not in _UNITS:
+        raise click.BadParameter(f"write a number and a unit ({', '.join(_UNITS)}), such as 30d, not {text!r}")
+    return float(found[1]) * _UNITS[found[2]]
+
+
+@click.command()
+@click.argument("task_ids", metavar="[ID]...", nargs=-1, shell_complete=complete_id)
+@click.option("--older-than", metavar="AGE", callback=_age, help="All that ended longer ago, such as 30d or 12h.")
+@store_option
+def forget(task_ids: tuple[str, ...], older_than: float | None, store: str | None) -> None:
+    """Delete tasks that have ended, with their results. This cannot be undone; open tasks always stay."""
+    if bool(task_ids) == (older_than is not None):
+        raise click.UsageError("Give either the ids of tasks or an age, such as --older-than 30d.")
+
+    def act(manager: TaskManager, task_id: str) -> None:
+        manager.forget(task_id)
+        click.echo(f"Deleted {printable(shorten_ids(task_id))}.")
+
+    if older_than is None:
+        _for_each(task_ids, store, act)
+        return
+    with _manager(store) as manager, console(stderr=True).status("deleting"):
+        total = manager.forget_ended(older_than)
+    click.echo(f"Deleted {counted(total, 'task')}.")
 
 
 @contextmanager
-def _opened(name: str | None, *, create: bool = False) -> Iterator[Store]:
-    if not name and not Path(_CONFIG).exists():
-        raise click.UsageError(
-            "Which store? Name the one that your workers use, for instance with\n"
-            "  export CONVERGE_STORE=sqlite:converge.db\n"
-            "and start them there: converge run hello.py"
-        )
-    named = named_store(name or _CONFIG)
-    with named.open(create=create) as store:
-        if not store.shared:
-            raise click.UsageError(
-                f"{named.where}: the store {named.table['use']!r} lives in one process, so no other one sees its "
-                "tasks. Use one that processes share, such as sqlite:converge.db."
-            )
-        yield store
+def _manager(store: str | None, *, create: bool = False) -> Iterator[TaskManager]:
+    with open_store(chosen_store(store), create=create) as opened, closing(TaskManager(opened)) as manager:
+        yield manager
 
 
-def _inputs(name: str, texts: tuple[str, ...]) -> dict[str, Plain]:
-    example = f"""write them as one JSON object, with their names: converge submit {name} '{{"a": 2, "b": 3}}'"""
-    if len(texts) > 1:
-        raise click.UsageError(f"These are {len(texts)} inputs; {example}")
-    text = texts[0] if texts else "{}"
-    try:
-        value = from_json(json.loads(sys.stdin.read() if text == "-" else text))
-    except ValueError as error:
-        raise click.UsageError(f"The inputs are not JSON ({error}); {example}") from None
-    if not isinstance(value, dict):
-        raise click.UsageError(f"The inputs are {text:.40}; {example}")
-    return value
-
-
-def _constraints_of(store: Store, capability: str) -> dict[str, Plain]:
-    """The constraints that a function's workers publish for its tasks; none while no worker runs."""
-    from converge.network.discovery import DiscoveryQuery, DiscoveryService
-
-    agents = DiscoveryService(store).query(DiscoveryQuery(capabilities=[capability]), refresh_from_store=True)
-    offered = [each for agent in agents for each in agent.capabilities if each.name == capability]
-    published = next((each.constraints for each in offered if each.constraints), {})
-    return {name: value for name, value in published.items() if name in _OF_FUNCTIONS}
-
-
-def _nodes(store: Store) -> list[NodeRecord]:
-    from converge.network.nodes import NodeDirectory
-
-    return NodeDirectory(store).nodes()
+def _for_each(starts: tuple[str, ...], store: str | None, act: Callable[[TaskManager, str], None]) -> None:
+    """Act on each task. A wrong id stops all before the first; a task in the wrong state does not stop the others."""
+    has_failed = False
+    with _manager(store) as manager:
+        for task_id in dict.fromkeys(full_id(manager, start) for start in starts):
+            try:
+                act(manager, task_id)
+            except TaskError as error:
+                has_failed = True
+                click.echo(f"Error: {printable(str(error))}", err=True)
+    if has_failed:
+        raise SystemExit(1)
 
 
 def _wait_for_agents(store: Store, capability: str, seconds: float) -> None:
     """Give workers that are just starting some time to offer `capability`; warn when there are none then."""
-    over_at = time.monotonic() + seconds
+    directory, over_at = NodeDirectory(store), time.monotonic() + seconds
     while True:
-        offered = {name for node in _nodes(store) for agent in node.agents for name in agent.capabilities}
+        offered = {name for node in directory.nodes() for agent in node.agents for name in agent.capabilities}
         if capability in offered:
             return
         if time.monotonic() >= over_at:
@@ -250,103 +216,23 @@ def _wait_for_agents(store: Store, capability: str, seconds: float) -> None:
     click.echo(f"Warning: no agent that runs now offers {capability!r}; the task waits for one.{hint}", err=True)
 
 
-def _print_result(manager: TaskManager, task_id: str, seconds: float) -> None:
+def _report(manager: TaskManager, task_id: str, wait: float | None) -> None:
+    """Print the id of a new task or, with `wait`, its result."""
+    if wait is None:
+        click.echo(printable(task_id))
+        return
     try:
-        task = manager.wait(task_id, None if seconds == float("inf") else seconds)
+        task = manager.wait(task_id, None if wait == float("inf") else wait)
     except TimeoutError:
-        _end(_EXIT_TIMED_OUT, f"no result within {seconds:g} s; {_stays(task_id)}")
+        fail(f"no result within {wait:g} s; {_stays(task_id)}", EXIT_TIMED_OUT)
+    except KeyboardInterrupt:
+        fail(f"interrupted; {_stays(task_id)}", EXIT_INTERRUPTED)
     if task.state is TaskState.FAILED:
-        _end(1, f"the task failed: {task.error}")
+        fail(f"the task failed: {task.error}")
     if task.state is TaskState.CANCELLED:
-        _end(1, f"the task was {task.error}")
+        fail(f"the task was {task.error}")
     print_json(to_json(task.result))
 
 
 def _stays(task_id: str) -> str:
     return f"the task stays; to cancel it: converge cancel {shorten_ids(task_id)}"
-
-
-def _end(code: int, text: str) -> NoReturn:
-    click.echo(f"Error: {printable(text, lines=True)}", err=True)
-    raise SystemExit(code)
-
-
-def _full_id(manager: TaskManager, start: str) -> str:
-    """The id of the only task whose id is `start`, or begins with it. Copies of that task, `<id>~2`, do not count.
-
-    A copy may be shortened as `<start of the id>~2`.
-    """
-    base, tilde, number = start.partition("~")
-    found = [task_id for task_id in manager.find_ids(base) if task_id.endswith(tilde + number)]
-    if start in found:
-        return start
-    if not found:
-        raise click.ClickException(f"there is no task {printable(start)}")
-    others = [task_id for task_id in found if not task_id.startswith(f"{found[0]}~")]
-    if len(others) > 1:
-        raise click.ClickException(f"{len(others)} tasks begin with {printable(start)}; write more of the id")
-    return found[0]
-
-
-def _plain(task: Task, history: list[TaskEvent]) -> dict[str, Any]:
-    names = ("id", "objective", "inputs", "constraints", "pool_id", "priority", "required_capabilities", "depends_on")
-    ended = ("attempt", "assigned_to", "result", "error")
-    return {
-        **{name: getattr(task, name) for name in names},
-        "state": task.state.value,
-        **{name: getattr(task, name) for name in ended},
-        "history": [event._asdict() for event in history],
-    }
-
-
-def _agent_names(store: Store, tasks: list[Task]) -> dict[str, str]:
-    """The names of the agents that run now, and of those that have run in this folder."""
-    names = {agent.id: agent.name for node in _nodes(store) for agent in node.agents}
-    if {task.assigned_to for task in tasks} - {None, *names}:
-        from converge.application._keys import agent_names
-
-        names = agent_names(Path(".converge")) | names
-    return names
-
-
-def _schedules(store: Store) -> str:
-    """What is due next, and when, of the functions that are called again and again."""
-    now, due = time.time(), list[tuple[float, str]]()
-    for key in store.list("schedule:"):
-        match store.get(key):
-            case {"next": float(at)} if at > now:  # else no worker follows it
-                due.append((at, key.removeprefix("schedule:")))
-    shown = [f"{name} in {_duration(at - now)}" for at, name in sorted(due)[:_MAX_SCHEDULES]]
-    return printable(", ".join(shown)) + (", …" if len(due) > _MAX_SCHEDULES else "")
-
-
-def _print_table(tasks: list[Task], histories: list[list[TaskEvent]], agents: dict[str, str]) -> None:
-    from rich.table import Table
-    from rich.text import Text
-
-    table = Table(box=None, pad_edge=False)
-    for column in ("id", "task", "state", "changed", "attempt", "agent", "result"):
-        width = _MAX_CALL if column == "task" else None
-        table.add_column(column, no_wrap=column != "result", overflow="ellipsis", max_width=width)
-    for task, history in zip(tasks, histories, strict=True):
-        result = task.error or ("" if task.result is None else json.dumps(to_json(task.result)))
-        for agent_id, name in agents.items():
-            result = result.replace(agent_id, name)
-        cells = (
-            shorten_ids(task.id),
-            call_text(task.objective, task.inputs, task.required_capabilities),
-            task.state.value,
-            f"{_duration(time.time() - history[-1].at)} ago" if history else "",
-            str(task.attempt or ""),
-            agents.get(task.assigned_to or "", shorten_ids(task.assigned_to or "")),
-            shorten_ids(result)[:200],
-        )
-        table.add_row(*(Text(printable(cell), _COLOURS.get(cell, "")) for cell in cells))
-    console().print(table)
-
-
-def _duration(seconds: float) -> str:
-    for size, unit in ((86_400, "d"), (3_600, "h"), (60, "min")):
-        if seconds >= size:
-            return f"{seconds / size:.0f} {unit}"
-    return f"{max(seconds, 0):.0f} s"

@@ -1,0 +1,18 @@
+"""`converge completion`."""
+
+from __future__ import annotations
+
+import click
+from click.shell_completion import BashComplete, FishComplete, ShellComplete, ZshComplete
+
+__all__ = ["completion"]
+
+_SHELLS: dict[str, type[ShellComplete]] = {"bash": BashComplete, "zsh": ZshComplete, "fish": FishComplete}
+
+
+@click.command(epilog='For bash, add this to ~/.bashrc: eval "$(converge completion bash)"')
+@click.argument("shell", type=click.Choice([*_SHELLS]))
+@click.pass_context
+def completion(context: click.Context, shell: str) -> None:
+    """Print the script with which a shell completes commands, options and task ids."""
+    click.echo(_SHELLS[shell](context.find_root().command, {}, "converge", "_CONVERGE_COMPLETE").source())

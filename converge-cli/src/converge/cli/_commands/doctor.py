@@ -1,0 +1,165 @@
+"""`converge doctor`: what is wrong with this installation, and how to fix it."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+from collections import Counter
+from importlib.metadata import version
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+
+import click
+
+from converge.application._store_names import named_store, same_data
+from converge.application.application import check
+from converge.application.config import load_config
+from converge.cli._options import CONFIG, json_option, store_option
+from converge.cli._output import counted, print_json, table
+from converge.coordination._view import StoreView
+from converge.coordination._why import Level, duration
+from converge.core.errors import ConvergeError
+from converge.core.identity import Identity
+from converge.plugins import default_manager
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+__all__ = ["doctor"]
+
+_MIN_FREE_BYTES: Final = 100_000_000
+_MAX_SKEW_SEC: Final = 30.0
+_MAX_FINDINGS: Final = 5
+
+
+class _Finding(NamedTuple):
+    status: Literal["ok", "warning", "problem"]
+    check: str
+    text: str
+    fix: str | None = None
+
+
+@click.command()
+@json_option
+@store_option
+def doctor(as_json: bool, store: str | None) -> None:
+    """Check the plugins, the config file, the keys, the store, the agents and the tasks.
+
+    It imports the modules that the config file names. The exit code is 1 when there is a problem; warnings do not
+    count.
+    """
+    file = Path(store if store and store.endswith(".toml") else CONFIG)
+    findings: list[_Finding] = []
+    for name, found, fix in (
+        ("plugins", _plugins(), "correct CONVERGE_DISABLE_PLUGINS, or reinstall the plugin"),
+        ("config", _config(file, store), f"correct {file}, or install what it names"),
+        ("store", _store(store), "check [store] or --store, that its server runs and that you may use it"),
+    ):
+        try:
+            findings += found
+        except (ConvergeError, OSError) as error:
+            if all(each.text != str(error) for each in findings):  # a broken config file hides its store too
+                findings.append(_Finding("problem", name, str(error), fix))
+    if as_json:
+        print_json([each._asdict() for each in findings])
+    else:
+        rows = []
+        for each in findings:
+            rows += [(each.status, each.check, each.text), *([("", "", f"Fix: {each.fix}")] if each.fix else [])]
+        click.echo(table(("status", "check", "finding"), rows))
+    if any(each.status == "problem" for each in findings):
+        raise SystemExit(1)
+
+
+def _plugins() -> Iterator[_Finding]:
+    plugins = [each for each in default_manager().list() if each.disabled is None]
+    clashes = {(each.kind, each.name): each for each in plugins if each.clash}
+    for (kind, name), each in clashes.items():
+        text = f"the {kind} {name!r} is offered by {each.distribution} and by {', '.join(each.clash)}"
+        yield _Finding("problem", "plugins", text, "uninstall one, or name it in CONVERGE_DISABLE_PLUGINS")
+    if not clashes:
+        yield _Finding("ok", "plugins", f"{len(plugins)} installed; `converge plugins check` imports them all")
+
+
+def _config(file: Path, store: str | None) -> Iterator[_Finding]:
+    if not file.exists():
+        if not store:
+            fix = "change to the folder of your project, set CONVERGE_STORE, or run `converge init`"
+            yield _Finding("warning", "config", f"there is no {file} here, and no store is named", fix)
+        yield from _keys(Path(".converge"))
+        return
+    config = load_config(file, [named_store(store).setting] if store and store != str(file) else [])
+    yield from _keys(config.state)
+    if config.agents:  # the file beside a program has none
+        check(config)
+    yield _Finding("ok", "config", f"{file} is valid")
+    if store and not same_data(named_store(store), named_store(str(file))):
+        text = f"{named_store(store).text} is used instead of the store in {file}"
+        yield _Finding("warning", "config", text, "if you did not mean that, unset CONVERGE_STORE and drop --store")
+
+
+def _keys(state: Path) -> Iterator[_Finding]:
+    for key in sorted(state.glob("**/keys/*.pem")):
+        try:
+            Identity.load(key)
+        except (ConvergeError, OSError) as error:
+            fix = "make the file yours with mode 600, restore it, or delete it to give its agent a new identity"
+            yield _Finding("problem", "keys", str(error), fix)
+
+
+def _store(name: str | None) -> Iterator[_Finding]:
+    if not name and not Path(CONFIG).exists():
+        return
+    named = named_store(name or CONFIG)
+    if (path := named.path) is not None:
+        if not path.exists():
+            yield _Finding("warning", "store", f"{path} does not exist yet", "`converge run` creates it")
+            return
+        if (free := shutil.disk_usage(path).free) < _MIN_FREE_BYTES:
+            fix = "free some space, for instance with `converge forget --older-than 1d`"
+            yield _Finding("problem", "store", f"only {free / 1e6:.0f} MB are free on its disk", fix)
+    with named.open(create=False) as store:
+        if not store.shared:
+            text = "it lives in one process, so commands cannot see its tasks"
+            yield _Finding("warning", "store", text, 'set [store] use = "sqlite" and path = "converge.db"')
+            return
+        view = StoreView(store, history=1)
+        found = [*_agents(view), *_tasks(view)]
+    yield _Finding("ok", "store", f"{named.table['use']} can be read")
+    yield from found
+
+
+def _agents(view: StoreView) -> Iterator[_Finding]:
+    nodes, own = view.nodes(), version("converge-core")
+    agents = [agent for node in nodes for agent in node.agents]
+    failing = [agent for agent in agents if agent.last_error is not None]
+    if not agents:
+        yield _Finding("warning", "agents", "none is running", "start them with `converge run`")
+    elif not failing:
+        yield _Finding("ok", "agents", f"{len(agents):,} running")
+    for agent in failing[:_MAX_FINDINGS]:
+        text = f"{agent.name} is failing: {agent.last_error}"
+        yield _Finding("problem", "agents", text, "see the traceback in the log of its run")
+    for host, other in sorted({(node.host, node.version) for node in nodes if node.version != own}):
+        text = f"{host} runs converge-core {other}, and this is {own}"
+        yield _Finding("warning", "agents", text, "install the same version everywhere, and restart the runs")
+    for host, ahead in {node.host: node.renewed_at - view.now for node in nodes}.items():
+        if ahead > _MAX_SKEW_SEC:
+            text = f"the clock of {host} is {duration(ahead)} ahead of this one"
+            yield _Finding("problem", "clocks", text, "turn on time synchronization (NTP) on both")
+
+
+def _tasks(view: StoreView) -> Iterator[_Finding]:
+    reasons = {task.id: view.why(task) for task in view.tasks() if task.is_open}
+    stuck = Counter(each for each in reasons.values() if each.level is Level.STUCK and each.code != "approval")
+    for reason, count in stuck.most_common(_MAX_FINDINGS):
+        example = shlex.quote(next(task_id for task_id, each in reasons.items() if each == reason))
+        first = "start an agent that can do it" if reason.code == "nobody" else "release or cancel what is in the way"
+        text = f"{counted(count, 'task')} stuck: {reason.text(view.now)}"
+        yield _Finding("problem", "tasks", text, f"{first}; see `converge task {example}`")
+    if not stuck:
+        yield _Finding("ok", "tasks", f"{len(reasons):,} open, none stuck")
+    if failed := view.counts()["failed"]:
+        yield _Finding("warning", "tasks", f"{failed:,} failed", "see `converge tasks --failed`, then retry or forget")
+    if waiting := view.approvals():
+        yield _Finding("warning", "approvals", f"{len(waiting):,} waiting", "see `converge approvals list`")

@@ -1,0 +1,97 @@
+"""`converge send`: a message from a shell to an agent."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import re
+from typing import TYPE_CHECKING
+
+import click
+
+from converge.application._plugins import ConfiguredPlugins
+from converge.cli._options import chosen_store, json_object, open_store, store_option, wait_option
+from converge.cli._output import EXIT_INTERRUPTED, EXIT_TIMED_OUT, fail, print_json
+from converge.coordination._view import StoreView
+from converge.core._did_you_mean import did_you_mean
+from converge.core.agent import Agent
+from converge.core.identity import Identity
+from converge.core.message import Message
+from converge.core.plain import to_json
+from converge.network.errors import Undeliverable
+from converge.network.network import AgentNetwork
+from converge.network.transport.store import StoreMailboxes, StoreTransport
+
+if TYPE_CHECKING:
+    from converge.application.config import Config
+    from converge.core.store import Store
+    from converge.network.transport.base import Transport
+
+__all__ = ["send"]
+
+
+@click.command()
+@click.argument("agent")
+@click.argument("payload", metavar="[PAYLOAD]", nargs=-1)
+@wait_option
+@store_option
+def send(agent: str, payload: tuple[str, ...], wait: float | None, store: str | None) -> None:
+    """Send a message to AGENT, a name or an id, and print the id of the message.
+
+    PAYLOAD is a JSON object, @FILE, or - for standard input. The message is signed with a new key, and goes through the
+    [transport] of the config file, or else through the store.
+
+    With --wait, the payload of the answer is printed instead. The exit code is 1 when that is only an "error", and 124
+    when SECONDS are over.
+    """
+    given, named, identity = json_object(payload, f"send {agent}"), chosen_store(store), Identity.generate()
+    with open_store(named) as opened:
+        recipient, transport = _agent_id(StoreView(opened), agent), _transport(named.config, opened, identity)
+        try:
+            message = asyncio.run(_send(Message(recipient=recipient, payload=given), transport, identity, wait))
+        except TimeoutError:
+            fail(f"timed out waiting for {agent}", EXIT_TIMED_OUT)
+        except KeyboardInterrupt:
+            fail("interrupted; the message may have been sent", EXIT_INTERRUPTED)
+        except Undeliverable as error:
+            fail(f'{error}; check that {agent} runs with a transport that processes share: [transport] use = "store"')
+        except (TypeError, ValueError) as error:
+            fail(str(error))
+    if wait is None:
+        click.echo(message.id)
+    elif message.payload.keys() == {"error"}:
+        fail(f"{agent} answered: {message.payload['error']}")
+    else:
+        print_json(to_json(message.payload))
+
+
+def _agent_id(view: StoreView, name: str) -> str:
+    running = {agent.id: agent.name for node in view.nodes() for agent in node.agents}
+    if name in running or re.fullmatch("[0-9a-f]{64}", name):  # a stopped agent may still have its mailbox
+        return name
+    found = [agent_id for agent_id, each in running.items() if each == name]
+    if not found:
+        fail(f"no running agent is named {name!r}; `converge agents` lists them.{did_you_mean(name, running.values())}")
+    if len(found) > 1:
+        fail(f"{len(found)} agents are named {name!r}; use an id from `converge agents --json`")
+    return found[0]
+
+
+def _transport(config: Config | None, store: Store, identity: Identity) -> Transport:
+    if config is None or config.transport is None or config.transport["use"] == "local":
+        return StoreTransport(identity.fingerprint, store)
+    return ConfiguredPlugins(config).transport(identity, store, StoreMailboxes(store))
+
+
+async def _send(message: Message, transport: Transport, identity: Identity, wait: float | None) -> Message:
+    """The message as it was sent or, with `wait`, the answer."""
+    network = AgentNetwork(transport)
+    network.register_agent(Agent(identity))
+    transport.bind_identity(identity)
+    try:
+        await transport.start()
+        if wait is None:
+            return await network.send(message)
+        return await network.request(message, None if wait == math.inf else wait)
+    finally:
+        await transport.stop()

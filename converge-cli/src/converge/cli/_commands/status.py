@@ -1,0 +1,334 @@
+"""`converge tasks`, `task`, `why`, `agents`, `pools` and `top`: the commands that only read."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import sys
+import termios
+import time
+import tty
+from collections import Counter
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import click
+from attrs import asdict
+
+from converge.application._task_api import describe_task
+from converge.cli._options import complete_id, full_id, json_option, open_view, store_option
+from converge.cli._output import console, counted, print_json, printable, readable_json, table
+from converge.coordination._why import Level, Time, duration
+from converge.coordination.task_manager import TaskManager
+from converge.core._task_text import call_text, shorten_ids
+from converge.core.errors import StoreError
+from converge.core.plain import to_json
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination._view import Status, StoreView
+    from converge.coordination._why import Reason
+    from converge.network.nodes import AgentStatus
+
+__all__ = ["agents", "pools", "task", "tasks", "top", "why"]
+
+_HISTORY: Final = 500
+_MAX_CALL: Final = 30
+_MAX_RESULT: Final = 60
+_MAX_NAMES: Final = 5
+_TOP_INTERVAL_SEC: Final = 1.0
+_UNSETTLED: Final[Sequence[Status]] = ("running", "waiting", "failed")
+
+
+@click.command()
+@click.option("--running", is_flag=True, help="Tasks that an agent holds.")
+@click.option("--waiting", is_flag=True, help="Tasks that nobody holds.")
+@click.option("--failed", is_flag=True, help="Tasks that have failed and were not retried.")
+@click.option("--done", is_flag=True, help="Tasks that are completed.")
+@click.option("--cancelled", is_flag=True, help="Tasks that were cancelled.")
+@click.option("--pool", help="Only the open and the recent tasks of this pool.")
+@click.option("--limit", type=click.IntRange(min=1), default=20, show_default=True, help="How many to show.")
+@json_option
+@store_option
+def tasks(pool: str | None, limit: int, as_json: bool, store: str | None, **flags: bool) -> None:
+    """List the tasks that changed last, each with the reason for its state."""
+    wanted = [cast("Status", status) for status, is_set in flags.items() if is_set]
+    with open_view(store, history=limit + 1 if pool is None else max(limit + 1, _HISTORY)) as view:
+        statuses: Sequence[Status | None] = wanted or [None]
+        found = [each for status in statuses for each in view.tasks(status, pool=pool, limit=limit + 1)]
+        listed = sorted(found, key=lambda each: each.ended_at, reverse=True)[:limit]
+        if as_json:
+            print_json([to_json(describe_task(view, each)) for each in listed])
+        elif listed:
+            click.echo(table(("id", "task", "state", "changed", "why"), [_task_row(view, each) for each in listed]))
+        else:
+            which = f"{' or '.join(wanted)} tasks".lstrip()
+            click.echo(f"no {which}" + ("" if pool is None else f" in the pool {pool!r}"), err=True)
+        if len(found) > limit:
+            click.echo(f"there are more than these {limit}; raise --limit to see them", err=True)
+        if not as_json and (schedules := _schedules(view)):
+            click.echo(f"next: {schedules}")
+
+
+def _task_row(view: StoreView, record: TaskRecord) -> Sequence[str]:
+    sentence, result = view.sentence(record), record.to_task().result
+    if result is not None:
+        sentence += f" Result: {_cut(json.dumps(to_json(result), ensure_ascii=False), _MAX_RESULT)}"
+    age = duration(max(1.0, view.now - record.ended_at))
+    return shorten_ids(record.id), _call(record), view.status(record), f"{age} ago", sentence
+
+
+def _schedules(view: StoreView) -> str:
+    """What is due next, and when, of the functions that are called again and again."""
+    due: list[tuple[float, str]] = []
+    for key, (value, _) in view.store.get_many(view.store.list("schedule:")).items():
+        match value:
+            case {"next": float(at)} if at > view.now:  # else no worker follows it
+                due.append((at, key.removeprefix("schedule:")))
+    return printable(_some([f"{name} in {duration(at - view.now)}" for at, name in sorted(due)]))
+
+
+@click.command()
+@click.argument("task_id", metavar="ID", shell_complete=complete_id)
+@json_option
+@store_option
+def task(task_id: str, as_json: bool, store: str | None) -> None:
+    """Show all about one task: its inputs, its result and its history.
+
+    An ID may be shortened, here and in the other commands, as long as only one task begins with it.
+    """
+    with open_view(store) as view:
+        record = _find(view, task_id)
+        described = describe_task(view, record)
+        if as_json:
+            print_json(to_json(described))
+            return
+        click.echo(f"{printable(record.id)}: {view.sentence(record)}\n")
+        if record.submitted_by is not None:
+            click.echo(f"submitted by: {printable(view.name(record.submitted_by))}")
+        for name in (
+            "objective",
+            "inputs",
+            "required_capabilities",
+            "pool_id",
+            "priority",
+            "depends_on",
+            "constraints",
+            "error",
+        ):
+            if described[name]:
+                click.echo(f"{name.replace('_', ' ')}: {readable_json(described[name])}")
+        if view.status(record) == "done":
+            click.echo(f"result: {readable_json(described['result'])}")
+        rows = [
+            (
+                time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(each.at)),
+                each.event,
+                str(each.attempt or ""),
+                view.name(each.agent_id or ""),
+                each.reason or "",
+            )
+            for each in record.events()
+        ]
+        click.echo("\n" + table(("time", "event", "attempt", "who", "reason"), rows))
+
+
+@click.command()
+@click.argument("task_id", metavar="ID", shell_complete=complete_id)
+@json_option
+@store_option
+def why(task_id: str, as_json: bool, store: str | None) -> None:
+    """Say in one sentence why a task is where it is."""
+    with open_view(store) as view:
+        record = _find(view, task_id)
+        if as_json:
+            print_json(_explained(view, record))
+        else:
+            click.echo(view.sentence(record))
+
+
+def _find(view: StoreView, start: str) -> TaskRecord:
+    task_id = full_id(TaskManager(view.store), start)
+    if (record := view.task(task_id)) is None:
+        raise click.ClickException(f"task {printable(task_id)} was just deleted, or this version cannot read it")
+    return record
+
+
+def _explained(view: StoreView, record: TaskRecord) -> dict[str, object]:
+    return {"id": record.id, "state": record.state, "why": view.sentence(record), "why_code": view.why(record).code}
+
+
+@click.command()
+@json_option
+@store_option
+def agents(as_json: bool, store: str | None) -> None:
+    """List the agents that are running, and what each did at its last heartbeat."""
+    with open_view(store) as view:
+        if as_json:
+            print_json(_described_agents(view))
+        elif rows := _agent_rows(view):
+            click.echo(table(("agent", "host", "process", "offers", "doing"), rows))
+        else:
+            click.echo("no agent is running; start them with `converge run`", err=True)
+
+
+def _described_agents(view: StoreView) -> list[dict[str, Any]]:
+    return [
+        asdict(agent) | {"host": node.host, "process_id": node.process_id, "heartbeat_at": node.renewed_at}
+        for node in view.nodes()
+        for agent in node.agents
+    ]
+
+
+def _agent_rows(view: StoreView) -> list[Sequence[str]]:
+    return [
+        (agent.name, node.host, str(node.process_id), _some(agent.capabilities), _doing(agent, view.now))
+        for node in view.nodes()
+        for agent in node.agents
+    ]
+
+
+def _doing(agent: AgentStatus, now: float) -> str:
+    if agent.last_error is not None:
+        return f"failing: {agent.last_error}"
+    if agent.task_id is None:
+        return "idle"
+    return f"task {shorten_ids(agent.task_id)} since {Time(agent.since or now).text(now)}"
+
+
+@click.command()
+@json_option
+@store_option
+def pools(as_json: bool, store: str | None) -> None:
+    """List the pools, with their members and their open tasks."""
+    with open_view(store, history=1) as view:
+        records = view.pools()
+        counts = Counter((each.pool_id, view.status(each)) for each in (view.tasks() if records else ()))
+        online = {agent.id for node in view.nodes() for agent in node.agents}
+        described: list[dict[str, Any]] = [
+            {
+                "id": pool.id,
+                "running": counts[pool.id, "running"],
+                "waiting": counts[pool.id, "waiting"],
+                # Only their names: the options of a policy may hold a secret.
+                "policies": {kind: policy.get("use") for kind, policy in pool.policies.items() if policy},
+                "members": [{"id": each, "name": view.name(each), "online": each in online} for each in pool.members],
+            }
+            for pool in records
+        ]
+    if as_json:
+        print_json(described)
+    elif described:
+        click.echo(table(("pool", "running", "waiting", "policies", "members"), [*map(_pool_row, described)]))
+    else:
+        click.echo("no pools; add [[pools]] to converge.toml", err=True)
+
+
+def _pool_row(pool: dict[str, Any]) -> Sequence[str]:
+    members = sorted(each["name"] + ("" if each["online"] else " (offline)") for each in pool["members"])
+    policies = ", ".join(map(str, pool["policies"].values()))
+    return pool["id"], f"{pool['running']:,}", f"{pool['waiting']:,}", policies, _some(members)
+
+
+@click.command()
+@click.option("--once", is_flag=True, help="Print it once, as is done without a terminal.")
+@json_option
+@store_option
+def top(once: bool, as_json: bool, store: str | None) -> None:
+    """Watch what needs you, what runs and what waits. Press q to quit.
+
+    Tasks with the same reason share a line.
+    """
+    with open_view(store) as view:
+        if as_json:
+            groups = [_explained(view, group[0]) | {"count": len(group)} for group in _groups(view).values()]
+            print_json({"counts": _counts(view), "tasks": groups, "agents": _described_agents(view)})
+        elif once or not (sys.stdin.isatty() and sys.stdout.isatty()):
+            click.echo(_screen(view, height=60, wrap=True))
+        else:
+            with suppress(KeyboardInterrupt):
+                _watch(view)
+
+
+def _watch(view: StoreView) -> None:
+    from rich.control import Control  # here: the other commands should not wait for rich
+    from rich.text import Text
+
+    terminal = console()
+    with terminal.screen() as screen, _keyboard() as next_key:
+        while True:
+            try:
+                view.refresh()
+                text = _screen(view, height=terminal.height - 2, wrap=False)
+            except (StoreError, OSError) as error:
+                text = f"Cannot read the store, trying again: {printable(str(error))}"
+            terminal.control(Control.home())
+            screen.update(Text.from_ansi(f"{text}\n\nPress q to quit."))
+            if next_key(_TOP_INTERVAL_SEC) in (b"q", b""):
+                return
+
+
+@contextmanager
+def _keyboard() -> Iterator[Callable[[float], bytes | None]]:
+    """A function that waits so many seconds for a key. It returns None for none, and b"" when the terminal is gone."""
+    keys = sys.stdin.fileno()
+    settings = termios.tcgetattr(keys)
+    try:
+        tty.setcbreak(keys)
+        yield lambda seconds: os.read(keys, 1) if select.select([keys], [], [], seconds)[0] else None
+    finally:
+        termios.tcsetattr(keys, termios.TCSADRAIN, settings)
+
+
+def _screen(view: StoreView, *, height: int, wrap: bool) -> str:
+    counts = _counts(view)
+    parts = [f"{counted(counts['agents'], 'agent')}; " + ", ".join(f"{counts[each]:,} {each}" for each in _UNSETTLED)]
+    if counts["approvals"]:
+        parts[0] += f"; {counts['approvals']:,} to approve: converge approvals list"
+    sections: dict[str, list[list[TaskRecord]]] = {"needs you": [], "running": [], "waiting": []}
+    for reason, group in _groups(view).items():
+        sections["needs you" if reason.level >= Level.STUCK else view.status(group[0])].append(group)
+    sections = {title: groups for title, groups in sections.items() if groups}
+    for title, groups in sections.items():
+        room = max(1, (height - 1) // len(sections) - 3)
+        rows = [
+            (
+                _cut(shorten_ids(first.id), _MAX_CALL) + (f" +{len(others):,}" if others else ""),
+                _call(first).partition("(")[0],
+                view.sentence(first),
+            )
+            for first, *others in groups[:room]
+        ]
+        if left := sum(map(len, groups[room:])):
+            rows.append((f"{left:,} more", "", ""))
+        parts.append(table((title, "task", "why"), rows, wrap=wrap))
+    return "\n\n".join(parts)
+
+
+def _counts(view: StoreView) -> dict[str, int]:
+    counts, running = view.counts(), sum(len(node.agents) for node in view.nodes())
+    return {"agents": running, "approvals": len(view.approvals()), **{str(each): counts[each] for each in _UNSETTLED}}
+
+
+def _groups(view: StoreView) -> dict[Reason, list[TaskRecord]]:
+    """The open and the failed tasks, by their reason."""
+    groups: dict[Reason, list[TaskRecord]] = {}
+    for record in view.tasks():
+        if view.status(record) in _UNSETTLED:
+            groups.setdefault(view.why(record), []).append(record)
+    return groups
+
+
+def _call(record: TaskRecord) -> str:
+    return _cut(call_text(record.objective, record.inputs, record.required_capabilities), _MAX_CALL)
+
+
+def _cut(text: str, length: int) -> str:
+    return text if len(text) <= length else f"{text[: length - 1]}…"
+
+
+def _some(names: Sequence[str]) -> str:
+    return ", ".join(names[:_MAX_NAMES]) + (f" and {len(names) - _MAX_NAMES:,} more" if names[_MAX_NAMES:] else "")
