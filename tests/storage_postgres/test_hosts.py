@@ -7,6 +7,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+from local_postgres import LocalPostgres
+
 from converge.application._plugins import ConfiguredPlugins
 from converge.application.config import Config
 from converge.coordination.task_manager import TaskManager
@@ -40,6 +43,21 @@ def test_a_project_moves_from_sqlite_with_its_results_claims_and_open_tasks(url:
         assert tasks.wait("done").result == 1
         assert [task.id for task in tasks.list_pending_tasks()] == ["open"]
         assert tasks.release_orphans("anna") == ["held"]
+
+
+@pytest.mark.soak
+def test_a_run_can_be_stopped_while_the_server_is_down(server: LocalPostgres, url: str, tmp_path: Path) -> None:
+    (tmp_path / "jobs.py").write_text("from converge.app import App\napp = App()\n@app.task\nasync def job(): ...")
+    command = [sys.executable, "-m", "converge.cli", "run", "jobs.py", "--store", url]
+    with PostgresStore(url) as store, subprocess.Popen(command, cwd=tmp_path) as run:
+        try:
+            tasks = TaskManager(store)
+            tasks.wait(tasks.submit(Task(objective="job", required_capabilities=["job"])), 60)
+        finally:
+            server.crash()
+            run.terminate()
+    server.start()
+    assert run.returncode == 130
 
 
 def test_messages_go_through_the_store_unless_a_transport_is_named() -> None:

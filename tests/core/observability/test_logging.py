@@ -17,6 +17,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from converge.core.errors import StoreUnavailable
 from converge.observability.logging import (
     JsonFormatter,
     TextFormatter,
@@ -84,6 +85,15 @@ def test_a_structured_event_is_one_line_of_json_with_its_fields(configured: Writ
         "level": "WARNING", "logger": "app", "message": "task_claimed", "event": "task_claimed",
         "task_id": "t", "attempt": 2, "level_of": "x",
     }  # fmt: skip
+
+
+def test_an_outage_of_the_store_is_logged_without_a_traceback(configured: Write) -> None:
+    stream = configured()
+    try:
+        raise StoreUnavailable("connection refused")
+    except StoreUnavailable:
+        get_logger("app").exception("reading failed")
+    assert stream.getvalue().splitlines()[1:] == ["    StoreUnavailable: connection refused"]
 
 
 def test_a_structured_event_as_text(configured: Write) -> None:

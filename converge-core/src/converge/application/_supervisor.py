@@ -8,8 +8,8 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, contextmanager, suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any
 
@@ -70,6 +70,7 @@ async def run(
     has these agents, `AgentFailed` or `ProcessFailed` when agents cannot run.
     """
     check(config)
+    plugins = ConfiguredPlugins(config)
     stop = asyncio.Event() if stop is None else stop
     on_listening = _log_url if on_listening is None else on_listening
 
@@ -83,7 +84,7 @@ async def run(
         members(config)  # creates the keys, so that the children only read them
         async with AsyncExitStack() as stack:
             if on_progress is not None:
-                tasks = await stack.enter_async_context(in_thread(_tasks_of(config)))
+                tasks = TaskManager(await stack.enter_async_context(in_thread(plugins.open_store)))
                 await stack.enter_async_context(reporting(tasks, on_progress))
             options = partial(
                 ChildOptions,
@@ -98,7 +99,6 @@ async def run(
             return await supervisor.run(stop)
 
     with run_lock(config.state) as lock:
-        plugins = ConfiguredPlugins(config)
         if not plugins.store_is("shared"):
             return await run_agents(lock, stop)
         return await _while_leased(LeaseThread(plugins.open_store, config, lock), partial(run_agents, lock), stop)
@@ -122,12 +122,6 @@ async def _while_leased(
     finally:
         stopped.cancel()
         await call_in_thread("converge-close", lease.release, finished=finished)
-
-
-@contextmanager
-def _tasks_of(config: Config) -> Iterator[TaskManager]:
-    with ConfiguredPlugins(config).open_store() as store:
-        yield TaskManager(store)
 
 
 def _log_url(url: str) -> None:

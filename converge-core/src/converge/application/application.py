@@ -70,6 +70,7 @@ Watch = Callable[[ProcessMonitor], AbstractAsyncContextManager[object]]
 
 _PROGRESS_INTERVAL_SEC = 0.1
 _START_TOGETHER = 256  # more would wait for each other until their start times out
+_CLOSE_TIMEOUT_SEC = 5.0
 _LAST_PROGRESS_SEC = 1.0
 _T = TypeVar("_T")
 _log = logging.getLogger(__name__)
@@ -177,7 +178,8 @@ class Application:
     async def _open_shared(self, stack: AsyncExitStack) -> _Shared:
         """Open the store and what stands on it; `stack` closes them."""
         config = self._config
-        store, tasks, pools = await stack.enter_async_context(in_thread(self._managers()))
+        store = await stack.enter_async_context(in_thread(self._plugins.open_store))
+        tasks, pools = await stack.enter_async_context(in_thread(partial(self._managers, store)))
         tool_sources = ToolSources()
         stack.push_async_callback(tool_sources.close)
         metrics = MetricsCollector()
@@ -195,8 +197,8 @@ class Application:
         )
 
     @contextmanager
-    def _managers(self) -> Iterator[tuple[Store, TaskManager, PoolManager]]:
-        with self._plugins.open_store() as store, ExitStack() as stack:
+    def _managers(self, store: Store) -> Iterator[tuple[TaskManager, PoolManager]]:
+        with ExitStack() as stack:
             tasks, pools = TaskManager(store), PoolManager(store, plugins=self._plugins.manager)
             stack.callback(tasks.close)
             self._create_pools(pools)
@@ -204,7 +206,7 @@ class Application:
                 trust = TaskTrust(store, pools=pools)
                 stack.callback(trust.close)
                 stack.callback(tasks.add_listener(trust))
-            yield store, tasks, pools
+            yield tasks, pools
 
     def _create_pools(self, pools: PoolManager) -> None:
         for index, pool in enumerate(self._config.pools):
@@ -399,12 +401,16 @@ async def reporting(tasks: TaskManager, on_progress: OnProgress) -> AsyncIterato
 
 
 @asynccontextmanager
-async def in_thread(context: AbstractContextManager[_T]) -> AsyncIterator[_T]:
-    """`context`, entered and left in a thread: for what opens and closes a store."""
+async def in_thread(make: Callable[[], AbstractContextManager[_T]]) -> AsyncIterator[_T]:
+    """A context that is made, entered and left in a thread: a store, or what uses one."""
     stack = ExitStack()
-    entering = asyncio.ensure_future(call_in_thread("converge-open", stack.enter_context, context))
+    entering = asyncio.ensure_future(call_in_thread("converge-open", lambda: stack.enter_context(make())))
     try:
         yield await asyncio.shield(entering)
     finally:
         await asyncio.wait({entering})
-        await call_in_thread("converge-close", stack.close)
+        try:
+            async with asyncio.timeout(_CLOSE_TIMEOUT_SEC):
+                await call_in_thread("converge-close", stack.close)
+        except TimeoutError:  # what is written at the close only saves work at the next start
+            _log.warning("closing the store timed out after %g s", _CLOSE_TIMEOUT_SEC)

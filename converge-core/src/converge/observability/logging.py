@@ -11,6 +11,7 @@ from json import dumps
 from logging.handlers import WatchedFileHandler
 from typing import TYPE_CHECKING, TextIO, TypeAlias, Union
 
+from converge.core.errors import OutcomeUnknown, StoreUnavailable
 from converge.observability.tracing import current_span
 
 if TYPE_CHECKING:
@@ -229,6 +230,8 @@ def _fields(record: logging.LogRecord) -> Iterator[tuple[str, _Json]]:
 def _exception(formatter: logging.Formatter, record: logging.LogRecord) -> str:
     try:
         if isinstance(record.exc_info, tuple):
+            if isinstance(outage := record.exc_info[1], StoreUnavailable | OutcomeUnknown):  # no bug, so no traceback
+                return _clip(f"{type(outage).__name__}: {outage}")
             return _clip(formatter.formatException(record.exc_info))
         return _clip(record.exc_text or "")
     except Exception as error:  # noqa: BLE001  # an exception that cannot be shown must not cost the record

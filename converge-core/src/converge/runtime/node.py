@@ -40,6 +40,7 @@ HEARTBEAT_TTL_SEC = 60.0
 
 _HEARTBEATS_PER_TTL = 3  # so that a record outlives one or two that fail
 _MIN_HEARTBEAT_PAUSE_SEC = 1.0
+_REMOVE_TIMEOUT_SEC = 3.0
 _CLAIM_CHECK_SEC = 30.0  # for claims that an agent made by itself, in a `decide` that goes on
 _MAX_PAUSE_SEC = 1.0  # between tries while the task store is away
 _APPROVAL_INTERVAL_SEC = 0.25  # how often the store is asked whether somebody has answered
@@ -249,7 +250,8 @@ class Node:
     async def _remove_record(self, discovery: DiscoveryService) -> None:
         assert discovery.nodes is not None  # else it was not announced there
         try:
-            await self.run(discovery.nodes.remove, self.id)
+            async with asyncio.timeout(_REMOVE_TIMEOUT_SEC):
+                await self.run(discovery.nodes.remove, self.id)
         except Exception:  # noqa: BLE001  # the record expires by itself
             _log.exception("the record of node %s could not be removed", self.id)
 
