@@ -208,6 +208,13 @@ class DiscoveryLife(RuleBasedStateMachine):
         self.seen[number].mine.pop(agent_id, None)
         self.drop(number, agent_id)
 
+    @rule(number=services_drawn, agent_id=st.sampled_from([*SIGNERS]))
+    def come_go_and_be_replayed(self, number: int, agent_id: str) -> None:
+        """Chance alone rarely puts these steps in a row."""
+        self.register(number, agent_id, [], [], leased=True)
+        self.unregister(number, agent_id)
+        self.replay(1)
+
     @rule(seconds=st.sampled_from([0.5, 3.0, 9.0, 11.0]))
     def time_passes(self, seconds: float) -> None:
         self.clock.advance(seconds)
