@@ -39,6 +39,11 @@ class Item(NamedTuple):
     expires_at: float
     frame: bytes
 
+    @property
+    def sender(self) -> str:
+        """The tag of the transport that sent it."""
+        return _sender_of(self.key)
+
 
 class Receiver(Protocol):
     """A started transport, which reads its mailbox."""
@@ -62,6 +67,15 @@ class _Box:
     until: float = 0.0
     items: dict[str, tuple[float, int]] = field(factory=dict)  # key -> when it expires, bytes
     size: int = 0
+    by_sender: dict[str, tuple[int, int]] = field(factory=dict)  # tag -> items, bytes
+
+    def count(self, key: str, items: int, size: int) -> None:
+        """Count an item that came, or with negative numbers one that left."""
+        self.size += size
+        sender = _sender_of(key)
+        had_items, had_size = self.by_sender.pop(sender, (0, 0))
+        if had_items + items:
+            self.by_sender[sender] = had_items + items, had_size + size
 
 
 class _Write(NamedTuple):
@@ -145,6 +159,12 @@ class StoreMailboxes:
         sent = self._sent.get(agent_id, {})
         return len(box.items) + len(sent), box.size + sum(sent.values())
 
+    def load_from(self, sender: str, agent_id: str) -> tuple[int, int]:
+        """The part of `load` that comes from the transport with the tag `sender`."""
+        items, size = (self._boxes.get(agent_id) or _Box()).by_sender.get(sender, (0, 0))
+        sent = [each for key, each in self._sent.get(agent_id, {}).items() if key.endswith(sender)]
+        return items + len(sent), size + sum(sent)
+
     # -- writing
 
     async def keep_box(self, receiver: Receiver) -> None:
@@ -152,11 +172,11 @@ class StoreMailboxes:
         await self.write(_box_record(receiver), ())
         await self.catch_up()
 
-    def post(self, frame: bytes, recipients: Iterable[str], expires_at: float) -> asyncio.Future[None]:
-        """Put a copy of `frame` into each mailbox; done when it is stored."""
+    def post(self, frame: bytes, sender: str, recipients: Iterable[str], expires_at: float) -> asyncio.Future[None]:
+        """Put a copy of `frame` into each mailbox; done when it is stored. `sender` is the tag of the transport."""
         puts: dict[str, Plain] = {}
         for agent_id in recipients:
-            key = f"{_MAIL}{agent_id}:{new_id()}"
+            key = f"{_MAIL}{agent_id}:{new_id()}.{sender}"
             puts[key] = [expires_at, frame]
             self._sent.setdefault(agent_id, {})[key] = len(frame)
         return self.write(puts, ())
@@ -263,6 +283,7 @@ class StoreMailboxes:
             if anew:
                 for box in self._boxes.values():
                     box.items.clear()
+                    box.by_sender.clear()
                     box.size = 0
             for change in changes:
                 self._apply(change)
@@ -275,11 +296,12 @@ class StoreMailboxes:
             self._note_stored(change.key)
             box = self._boxes.setdefault(agent_id, _Box())
             known = box.items.pop(change.key, None)
-            box.size -= known[1] if known else 0
+            if known is not None:
+                box.count(change.key, -1, -known[1])
             item = _item(change.key, change.value)
             if item is not None:
                 box.items[change.key] = item.expires_at, len(item.frame)
-                box.size += len(item.frame)
+                box.count(change.key, 1, len(item.frame))
                 if known is None and (receiver := self._receivers.get(agent_id)) is not None:
                     receiver.deliver(item)
         elif change.key.startswith(_BOX):
@@ -357,6 +379,10 @@ def _read_key(agent_id: str, digest: str, until: float) -> str:
 
 def _agent_of(key: str) -> str:
     return key.removeprefix(_MAIL).rpartition(":")[0]
+
+
+def _sender_of(key: str) -> str:
+    return key.rpartition(":")[2].partition(".")[2]
 
 
 def _until(key: str) -> float:

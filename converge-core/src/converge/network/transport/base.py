@@ -12,6 +12,7 @@ from converge.core.errors import MessageDecodeError
 from converge.core.message import DEFAULT_FRAME_BYTES, Message
 from converge.network.errors import TransportClosed, Undeliverable
 from converge.network.replay_window import ReplayWindow
+from converge.network.transport._fairness import IN_ORDER, SHARES, FairQueue, reserve_share
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -200,6 +201,9 @@ class Mailbox(Generic[_T]):
     """A bounded queue for what a transport has received. It belongs to the event loop in which it is made.
 
     Several tasks may wait in `get`, and be cancelled: no item is lost or returned twice.
+
+    When many items wait, their senders take turns. A mailbox that holds `maxsize` items still takes some from senders
+    that have few in it, up to twice `maxsize` in all.
     """
 
     def __init__(self, maxsize: int) -> None:
@@ -208,31 +212,42 @@ class Mailbox(Generic[_T]):
         self.maxsize = maxsize
         self._loop = asyncio.get_running_loop()
         self._items: deque[_T] = deque()
+        self._in_order = min(IN_ORDER, maxsize // SHARES)
+        self._backlog: FairQueue[_T] | None = None  # what waits behind `_items`; never empty
         self._waiters: set[asyncio.Future[None]] = set()
         self._closed = False
 
     def __len__(self) -> int:
-        return len(self._items)
+        return len(self._items) + (0 if self._backlog is None else self._backlog.count)
 
-    def put(self, item: _T) -> NotTaken | None:
-        """Add an item; None, or why it was not taken."""
+    def put(self, item: _T, sender: str = "") -> NotTaken | None:
+        """Add an item; None, or why it was not taken. `sender` should be a name that the sender cannot choose."""
         if asyncio.get_running_loop() is not self._loop:
             return "other_event_loop"
         if self._closed:
             return "mailbox_closed"
-        if len(self._items) >= self.maxsize:
-            return "mailbox_full"
-        self._items.append(item)
+        if self._backlog is None and len(self._items) < self._in_order:
+            self._items.append(item)
+        else:
+            backlog = self._backlog = self._backlog or FairQueue()
+            used = len(self._items) + backlog.count
+            if used >= self.maxsize and backlog.load(sender)[0] >= reserve_share(used, self.maxsize):
+                return "mailbox_full"
+            backlog.append(item, sender)
         if self._waiters:
             self._wake()
         return None
 
     async def get(self, timeout: float | None = None) -> _T:
-        """The oldest item. Raises `TimeoutError` after `timeout` seconds, `TransportClosed` once it is closed."""
-        if timeout is not None and not self._items:
+        """The next item. Raises `TimeoutError` after `timeout` seconds, `TransportClosed` once it is closed."""
+        if timeout is not None and not self._items and self._backlog is None:
             async with asyncio.timeout(timeout):
                 return await self.get()
         while not self._items:
+            if (backlog := self._backlog) is not None:
+                if backlog.count == 1:
+                    self._backlog = None
+                return backlog.pop()
             if self._closed:
                 raise TransportClosed("the transport was stopped; start() it again")
             waiter = self._loop.create_future()
@@ -245,7 +260,8 @@ class Mailbox(Generic[_T]):
 
     def close(self) -> int:
         """Take no more items and end every `get`; returns how many items were left, which are dropped."""
-        left = len(self._items)
+        left = len(self)
+        self._backlog = None
         self._items.clear()
         self._closed = True
         self._wake()

@@ -112,7 +112,8 @@ class LocalTransport(Transport):
     it is full, `send` lets the others run once; if it is still full then, a direct message raises `Undeliverable`, and
     a copy of a topic message or broadcast is dropped and counted by the sender as `dropped_mailbox_full`, or raises
     when no copy at all was taken. A message that reaches nobody is counted as `no_subscriber` (topics) or
-    `no_audience` (broadcast); the sender never receives its own.
+    `no_audience` (broadcast); the sender never receives its own. A full mailbox keeps a reserve for other
+    senders; see `Mailbox`.
     """
 
     converge_options: ClassVar[type[LocalOptions]] = LocalOptions
@@ -152,10 +153,10 @@ class LocalTransport(Transport):
         except (TypeError, ValueError) as error:
             raise Undeliverable(message.recipient, str(error)) from error
         mailboxes = self._recipients(message)
-        refused = _put(copier, mailboxes)
+        refused = _put(copier, self.agent_id, mailboxes)
         if "mailbox_full" in refused.values():
             await asyncio.sleep(0)  # else a sender in a loop would never let the receivers empty them
-            refused = _put(copier, refused)
+            refused = _put(copier, self.agent_id, refused)
         if not refused:
             return
         reasons = Counter(refused.values())
@@ -211,6 +212,6 @@ class LocalTransport(Transport):
         return self._mailbox
 
 
-def _put(copier: Callable[[], Message], mailboxes: Iterable[_Mailbox]) -> dict[_Mailbox, NotTaken]:
+def _put(copier: Callable[[], Message], sender: str, mailboxes: Iterable[_Mailbox]) -> dict[_Mailbox, NotTaken]:
     """Put a message into mailboxes; those that did not take it, and why."""
-    return {mailbox: reason for mailbox in mailboxes if (reason := mailbox.put(copier)) is not None}
+    return {mailbox: reason for mailbox in mailboxes if (reason := mailbox.put(copier, sender)) is not None}

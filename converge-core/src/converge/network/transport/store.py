@@ -16,6 +16,7 @@ from converge.core.errors import ConvergeError, MessageDecodeError
 from converge.core.message import DEFAULT_FRAME_BYTES, Message
 from converge.network.errors import TransportClosed, Undeliverable
 from converge.network.replay_window import ReplayWindow
+from converge.network.transport._fairness import reserve_share
 from converge.network.transport._mailboxes import Item, StoreMailboxes
 from converge.network.transport.base import Mailbox, Transport, frame_of
 
@@ -52,7 +53,8 @@ class StoreTransport(Transport):
     meanwhile finds its messages at the next start. One older than `retention_sec`, or than its `ttl_ms`, is dropped
     and counted as `expired`. A mailbox holds `maxsize` messages and `max_bytes` bytes, and a little more when several
     processes send at the same instant; beyond, a direct message is `Undeliverable`, and a copy of a topic message or
-    broadcast is dropped and counted as `dropped_mailbox_full`.
+    broadcast is dropped and counted as `dropped_mailbox_full`. A full mailbox has a reserve of the same size for
+    senders that have little in it, and when many messages wait, their senders take turns.
 
     `send` returns when the message is stored as durably as the store stores. Agents of other processes see it within
     some 5 ms. Anyone who can write to the store can write into mailboxes: `receive_verified` checks what is authentic.
@@ -81,6 +83,8 @@ class StoreTransport(Transport):
             raise ValueError(f"an agent id in a store has at most {_MOST_ID_BYTES} bytes, as it is part of a key")
         self.replay_window = ReplayWindow(max_age_sec=retention_sec, now=now, started_at=0)
         self._now = now
+        # Shares of a mailbox go by transport: a message can name any sender, and a new key costs nothing.
+        self._tag = hashlib.blake2b(agent_id.encode(), digest_size=8).hexdigest()
         self._shared = StoreMailboxes(store, now) if mailboxes is None else mailboxes
         self._maxsize, self._max_bytes, self._retention = maxsize, max_bytes, retention_sec
         self._mailboxes: StoreMailboxes | None = None
@@ -133,7 +137,7 @@ class StoreTransport(Transport):
             self._early.append(item)  # behind those that the start has yet to find
         elif self._items is not None and item.key not in self._taken:
             self._taken.add(item.key)
-            self._items.put(item)
+            self._items.put(item, item.sender)
 
     def box(self) -> tuple[set[Topic], float]:
         """What the mailbox is subscribed to, and until when it is kept."""
@@ -194,7 +198,7 @@ class StoreTransport(Transport):
         frame = frame_of(message)
         recipients = self._recipients(mailboxes, message, len(frame))
         ttl_sec = self._retention if message.ttl_ms is None else min(message.ttl_ms / 1000, self._retention)
-        return mailboxes.post(frame, recipients, message.timestamp / 1000 + ttl_sec)
+        return mailboxes.post(frame, self._tag, recipients, message.timestamp / 1000 + ttl_sec)
 
     def _recipients(self, mailboxes: StoreMailboxes, message: Message, size: int) -> list[str]:
         if message.recipient is not None:
@@ -220,7 +224,12 @@ class StoreTransport(Transport):
 
     def _has_room(self, mailboxes: StoreMailboxes, agent_id: str, size: int) -> bool:
         items, used = mailboxes.load(agent_id)
-        return items < self._maxsize and used + size <= self._max_bytes
+        count_fits, size_fits = items < self._maxsize, used + size <= self._max_bytes
+        if count_fits and size_fits:
+            return True
+        own_items, own_bytes = mailboxes.load_from(self._tag, agent_id)
+        count_fits = count_fits or own_items < reserve_share(items, self._maxsize)
+        return count_fits and (size_fits or own_bytes + size <= reserve_share(used, self._max_bytes))
 
     @staticmethod
     async def _sent(recipient: str | None, done: asyncio.Future[None]) -> None:
