@@ -32,12 +32,14 @@ from converge.core.identity import Identity, verify_signature
 from converge.core.message import Message, sign_batch
 from converge.core.topic import Topic
 from converge.network.transport.websocket import WebSocketHub, WebSocketTransport
+from converge.network.transport.websocket._outbox import CONFIRM_EVERY
 from converge.network.transport.websocket._protocol import (
     MAX_PACKET_BYTES,
     NO_CERTIFICATE,
     ClientProtocol,
     Kind,
     decode_messages,
+    encode_count,
     encode_messages,
 )
 
@@ -96,9 +98,11 @@ async def pumped(
             await source.send(frame)
 
     async def drain() -> None:
-        got = released = 0
+        got = released = confirmed = 0
         while got < len(frames) * each:
             got += count(await sink.recv(decode=False))
+            if count is count_packet and got - confirmed >= CONFIRM_EVERY:  # a hub waits for that
+                await sink.send(encode_count(confirmed := got))
             while released + each <= got:
                 released += each
                 room.release()

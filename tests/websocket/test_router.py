@@ -12,7 +12,7 @@ from converge.core.message import Message
 from converge.core.topic import Topic
 from converge.network.transport.websocket import HubLimits, ProtocolViolation
 from converge.network.transport.websocket._outbox import Outbox
-from converge.network.transport.websocket._protocol import Kind, Lost, decode_messages, encode_ids
+from converge.network.transport.websocket._protocol import Kind, Lost, decode_messages, encode_ids, encode_lost
 from converge.network.transport.websocket._router import Peer, Router, topic_key
 from tests.websocket.conftest import ALICE, BOB, CAROL, to
 
@@ -107,13 +107,22 @@ async def test_who_sends_to_a_busy_agent_is_told_once_and_told_again_when_it_is_
     for _ in range(8):
         site.send(to(BOB, ALICE))
     assert site.router.present(site.peers[CAROL.fingerprint], [BOB.fingerprint]) == [BOB.fingerprint]
-    for peer in (alice, site.peers[CAROL.fingerprint]):
-        assert peer.outbox.next() == encode_ids(Kind.BUSY, [BOB.fingerprint])
-        assert peer.outbox.next() is None
+    assert alice.outbox.next() == encode_ids(Kind.BUSY, [BOB.fingerprint])
+    assert site.peers[CAROL.fingerprint].outbox.next() is None, "none of what waits is hers"
+    site.router.release(bob)
+    assert alice.outbox.next() is None
     site.got(BOB)
-    assert bob.outbox.is_low
     site.router.release(bob)
     assert alice.outbox.next() == encode_ids(Kind.READY, [BOB.fingerprint])
+
+
+async def test_the_sender_with_the_most_bytes_makes_room_for_another_and_is_told(site: Site) -> None:
+    large = [to(BOB, ALICE, size=240_000) for _ in range(5)]
+    assert [len(site.send(message)) for message in large] == [0, 0, 0, 0, 1]
+    assert site.send(to(BOB, CAROL, size=240_000), CAROL) == []
+    notices = iter(site.peers[ALICE.fingerprint].outbox.next, None)
+    assert encode_lost([Lost(large[3].id, BOB.fingerprint, "outbox_full")]) in notices
+    assert site.router.counters["dropped_outbox_bytes"] == 2
 
 
 async def test_topics_that_are_equal_are_one_however_they_are_packed(site: Site) -> None:

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 
 __all__ = ["HubLimits", "WebSocketHub"]
 
+_MIN_WINDOW = 512  # messages on their way to an agent; several times what it confirms at once
 _FLUSH_SEC: Final = 1.0
 _SMALL_PACKET_BYTES: Final = 4096  # routed in the callback in which they arrive; larger ones may hold many broadcasts
 _OFFERS_IN_A_ROW: Final = 2048  # then other connections get their turn: a broadcast to thousands is that many
@@ -69,9 +70,9 @@ class HubLimits:
     )
     """The size of a message (its frame of the wire format)."""
     max_waiting_messages: int = field(default=1024, validator=[_at_least_one, validators.lt(2**32)])
-    """Messages that wait for one agent. Further ones are dropped and counted."""
+    """Messages of one sender that wait for one agent. Further ones are dropped and counted."""
     max_waiting_bytes: int = field(default=4 * 1024 * 1024, validator=[_at_least_one, validators.lt(2**32)])
-    """The same limit in bytes."""
+    """Bytes of all senders that wait for one agent. Beyond, the sender with the most loses its newest messages."""
     max_subscriptions: int = field(default=1024, validator=_at_least_one)
     """Topics of one agent. One more closes its connection."""
     max_watched: int = field(default=4096, validator=_at_least_one)
@@ -339,10 +340,12 @@ class _Member:
     def __init__(self, connection: HubConnection, protocol: HubProtocol, router: Router, limits: HubLimits) -> None:
         self.connection = connection
         self._protocol, self._router = protocol, router
-        outbox = Outbox(limits.max_waiting_messages, limits.max_waiting_bytes, limits.max_packet_bytes)
+        self._confirmed, self._progress_at = 0, time.monotonic()  # as `is_stalled` last saw them
+        window = max(_MIN_WINDOW, limits.terms.window_messages)
+        outbox = Outbox(limits.max_waiting_messages, limits.max_waiting_bytes, limits.max_packet_bytes, window)
         outbox.confirm_within(limits.terms.window_messages, limits.terms.window_bytes)
         self.peer = Peer(protocol.client_id, protocol.client_key, outbox)
-        outbox.on_low = self._release
+        outbox.on_sent = self._release
         connection.on_packet = self._take_small
         self._writer = Writer(connection, outbox, lambda: router.carries_many)
 
@@ -366,7 +369,10 @@ class _Member:
 
     def is_stalled(self, now: float, timeout: float) -> bool:
         """Whether the agent has read nothing for `timeout` seconds although something waits for it."""
-        return self._writer.is_stalled(now, timeout)
+        outbox = self.peer.outbox
+        if outbox.confirmed != self._confirmed or outbox.unconfirmed < _MIN_WINDOW or not outbox.is_filling:
+            self._confirmed, self._progress_at = outbox.confirmed, now
+        return now - self._progress_at > timeout or self._writer.is_stalled(now, timeout)
 
     def _take_small(self, packet: bytes) -> bool:
         """Route a small packet of messages in the callback in which it arrived."""

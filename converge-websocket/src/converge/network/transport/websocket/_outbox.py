@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import deque
 from typing import TYPE_CHECKING, Final, Literal
 
+from converge.network.transport._fairness import FairQueue
 from converge.network.transport.websocket._protocol import MAX_ITEMS, PACKET_OVERHEAD, encode_count, encode_messages
 
 if TYPE_CHECKING:
@@ -20,15 +22,20 @@ CONFIRM_EVERY: Final = 64
 """Received messages are confirmed at the latest after so many, and when `confirm` is called."""
 
 _ITEM_OVERHEAD: Final = 5
+_SENDER_BYTES: Final = 1024  # the memory that the queue of one sender takes
 
 
 class Outbox:
     """Frames of messages, and notices (other packets), which go first. Messages are packed as many as wait and fit.
 
+    Senders take turns. Each may have `max_messages` here, and all together `max_bytes`. No more is sent while
+    `max_unconfirmed` messages are on their way: in the buffers of the connection, nobody can overtake a flood.
     For one event loop.
     """
 
-    def __init__(self, max_messages: int, max_bytes: int, max_packet_bytes: int) -> None:
+    def __init__(
+        self, max_messages: int, max_bytes: int, max_packet_bytes: int, max_unconfirmed: int = sys.maxsize
+    ) -> None:
         self.sent = 0
         """Messages handed to the connection."""
         self.confirmed = 0
@@ -43,13 +50,15 @@ class Outbox:
         """Called when there is something to send."""
         self.on_filling: Callable[[], None] | None = None
         """Called before the outbox is half full."""
-        self.on_low: Callable[[], None] | None = None
-        """Called when the outbox is at most a quarter full."""
+        self.on_sent: Callable[[], None] | None = None
+        """Called when messages have left the outbox."""
         self.drained.set()
         self._max_messages, self._max_bytes, self._max_packet = max_messages, max_bytes, max_packet_bytes
         self._window: tuple[int, int] | None = None
-        self._frames: list[bytes] = []
-        self._bytes = 0
+        self._max_unconfirmed = max_unconfirmed
+        self._max_senders = max(max_messages, max_bytes // _SENDER_BYTES)
+        self._frames: FairQueue[bytes] = FairQueue(len)
+        self._withheld = 0  # received messages that are not to be confirmed yet
         self._notices: deque[bytes] = deque()
         self._notice_bytes = 0
         self._in_flight: deque[tuple[int, int]] = deque()  # for each packet: `sent` after it, and the bytes in it
@@ -60,12 +69,12 @@ class Outbox:
 
     def __len__(self) -> int:
         """How many messages wait."""
-        return len(self._frames)
+        return self._frames.count
 
     @property
     def waiting_bytes(self) -> int:
         """How many bytes of messages wait."""
-        return self._bytes
+        return self._frames.size
 
     @property
     def unconfirmed(self) -> int:
@@ -84,11 +93,13 @@ class Outbox:
 
     # -- what is to be sent
 
-    def full_for(self, size: int) -> Full | None:
+    def full_for(self, size: int, sender: str = "") -> Full | None:
         """The limit that a frame of `size` bytes would exceed. An empty outbox accepts any frame."""
-        count, total = len(self._frames), self._bytes + size
+        count, total = self._frames.count, self._frames.size + size
         if count >= self._max_messages:
-            return "outbox_messages"
+            own = self._frames.load(sender)[0]
+            if own >= self._max_messages or (not own and self._frames.senders >= self._max_senders):
+                return "outbox_messages"
         if count and total > self._max_bytes:
             return "outbox_bytes"
         if self._window is not None and (count or self._in_flight):
@@ -98,17 +109,26 @@ class Outbox:
                 return "outbox_bytes"
         return None
 
-    def offer(self, frame: bytes) -> Full | None:
+    def offer(self, frame: bytes, sender: str = "") -> Full | None:
         """Add the frame of a message, or return the limit that it exceeds."""
-        if self.on_filling is not None and self._is_half_full(len(self._frames) + 1, self._bytes + len(frame)):
+        frames = self._frames
+        if self.on_filling is not None and self._is_half_full(frames.count + 1, frames.size + len(frame)):
             self.on_filling()
-        full = self.full_for(len(frame))
+        full = self.full_for(len(frame), sender)
         if full is None:
-            self._frames.append(frame)
-            self._bytes += len(frame)
-            if len(self._frames) == 1:
+            frames.append(frame, sender)
+            if frames.count == 1:
                 self._wake()
         return full
+
+    def make_room(self, size: int, sender: str) -> list[bytes]:
+        """If `size` more bytes are within the share of `sender`, evict frames of those with the most; return them."""
+        frames, evicted = self._frames, []
+        count, own = frames.load(sender)
+        if (own + size) * (frames.senders + (not count)) <= self._max_bytes:
+            while frames.size + size > self._max_bytes:
+                evicted.append(frames.evict())
+        return evicted
 
     def notify(self, packet: bytes) -> bool:
         """Add a notice; False if too many wait."""
@@ -122,15 +142,17 @@ class Outbox:
     def next(self) -> bytes | None:
         """The packet to send now, or None."""
         if self._confirm_now:
-            self._confirm_now, self._announced, self._unannounced_bytes = False, self.received, 0
-            return encode_count(self.received)
+            self._confirm_now, self._unannounced_bytes = False, 0
+            self._announced = max(self._announced, self.received - self._withheld)
+            return encode_count(self._announced)
         if self._notices:
             packet = self._notices.popleft()
             self._notice_bytes -= len(packet)
             return packet
-        if self._frames:
-            return encode_messages(self._take_packet())
-        self.drained.set()
+        if not self._frames.count:
+            self.drained.set()
+        elif (allowed := self._max_unconfirmed - self.sent + self.confirmed) > 0:
+            return encode_messages(self._take_packet(min(allowed, MAX_ITEMS)))
         return None
 
     def _wake(self) -> None:
@@ -138,32 +160,30 @@ class Outbox:
         if self.on_waiting is not None:
             self.on_waiting()
 
-    def _take_packet(self) -> Sequence[bytes]:
-        """Take the frames for the next packet."""
-        frames, before = self._frames, self._bytes
-        if len(frames) <= MAX_ITEMS and before + len(frames) * _ITEM_OVERHEAD + PACKET_OVERHEAD <= self._max_packet:
-            self._frames, self._bytes = [], 0
+    def _take_packet(self, most: int) -> Sequence[bytes]:
+        """Take up to `most` frames for the next packet."""
+        waiting, before = self._frames, self._frames.size
+        room = self._max_packet - PACKET_OVERHEAD
+        if waiting.count <= most and before + waiting.count * _ITEM_OVERHEAD <= room:
+            frames = waiting.pop_all()
         else:
-            count, size = 1, len(frames[0]) + _ITEM_OVERHEAD + PACKET_OVERHEAD
-            while count < min(len(frames), MAX_ITEMS):
-                size += len(frames[count]) + _ITEM_OVERHEAD
-                if size > self._max_packet:
+            frames = []
+            for _ in range(min(waiting.count, most)):
+                room -= len(waiting.peek()) + _ITEM_OVERHEAD
+                if frames and room < 0:
                     break
-                count += 1
-            frames, self._frames = frames[:count], frames[count:]
-            self._bytes -= sum(map(len, frames))
+                frames.append(waiting.pop())
         self.sent += len(frames)
-        self._in_flight.append((self.sent, before - self._bytes))
-        self._flight_bytes += before - self._bytes
+        self._in_flight.append((self.sent, before - waiting.size))
+        self._flight_bytes += before - waiting.size
         self.room.set()
-        if self.on_low is not None and self.is_low:
-            self.on_low()
+        if self.on_sent is not None:
+            self.on_sent()
         return frames
 
     def take_all(self) -> list[bytes]:
         """Remove and return the frames that wait."""
-        frames, self._frames, self._bytes = self._frames, [], 0
-        return frames
+        return self._frames.pop_all()
 
     def reconnected(self) -> int:
         """Start over for a new connection, with the frames that wait; return how many messages were unconfirmed."""
@@ -173,35 +193,37 @@ class Outbox:
         self._in_flight.clear()
         self._notice_bytes = self._flight_bytes = self._unannounced_bytes = 0
         self._confirm_now = False
-        if self._frames:
+        if self._frames.count:
             self._wake()
         return unconfirmed
 
     @property
     def is_filling(self) -> bool:
-        """Whether the outbox is half full, so that senders should slow down."""
-        return self._is_half_full(len(self._frames), self._bytes)
+        """Whether the outbox is half full."""
+        return self._is_half_full(self._frames.count, self._frames.size)
 
     def _is_half_full(self, count: int, size: int) -> bool:
         return count * 2 >= self._max_messages or size * 2 >= self._max_bytes
 
-    @property
-    def is_low(self) -> bool:
-        """Whether the outbox is at most a quarter full, so that senders can go on."""
-        return len(self._frames) * 4 <= self._max_messages and self._bytes * 4 <= self._max_bytes
+    def share_used(self, sender: str) -> float:
+        """How much `sender` uses of an equal share among all senders that have messages here; 1 is all of it."""
+        count, size = self._frames.load(sender)
+        return max(count / self._max_messages, size / self._max_bytes) * self._frames.senders
 
     # -- confirmations
 
-    def took(self, frames: Sequence[bytes]) -> None:
-        """Count messages that came, which are to be confirmed."""
+    def took(self, frames: Sequence[bytes], withheld: int = 0) -> None:
+        """Count messages that came. All that came so far are to be confirmed, except the last `withheld`."""
         self.received += len(frames)
         self._unannounced_bytes += sum(map(len, frames))
-        if self.received - self._announced >= self._confirm_every or self._unannounced_bytes >= self._confirm_bytes:
+        self._withheld = withheld
+        due = self.received - withheld - self._announced
+        if due >= self._confirm_every or self._unannounced_bytes >= self._confirm_bytes:
             self.confirm()
 
     def confirm(self) -> None:
-        """Confirm all that came, if there is anything new."""
-        if self.received != self._announced:
+        """Confirm all that came and is not withheld, if there is anything new."""
+        if self.received - self._withheld > self._announced:
             self._confirm_now = True
             self._wake()
 
@@ -213,4 +235,6 @@ class Outbox:
         while self._in_flight and self._in_flight[0][0] <= count:
             self._flight_bytes -= self._in_flight.popleft()[1]
         self.room.set()
+        if self._frames.count:
+            self._wake()
         return True

@@ -11,10 +11,11 @@ import msgpack
 import msgspec
 
 from converge.core._wire import MAX_ELEMENTS, MAX_TOPICS, VERSION
+from converge.core.identity import KEY_BYTES, fingerprint_of
 from converge.core.plain import check_text
 from converge.core.topic import Topic
 from converge.network.transport.websocket._errors import CloseCode, ProtocolViolation
-from converge.network.transport.websocket._protocol import Kind, Lost, encode_ids
+from converge.network.transport.websocket._protocol import Kind, Lost, encode_ids, encode_lost
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -22,9 +23,10 @@ if TYPE_CHECKING:
     from converge.network.transport.websocket._hub import HubLimits
     from converge.network.transport.websocket._outbox import Outbox
 
-__all__ = ["Peer", "Router", "topic_key"]
+__all__ = ["Peer", "Router", "sender_of", "topic_key"]
 
 _CACHED_TOPIC_BYTES = 512
+_BUSY_SHARE, _READY_SHARE = 0.5, 0.25
 
 
 class _Routing(msgspec.Struct, array_like=True, gc=False):
@@ -91,7 +93,7 @@ class Router:
             self._forget(earlier)
             peer.held, earlier.held = earlier.held, set()
             for frame in earlier.outbox.take_all():
-                self._offer(peer, frame)
+                self._offer(peer, frame, sender_of(frame))
         self._peers[peer.id] = peer
 
     def leave(self, peer: Peer) -> None:
@@ -111,10 +113,11 @@ class Router:
                 self._notify(watcher, notice)
 
     def release(self, peer: Peer) -> None:
-        """Tell the agents that know `peer` as busy that it is ready."""
-        held, peer.held = peer.held, set()
+        """Tell the agents that know `peer` as busy that it is ready, if little of theirs still waits for it."""
+        ready = {each for each in peer.held if peer.has_left or peer.outbox.share_used(each.id) <= _READY_SHARE}
+        peer.held -= ready
         notice = encode_ids(Kind.READY, [peer.id])
-        for sender in held:
+        for sender in ready:
             self._notify(sender, notice)
 
     def _notify(self, peer: Peer, notice: bytes) -> None:
@@ -190,13 +193,13 @@ class Router:
             self.counters["dropped_not_connected"] += 1
             self._lost(routing, "not_connected", lost)
             return
-        if not self._offer(target, frame):
+        if not self._offer(target, frame, peer.id):
             self._lost(routing, "outbox_full", lost)
         self._hold_back(peer, target)
 
     def _hold_back(self, peer: Peer, target: Peer) -> None:
-        """If `target` is busy, tell `peer` once."""
-        if target.outbox.is_filling and peer not in target.held:
+        """If `target` is busy and much of what waits is from `peer`, tell `peer` once."""
+        if target.outbox.is_filling and peer not in target.held and target.outbox.share_used(peer.id) >= _BUSY_SHARE:
             target.held.add(peer)
             self._notify(peer, encode_ids(Kind.BUSY, [target.id]))
 
@@ -213,15 +216,26 @@ class Router:
         for target in receivers:
             if target is not peer:
                 offered += 1
-                self._offer(target, frame)
+                self._offer(target, frame, peer.id)
         if not offered:
             self.counters["no_subscriber" if keys else "no_audience"] += 1
         return offered or 1
 
-    def _offer(self, peer: Peer, frame: bytes) -> bool:
-        full = peer.outbox.offer(frame)
+    def _offer(self, peer: Peer, frame: bytes, sender: str) -> bool:
+        full = peer.outbox.offer(frame, sender)
+        if full == "outbox_bytes" and (evicted := peer.outbox.make_room(len(frame), sender)):
+            full = peer.outbox.offer(frame, sender)
+            for each in evicted:
+                self._report_evicted(each)
         self.counters["carried" if full is None else f"dropped_{full}"] += 1
         return full is None
+
+    def _report_evicted(self, frame: bytes) -> None:
+        self.counters["dropped_outbox_bytes"] += 1
+        lost: list[Lost] = []
+        self._lost(_routing.decode(_frame.decode(frame)[0]), "outbox_full", lost)
+        if lost and (sender := self._peers.get(sender_of(frame))) is not None:
+            self._notify(sender, encode_lost(lost))
 
     @staticmethod
     def _lost(routing: _Routing, reason: str, lost: list[Lost]) -> None:
@@ -231,6 +245,16 @@ class Router:
     def _count(self, name: str, number: int) -> None:
         if number:
             self.counters[name] += number
+
+
+def sender_of(frame: bytes) -> str:
+    """The id of the agent from which a hub accepts this frame; empty if the frame is malformed."""
+    try:
+        routing = _routing.decode(_frame.decode(frame)[0])
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return ""
+    key = routing.public_key
+    return fingerprint_of(key) if key is not None and len(key) == KEY_BYTES else routing.sender or ""
 
 
 def topic_key(packed: bytes) -> bytes:

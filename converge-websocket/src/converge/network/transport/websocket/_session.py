@@ -15,6 +15,7 @@ from websockets.exceptions import ConnectionClosed, InvalidHandshake, InvalidURI
 from websockets.uri import parse_uri
 
 from converge.network.errors import TransportClosed
+from converge.network.transport._fairness import IN_ORDER, FairQueue
 from converge.network.transport.websocket._connection import (
     MAX_QUEUED_PACKETS,
     WRITE_LIMIT_BYTES,
@@ -42,12 +43,13 @@ from converge.network.transport.websocket._protocol import (
     Ready,
     encode_request,
 )
+from converge.network.transport.websocket._router import sender_of
 from converge.network.transport.websocket._tls import client_context, is_loopback, peer_certificate_hash
 
 if TYPE_CHECKING:
     import os
     from collections import Counter
-    from collections.abc import Coroutine, Sequence
+    from collections.abc import Callable, Coroutine, Sequence
 
     from converge.core.identity import Identity
     from converge.network.transport.websocket._outbox import Outbox
@@ -180,12 +182,16 @@ def _refusal(uri: str, closed: ConnectionClosed) -> HubRefused | HubUnreachable:
 class Inbox:
     """Received frames. The reader waits for `room` after each packet; a packet is always accepted whole.
 
-    `full` is set while `room` is not. For one event loop.
+    `full` is set while `room` is not. When many frames wait, their senders take turns. For one event loop.
     """
 
     def __init__(self, max_messages: int, max_bytes: int) -> None:
         self._max_messages, self._max_bytes = max_messages, max_bytes
         self._frames: deque[bytes] = deque()
+        self._backlog: FairQueue[bytes] = FairQueue()  # what waits behind `_frames`
+        self._count = 0
+        self._half = (max_messages - 1) // 2
+        self.on_less_excess: Callable[[], None] = lambda: None
         self._bytes = 0
         self._arrived = asyncio.Event()
         self._ended: str | None = None
@@ -196,33 +202,46 @@ class Inbox:
 
     def __len__(self) -> int:
         """How many frames wait."""
-        return len(self._frames)
+        return self._count
+
+    @property
+    def excess(self) -> int:
+        """How many frames wait in the second half of the inbox."""
+        return max(0, self._count - self._half)
 
     def extend(self, frames: Sequence[bytes]) -> None:
         """Add the frames of a packet; after `close`, drop and count them."""
         if self._is_closed:
             self.dropped += len(frames)
             return
-        self._frames.extend(frames)
+        self._count += len(frames)
+        if self._backlog.count or len(self._frames) >= IN_ORDER or len(frames) > IN_ORDER:
+            for frame in frames:
+                self._backlog.append(frame, sender_of(frame))
+        else:
+            self._frames.extend(frames)
         self._bytes += sum(map(len, frames))
-        if len(self._frames) >= self._max_messages or self._bytes >= self._max_bytes:
+        if self._count >= self._max_messages or self._bytes >= self._max_bytes:
             self.room.clear()
             self.full.set()
         self._arrived.set()
 
     async def get(self, timeout: float | None) -> bytes:
-        """The oldest frame; cancelling loses none. Raises `TimeoutError`, and `TransportClosed` after the end."""
-        if not self._frames:
+        """The next frame; cancelling loses none. Raises `TimeoutError`, and `TransportClosed` after the end."""
+        if not self._count:
             async with asyncio.timeout(timeout):
                 await self._wait()
-        frame = self._frames.popleft()
+        frame = self._frames.popleft() if self._frames else self._backlog.pop()
+        self._count -= 1
         self._bytes -= len(frame)
-        if not self.room.is_set() and len(self._frames) < self._max_messages and self._bytes < self._max_bytes:
+        if not self.room.is_set() and self._count < self._max_messages and self._bytes < self._max_bytes:
             self._make_room()
+        if self._count >= self._half:
+            self.on_less_excess()
         return frame
 
     async def _wait(self) -> None:
-        while not self._frames:
+        while not self._count:
             if self._ended is not None:
                 raise TransportClosed(self._ended)
             self._arrived.clear()
@@ -237,9 +256,11 @@ class Inbox:
     def close(self, reason: str) -> None:
         """As `end`, but drop what waits and what still comes, and count it in `dropped`."""
         self._is_closed = True
-        self.dropped += len(self._frames)
+        self.dropped += self._count
         self._frames.clear()
-        self._bytes = 0
+        self._backlog.pop_all()
+        self._count = self._bytes = 0
+        self.on_less_excess()
         self.end(reason)
 
     def _make_room(self) -> None:
@@ -278,6 +299,7 @@ class Session:
         self._is_over = False
         self._writer = Writer(connection, outbox)
         connection.on_packet = self._take_messages
+        inbox.on_less_excess = self._confirm_soon
 
     @property
     def is_reading(self) -> bool:
@@ -365,7 +387,11 @@ class Session:
 
     def _add(self, frames: list[bytes]) -> None:
         self._inbox.extend(frames)
-        self._outbox.took(frames)
+        self._confirm_soon(frames)
+
+    def _confirm_soon(self, frames: Sequence[bytes] = ()) -> None:
+        # The excess stays unconfirmed, so the hub keeps the rest of a flood, and other senders can overtake it there.
+        self._outbox.took(frames, withheld=self._inbox.excess)
         if self._confirming is None:
             self._confirming = self._connection.loop.call_later(_CONFIRM_SEC, self._confirm)
 
@@ -407,6 +433,7 @@ class Session:
 
     def _end(self) -> None:
         self._is_over = True
+        self._inbox.on_less_excess = lambda: None
         if self._confirming is not None:
             self._confirming.cancel()
         self._not_busy(list(self._busy))
