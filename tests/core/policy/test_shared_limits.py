@@ -79,12 +79,43 @@ def test_what_a_batch_has_left_is_for_the_next_one(clock: Clock) -> None:
     assert [store.get(key) for key in store.list("limits:")] == [record]
 
 
-def test_a_limit_that_is_changed_begins_anew_and_the_others_go_on(clock: Clock) -> None:
+def test_a_limit_that_is_changed_keeps_what_is_used_up(clock: Clock) -> None:
     store = MemoryStore()
     one = SharedLimiter(Limits(messages=Limit(total=2), claims=Limit(total=2)), "pool p", store, clock=clock)
     assert (used(one, "messages", 5), used(one, "claims", 5)) == (2, 2)
     two = SharedLimiter(Limits(messages=Limit(total=3), claims=Limit(total=2)), "pool p", store, clock=clock)
-    assert (used(two, "messages", 5), used(two, "claims", 5)) == (3, 0)
+    assert (used(two, "messages", 5), used(two, "claims", 5)) == (1, 0)
+
+
+TENS = [
+    Limit(total=9),
+    Limit(total=10),
+    Limit(total=10, window_sec=60),
+    Limit(total=10, window_sec=3600),
+    Limit(per_second=10),
+    Limit(per_minute=10),
+    Limit(per_second=100, total=10),
+]
+
+
+@given(st.lists(st.tuples(st.sampled_from(TENS), st.integers(1, 12)), max_size=20))
+@settings(max_examples=examples(150))
+def test_different_configurations_together_get_no_more_than_the_most_generous(steps: list[tuple[Limit, int]]) -> None:
+    store, allowed = MemoryStore(), 0
+    for limit, count in steps:
+        allowed += used(SharedLimiter(Limits(messages=limit), "pool p", store, clock=Clock()), "messages", count)
+    assert allowed <= 10
+
+
+@pytest.mark.parametrize("short", [Limit(total=2, window_sec=1), Limit(per_second=2)])
+def test_a_short_limit_of_another_configuration_does_not_reset_a_long_one(short: Limit, clock: Clock) -> None:
+    store, hourly = MemoryStore(), Limit(total=5, window_sec=3600)
+    slow, fast = (SharedLimiter(Limits(messages=each), "pool p", store, clock=clock) for each in (hourly, short))
+    assert (used(slow, "messages", 2), used(fast, "messages", 9)) == (2, 0)
+    clock.now += 1
+    assert (used(fast, "messages", 9), used(slow, "messages", 9)) == (2, 1)
+    clock.now += 3600
+    assert used(slow, "messages", 9) == 5
 
 
 @given(

@@ -120,6 +120,7 @@ class _RateMeter:
 
     def __init__(self, rate: float, burst: int, text: str) -> None:
         self.text = text
+        self.key = f"rate {rate!r} {burst}"
         self._rate, self._burst = rate, burst
         self._tokens, self._at = float(burst), -math.inf
 
@@ -134,6 +135,15 @@ class _RateMeter:
     def take(self, now: float) -> None:
         """As `Meter`."""
         self._tokens = max(0.0, self._tokens - 1)
+
+    def used(self, now: float) -> float:
+        """How much is used up at `now`."""
+        self.wait(now)
+        return self._burst - self._tokens
+
+    def start_with(self, used: float, now: float) -> None:
+        """Take over what another limit has counted."""
+        self._tokens, self._at = max(0.0, self._burst - used), now
 
     def state(self) -> list[Plain]:
         """The count as plain data, for `restore`."""
@@ -151,6 +161,7 @@ class _BudgetMeter:
         self.text = f"{total} in all" if window_sec is None else f"{total} in {window_sec:g} s"
         self._total, self._window_sec = total, math.inf if window_sec is None else window_sec
         self._used, self._ends = 0, -math.inf
+        self.key = f"budget {float(self._window_sec)!r}"  # the count does not depend on the total
 
     def wait(self, now: float) -> float:
         """As `Meter`."""
@@ -162,6 +173,14 @@ class _BudgetMeter:
             self._used, self._ends = 0, now + self._window_sec
         self._used += 1
 
+    def used(self, now: float) -> float:
+        """How much is used up at `now`."""
+        return self._used if now < self._ends else 0
+
+    def start_with(self, used: float, now: float) -> None:
+        """Take over what another limit has counted."""
+        self._used, self._ends = math.ceil(used), now + self._window_sec
+
     def state(self) -> list[Plain]:
         """The count as plain data, for `restore`."""
         return [self._used, self._ends]
@@ -170,6 +189,16 @@ class _BudgetMeter:
         """Continue from what `state` returned."""
         used, self._ends = (_number(value) for value in state)
         self._used = int(used)
+
+
+def _stored_meter(key: str) -> _RateMeter | _BudgetMeter:
+    """A meter that continues the count with this key, for a limit of another configuration."""
+    match key.split():
+        case ["rate", rate, burst]:
+            return _RateMeter(float(rate), int(burst), key)
+        case ["budget", window_sec]:
+            return _BudgetMeter(0, float(window_sec))
+    raise ValueError(f"the stored limit {key!r} is neither a rate nor a budget; delete the record to start again")
 
 
 def _number(value: Plain) -> float:
@@ -263,7 +292,8 @@ class SharedLimiter(Limiter):
 
     Call `reserve` before each batch of decisions. It takes what the batch needs from the record in one step; what the
     batch does not use is left for the next one in this process. So a budget is never exceeded, and a rate only by such
-    leftovers. A limit that is changed starts again.
+    leftovers. A limit that is changed keeps what is used up. Where processes have different limits, each applies its
+    own to what all of them have used.
 
     `clock` returns Unix seconds, so that hosts agree. When it goes back, nothing more is allowed. Thread-safe.
     """
@@ -301,7 +331,7 @@ class SharedLimiter(Limiter):
                 )
             record = dict(value or {})
             taken.update({name: self._take_from(record, name, count, now) for name, count in wanted.items()})
-            return record if any(count for count, _ in taken.values()) else value
+            return record if record != (value or {}) else value
 
         update(self._store, f"limits:{self.owner}", reserve)
         with _lock:
@@ -312,15 +342,26 @@ class SharedLimiter(Limiter):
     def _take_from(self, record: dict[str, Any], name: str, count: int, now: float) -> tuple[int, float]:
         """How many of `count` the record allows now, and the wait for one more; changes `record`."""
         limit = self._limits_by_name[name]
-        meters = limit.meters()
-        entry = record.get(name)
-        if isinstance(entry, dict) and entry.get("limit") == repr(limit):
-            for meter, state in zip(meters, entry["meters"], strict=True):
-                meter.restore(state)
+        own = {meter.key: meter for meter in limit.meters()}
+        entry = record[name] if isinstance(record.get(name), dict) else {}
+        counts = entry.get("counts", {})
+        if entry.get("limit") == repr(limit):  # the earlier format, which had the counts of one limit only
+            counts = dict(zip(own, entry["meters"], strict=True))
+        meters = {key: _stored_meter(key) for key in counts if key not in own} | own
+        for key, state in counts.items():
+            meters[key].restore(state)
+        new = [meter for key, meter in own.items() if key not in counts]
+        for meter in new:
+            latest = [meters[key] for key in entry.get("latest", ())]
+            alike = [each for each in latest if type(each) is type(meter)] or latest
+            if alike and (used := alike[0].used(now)):
+                meter.start_with(used, now)
         taken = 0
-        while (wait := max(meter.wait(now) for meter in meters)) == 0 and taken < count:
-            for meter in meters:
+        while (wait := max(meter.wait(now) for meter in own.values())) == 0 and taken < count:
+            for meter in meters.values():
+                meter.wait(now)  # refills the buckets of other configurations
                 meter.take(now)
             taken += 1
-        record[name] = {"limit": repr(limit), "meters": [meter.state() for meter in meters]}
+        if taken or new:
+            record[name] = {"counts": {key: meter.state() for key, meter in meters.items()}, "latest": [*own]}
         return taken, wait
