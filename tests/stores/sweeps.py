@@ -240,6 +240,17 @@ def follow(sweeper: Sweeper, case: Case) -> None:
         same(replica.poll(), expected, f"after {raised!r} a follower")
 
 
+def first_read(sweeper: Sweeper, case: Case) -> None:
+    """The first read of a store, which checks its files and has nothing cached, is true or raises."""
+    with ExitStack() as stack:
+        filled(sweeper.kind, sweeper.place, stack)
+        store = stack.enter_context(open_store(sweeper.kind, sweeper.place))
+        with sweeper.disk.failing(case.number, case.nth, case.mode):
+            value, raised = sweeper.attempt(lambda: store.get("k"))
+        assert raised or value == BEFORE["k"], f"it returned {shown(value)}"
+        same(stored(store), BEFORE, f"after {raised!r} the store")
+
+
 def open_it(*, new: bool, shared: bool = False) -> Callable[[Sweeper, Case], None]:
     """An opening that raised leaves nothing open, and nothing that would keep the next one from working.
 
@@ -315,7 +326,7 @@ SWEEPS: dict[str, dict[str, Callable[[Sweeper, Case], None]]] = {
     "threads": {"three threads": together},
     "reads": {name: read(act, unfinished=False) for name, act in READS.items()}
     | {f"{name} after a broken write": read(READS[name], unfinished=True) for name in ("get", "list")}
-    | {"following": follow},
+    | {"following": follow, "first read": first_read},
     "checks": {"check": read(lambda store: damage(store.check()), unfinished=False)},
     "openings": {
         "opening a new store": open_it(new=True),

@@ -29,7 +29,7 @@ WRITES = {
 }
 FEW = {
     "writes": ("put", "put_many", "compare_and_set_many", "delete"),
-    "reads": ("get", "list", "later changes", "get after a broken write", "following"),
+    "reads": ("get", "list", "later changes", "get after a broken write", "following", "first read"),
     "openings": ("opening a new store", "closing"),
 }
 """The operations that `make test` tries; `make soak` tries all."""

@@ -17,6 +17,7 @@ __all__ = [
     "SigningError",
     "StoreCorruption",
     "StoreError",
+    "StoreReplaced",
     "StoreUnavailable",
     "ToolFailed",
     "ToolNotImportable",
@@ -117,6 +118,17 @@ class StoreCorruption(StoreError, ValueError):
 
     def __reduce__(self) -> tuple[type[StoreCorruption], tuple[str, str, str]]:
         return type(self), (self.key, self.place, self.reason)
+
+
+class StoreReplaced(StoreError, OSError):
+    """The files of a store were replaced, deleted or restored while it was in use. Attributes: `path`, `reason`."""
+
+    def __init__(self, path: str, reason: str) -> None:
+        super().__init__(f"{path}: {reason}")
+        self.path, self.reason = path, reason
+
+    def __reduce__(self) -> tuple[type[StoreReplaced], tuple[str, str]]:
+        return type(self), (self.path, self.reason)
 
 
 class ForeignRecord(ConvergeError, ValueError):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import stat
 import threading
@@ -12,7 +11,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from converge.core.errors import StoreError
+from converge.core.errors import StoreError, StoreReplaced
+
+try:
+    import fcntl
+except ModuleNotFoundError:
+    raise ModuleNotFoundError(
+        "the file store needs Linux or macOS; on Windows, use the memory store, or WSL", name="fcntl"
+    ) from None
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -58,6 +64,7 @@ class Folder:
         self._start = f"{self.path}/"
         self._process = os.getpid()
         self._closed = False
+        self.is_replaced = False
         self._lock = threading.Lock()
         _make(self.path)
         self._descriptor = os.open(self.path, _READ_FOLDER)
@@ -69,11 +76,21 @@ class Folder:
         return self._start + name
 
     def require_usable(self) -> None:
-        """Raise `StoreError` when the folder is closed or another process opened it."""
+        """Raise `StoreError` when the folder is closed or replaced, or another process opened it."""
         if self._closed:
             raise StoreError(f"{self.path}: this store is closed; open it again")
         if os.getpid() != self._process:
             raise StoreError(f"{self.path}: this store was opened before a fork; open it in the child, after the fork")
+        if self.is_replaced:
+            raise StoreReplaced(
+                str(self.path),
+                "the folder was replaced, emptied or restored while this store was open; stop all processes that use "
+                "it, then start them again. Restore a backup only while they are stopped",
+            )
+
+    def is_at_its_path(self) -> bool:
+        """Whether the path still leads to the folder that was opened; `FileNotFoundError` when it leads nowhere."""
+        return os.path.samestat(self.path.stat(), os.fstat(self._descriptor))
 
     def acquire(self) -> None:
         """Take the exclusive lock of the folder, among all threads and processes.

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-__all__ = ["Journal", "JournalDamaged", "blank", "newest_in"]
+__all__ = ["Journal", "JournalDamaged", "blank", "finished_in", "newest_in"]
 
 _MARK = b"cvjournl"
 _HEADER = struct.Struct("<8sIQQ")
@@ -52,6 +52,11 @@ def newest_in(data: bytes) -> int:
         for _ in _entries(data[_HEADER.size :], newest + 1):
             newest += 1
     return newest
+
+
+def finished_in(data: bytes) -> int:
+    """The newest version whose write is durable, by the content `data` of a journal with a sound header."""
+    return int(_FLOOR.unpack_from(data, _FINISHED_AT)[0])
 
 
 class Journal:

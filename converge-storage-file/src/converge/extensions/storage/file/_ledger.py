@@ -17,7 +17,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, Self
 
 from converge.extensions.storage.file._folder import Irregular, StoreFolderError
-from converge.extensions.storage.file._journal import Journal, JournalDamaged, blank
+from converge.extensions.storage.file._journal import Journal, JournalDamaged, blank, finished_in, newest_in
 from converge.extensions.storage.file._records import encode_record, identify, place_of, seal, shard_of, unseal
 
 if TYPE_CHECKING:
@@ -135,6 +135,7 @@ class Ledger:
         self._counters = Counters(folder)
         self._journal: Journal | None = None
         self._recovered = False
+        self._durable = 0  # the newest version that is known to be on the disk
         folder.acquire()
         try:
             self._require_shards()
@@ -238,6 +239,9 @@ class Ledger:
         """
         self._recovered = False
         names = {ROOT: self._folder.names()} | self._folder.names_by_shard()
+        if self._durable and (not self._folder.is_at_its_path() or self._went_back(names)):
+            self._folder.is_replaced = True
+            self._folder.require_usable()
         for place in temporaries(names):
             self._folder.remove(place)
         counter = self._counters.read(names)
@@ -304,7 +308,7 @@ class Ledger:
             self.journal.finish()
         except OSError:
             return
-        self._recovered = True
+        self._recovered, self._durable = True, self.journal.newest
 
     def _replace(self, place: str, shard: str, temporary: str | None) -> None:
         """Put the file `temporary`, or nothing, in the place of a record, and make that durable."""
@@ -435,7 +439,20 @@ class Ledger:
         if not news:
             return True
         self._counters.learn(news)
-        return self._journal.is_finished()
+        if finished := self._journal.is_finished():
+            self._durable = self._journal.newest
+        return finished
+
+    def _went_back(self, names: Mapping[str, Sequence[str]]) -> bool:
+        """Whether the folder is older than it has been. Neither a crash nor a damaged journal looks like that."""
+        with suppress(JournalDamaged, Irregular):
+            data = self._folder.read(JOURNAL) or b""
+            newest = newest_in(data)
+            if newest >= self._durable:
+                return False
+            if newest == finished_in(data):  # not cut off, but an earlier copy
+                return True
+        return max(map(greatest, names.values())) < self._durable and self._newest_record(names) < self._durable
 
     def _require_shards(self) -> None:
         for name in self._folder.names():

@@ -45,7 +45,8 @@ class FileStore(VersionedStore):
     Raises OSError as the system gives it, `StoreCorruption` for a damaged record, `StoreFolderError` (a ValueError)
     when an unfinished batch is damaged, and plain `StoreError` after `close()` or in a forked child. A write that
     raised has changed nothing. With a damaged batch the store still opens, so that `check` and `repair` can be called;
-    a folder with records beside the sub-folders is refused, as a `StoreFolderError`.
+    a folder with records beside the sub-folders is refused, as a `StoreFolderError`. Raises `StoreReplaced` (an
+    OSError) once the folder was replaced, emptied or restored from a backup.
 
     `check` reads all records, and holds the lock of the folder only while it lists them. `repair` moves what is damaged
     into the sub-folder `.damaged`, under names of its own, one error after the other: stop, and the rest stays as it

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import threading
+import time
 import weakref
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, TypeVar
 
 import apsw
 
-from converge.core.errors import StoreError
+from converge.core.errors import StoreError, StoreReplaced
 from converge.extensions.storage.sqlite._errors import FAILURES, again_if_corrupt, translated, translation
+from converge.extensions.storage.sqlite._files import OpenFiles, require_own_log
 from converge.extensions.storage.sqlite._opening import (
     connect,
     make_folder,
@@ -23,6 +24,13 @@ from converge.extensions.storage.sqlite._opening import (
 )
 from converge.extensions.storage.sqlite._rows import Writer, newest_of
 
+try:
+    import fcntl
+except ModuleNotFoundError:
+    raise ModuleNotFoundError(
+        "the SQLite store needs Linux or macOS; on Windows, use the memory store, or WSL", name="fcntl"
+    ) from None
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
@@ -30,6 +38,7 @@ __all__ = ["Database"]
 
 _T = TypeVar("_T")
 _TOKEN_BYTES = 16
+_CHECK_INTERVAL_SEC = 0.1
 
 
 class Database:
@@ -48,6 +57,8 @@ class Database:
         self._write_lock, self._read_lock, self._newest_lock = threading.Lock(), threading.Lock(), threading.Lock()
         self._token = os.urandom(_TOKEN_BYTES)
         self._interrupted = False  # whether a write did not finish, for example because of a KeyboardInterrupt
+        self._check_at = 0.0  # when all files are checked next, in monotonic seconds
+        self._seen = 0  # a version that is known to be committed
         require_sound_wal(apsw.sqlite_lib_version())
         with translated(path):
             self._real = Path(os.path.realpath(path))  # one lock file, whatever links lead to the database
@@ -57,7 +68,9 @@ class Database:
             opened: list[apsw.Connection] = []
             try:
                 with self._locked_file():
+                    require_own_log(self._real, self._lock_file)
                     opened.append(again_if_corrupt(lambda: prepare(self._real, path, durability)))
+                    self._files = OpenFiles(self._real, self._lock_file)
                 opened.extend(connect(self._real, reads_only=True) for _ in range(2))  # one by one, if the second fails
             except BaseException:
                 for connection in opened:
@@ -79,12 +92,14 @@ class Database:
             self._require_usable()  # it may have been closed while this waited
             try:
                 with self._locked_file():
+                    self._files.check_data()
                     if self._interrupted:
                         self._writer.undo()
                     self._interrupted = True
                     self._forget_if_another_wrote()
                     result = again_if_corrupt(lambda: self._transact(act, single=single))
                     self._interrupted = False
+                    self._seen = self._writer.newest or self._seen
                     return result
             except FAILURES as error:
                 raise translation(error, self.path, key) from error
@@ -135,7 +150,7 @@ class Database:
         self._require_usable()
         with self._newest_lock:
             try:
-                return again_if_corrupt(lambda: newest_of(self._newest))
+                return self._read_newest()
             except FAILURES as error:
                 raise translation(error, self.path) from error
 
@@ -145,6 +160,7 @@ class Database:
         with self._write_lock:
             self._require_usable()
             with translated(self.path), self._locked_file():
+                self._files.check_data()
                 self._writer.undo()  # what an interrupted commit may have left
                 before = self._size()
                 connection = self._writer.connection
@@ -154,11 +170,17 @@ class Database:
 
     def close(self) -> None:
         """Close the connections and the lock file, after the operations under way; twice is no error."""
-        if self._closed or os.getpid() != self._process:
+        if os.getpid() != self._process:
             return  # a forked child must not touch its parent's connections
         with self._write_lock, self._read_lock, self._newest_lock, translated(self.path):
+            if self._closed:
+                return
             self._closed = True
+            with suppress(*FAILURES):
+                self._files.check_data()
             for connection in (self._newest, self._reader, self._writer.connection):
+                if self._files.is_overwritten:
+                    connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)  # the log belongs to the old content
                 connection.close()
             self.drop_lock_file()
 
@@ -206,6 +228,27 @@ class Database:
             raise StoreError(f"{self.path}: this store is closed; open it again")
         if os.getpid() != self._process:
             raise StoreError(f"{self.path}: this store was opened before a fork; open it in the child, after the fork")
+        if self._files.problem is not None:
+            raise StoreReplaced(str(self._real), self._files.problem)
+        if (now := time.monotonic()) >= self._check_at:
+            self._check_at = now + _CHECK_INTERVAL_SEC
+            with self._newest_lock, translated(self.path):
+                if not self._closed:
+                    self._check_files()
+
+    def _check_files(self) -> None:
+        self._files.check_data()
+        self._files.check_locks()
+        with suppress(apsw.CorruptError, apsw.NotADBError, UnicodeDecodeError):  # left to the operation that meets it
+            self._read_newest()
+
+    def _read_newest(self) -> int:
+        seen = self._seen  # before the query: another thread may commit meanwhile
+        newest = again_if_corrupt(lambda: newest_of(self._newest))
+        if newest < seen:
+            self._files.fail(f"the data went back from version {seen} to {newest}")
+        self._seen = newest
+        return newest
 
 
 _databases: weakref.WeakSet[Database] = weakref.WeakSet()

@@ -54,7 +54,8 @@ class SQLiteStore(VersionedStore):
 
     Raises `StoreFileError` (an OSError) when file, folder or disk do not allow an operation, `StoreFormatError`
     (a ValueError) for a file that is no Converge store, `StoreCorruption` for a damaged record, and plain
-    `StoreError` after `close()` or in a forked child. An operation that raised has changed nothing.
+    `StoreError` after `close()` or in a forked child. An operation that raised has changed nothing. Once the
+    file was replaced, deleted or restored from a backup, every operation raises `StoreReplaced` (an OSError).
     """
 
     blocking = True

@@ -1,0 +1,113 @@
+"""Noticing that the files of an open database were replaced, deleted or overwritten. SQLite itself would go on."""
+
+from __future__ import annotations
+
+import os
+import struct
+import threading
+from typing import TYPE_CHECKING, NoReturn
+
+import apsw
+
+from converge.core.errors import StoreReplaced
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+__all__ = ["OpenFiles", "require_own_log"]
+
+_SUFFIXES = ("", "-wal", "-shm", ".lock")
+_INODES = struct.Struct("<4Q")
+_INODES_AT = 16  # in the lock file, behind the token of the last writer
+_HEADER = struct.Struct(">24xII8xI")  # change counter, pages, schema cookie (sqlite.org/fileformat.html, section 1.3)
+
+
+class OpenFiles:
+    """The files of a database that has just been opened. Make it under the lock. Thread-safe."""
+
+    def __init__(self, path: Path, lock_file: int) -> None:
+        self.problem: str | None = None
+        """Why the database must not be used any more."""
+        self.is_overwritten = False
+        self._path, self._lock_file = str(path), lock_file
+        self._inodes = _inodes(path)
+        self._lock = threading.Lock()
+        self._modified = (0, 0)
+        self._header = self._read_header()
+        os.pwrite(lock_file, _INODES.pack(*self._inodes.values()), _INODES_AT)
+
+    def check_data(self) -> None:
+        """Raise `StoreReplaced` unless the database and its log are still those that were opened."""
+        found = self._stat(self._path)
+        self._stat(self._path + "-wal")
+        if (modified := (found.st_ctime_ns, found.st_size)) != self._modified:
+            with self._lock:
+                if not (self._advance() or self._advance()):  # twice: a checkpoint may be writing the header
+                    self.is_overwritten = True
+                    os.pwrite(self._lock_file, bytes(8), _INODES_AT)  # for `require_own_log`, it is another file now
+                    self.fail("the file was overwritten")
+                self._modified = modified
+
+    def check_locks(self) -> None:
+        """The same for the files through which processes take turns."""
+        self._stat(self._path + "-shm")
+        self._stat(self._path + ".lock")
+
+    def fail(self, what: str) -> NoReturn:
+        """Note the `problem`, and raise it."""
+        self.problem = (
+            f"{what} while this store was open; stop all processes that use it, then start them again. To restore a "
+            "backup, delete the -wal and -shm files and copy it into place while they are stopped"
+        )
+        raise StoreReplaced(self._path, self.problem)
+
+    def _stat(self, path: str) -> os.stat_result:
+        found = _status(path)
+        if found is None or found.st_ino != self._inodes[path]:
+            self.fail(f"{path.rpartition('/')[2]} was {'deleted or moved' if found is None else 'replaced'}")
+        return found
+
+    def _advance(self) -> bool:
+        """Note the header, unless it is older than the last one. Only VACUUM frees pages, and it raises the cookie."""
+        changes, pages, cookie = header = self._read_header()
+        last_changes, last_pages, last_cookie = self._header
+        if (cookie, changes) < (last_cookie, last_changes) or (cookie, pages) < (last_cookie, last_pages):
+            return False
+        self._header = header
+        return True
+
+    def _read_header(self) -> tuple[int, ...]:
+        # Through SQLite: closing any other descriptor of the file would drop the locks that SQLite holds on it.
+        file = apsw.VFSFile("", self._path, [apsw.SQLITE_OPEN_MAIN_DB | apsw.SQLITE_OPEN_READONLY, 0])
+        try:
+            data = file.xRead(_HEADER.size, 0)
+        finally:
+            file.xClose()
+        return _HEADER.unpack(data) if len(data) == _HEADER.size and data.startswith(b"SQLite") else (0, 0, 0)
+
+
+def require_own_log(path: Path, lock_file: int) -> None:
+    """Raise `StoreReplaced` if the database was replaced and the old log is still there, which would corrupt it."""
+    noted = os.pread(lock_file, _INODES.size, _INODES_AT)
+    if len(noted) < _INODES.size:
+        return
+    (former, *former_others), (present, *others) = _INODES.unpack(noted), _inodes(path).values()
+    if present not in (0, former) and others == former_others:
+        raise StoreReplaced(
+            str(path),
+            "the file was replaced, but the log of the old one is still there; stop all processes that use it, and "
+            f"delete {path.name}-wal and {path.name}-shm. If they do belong to this file, delete {path.name}.lock",
+        )
+
+
+def _inodes(path: Path) -> dict[str, int]:
+    """The inode of each file by its path; 0 for a missing one."""
+    names = [f"{path}{suffix}" for suffix in _SUFFIXES]
+    return {name: found.st_ino if (found := _status(name)) else 0 for name in names}
+
+
+def _status(path: str) -> os.stat_result | None:
+    try:
+        return os.stat(path)  # noqa: PTH116  # a Path costs more than the call, which each write makes
+    except FileNotFoundError:
+        return None
