@@ -135,3 +135,42 @@ def test_sigkill_frees_the_lock(tmp_path: Path) -> None:
         holder.wait(timeout=30)
     with run_lock(tmp_path, timeout_sec=0):
         pass
+
+
+def test_a_second_run_is_refused_without_flock_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "fcntl", None)
+    for _ in range(2):
+        with (
+            run_lock(tmp_path),
+            pytest.raises(AlreadyRunning, match=str(os.getpid())),
+            run_lock(tmp_path, timeout_sec=0),
+        ):
+            pass
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to another user")
+@pytest.mark.parametrize("theirs", ["keys", "keys/a-1.pem", "keys/b-1.pem", "linked.pem"])
+def test_a_key_or_link_or_key_folder_of_another_user_is_refused(config: Config, theirs: str) -> None:
+    members(config)
+    link = config.state / "keys" / "b-1.pem"
+    link.symlink_to(link.rename(config.state / "linked.pem"))
+    members(config)
+    os.lchown(config.state / theirs, 1000, 1000)
+    with pytest.raises(IdentityError, match=r"belongs to user 1000, .*run as that user"):
+        members(config)
+
+
+def test_a_key_folder_that_others_may_write_to_is_refused(config: Config) -> None:
+    members(config)
+    assert stat.S_IMODE((config.state / "keys").stat().st_mode) == 0o700
+    (config.state / "keys").chmod(0o777)
+    with pytest.raises(IdentityError, match="others can replace the keys; run: chmod 700"):
+        members(config)
+
+
+def test_the_lock_of_a_run_does_not_follow_a_link(tmp_path: Path) -> None:
+    (tmp_path / "ours").write_text("precious")
+    (tmp_path / "run.lock").symlink_to(tmp_path / "ours")
+    with pytest.raises(OSError, match=r"run\.lock"), run_lock(tmp_path):
+        pass
+    assert (tmp_path / "ours").read_text() == "precious"

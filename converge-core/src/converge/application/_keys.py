@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import time
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from attrs import frozen
@@ -44,9 +44,11 @@ def members(config: Config, process: int | None = None) -> list[Member]:
 
     Agent number n of the config runs in process n modulo `[run] processes`. The keys are in
     `<state>/keys/<name>-<n>.pem`; missing ones are created. Raises `IdentityError` for a key file that is damaged or
-    that other users may read, and `OSError` when one cannot be written.
+    that other users own, may read or may replace, and `OSError` when one cannot be written.
     """
-    (config.state / "keys").mkdir(parents=True, exist_ok=True)
+    from converge.core._key_file import make_key_folder  # loads `cryptography`, which few commands need
+
+    make_key_folder(config.state / "keys")
     everyone = [(agent, number) for agent in config.agents for number in range(1, agent.count + 1)]
     return [
         Member(agent, number, _identity(_key_file(config, agent, number)))
@@ -88,12 +90,14 @@ def run_lock(
     seconds; then it raises `AlreadyRunning`.
     """
     state.mkdir(parents=True, exist_ok=True)
-    descriptor = os.open(state / "run.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
+    # A link that another user has put here must not lead the write below to a file of ours.
+    descriptor = os.open(state / "run.lock", os.O_RDWR | os.O_CREAT | getattr(os, "O_NOFOLLOW", 0), 0o600)
+    with ExitStack() as stack:
+        stack.callback(os.close, descriptor)
         waited = 0.0
-        while not _locked(descriptor):
+        while not (_locked(descriptor) if find_spec("fcntl") else _locked_by_sqlite(state, stack)):
             if waited >= timeout_sec:
-                holder = os.pread(descriptor, 20, 0).decode(errors="replace") or "unknown"
+                holder = os.read(descriptor, 20).decode(errors="replace") or "unknown"
                 raise AlreadyRunning(
                     f"these agents run already, in process {holder}; for more of them, stop it, "
                     "and start it again with --processes N"
@@ -101,16 +105,32 @@ def run_lock(
             sleep(0.05)
             waited += 0.05
         os.ftruncate(descriptor, 0)
-        os.pwrite(descriptor, str(os.getpid()).encode(), 0)
+        os.write(descriptor, str(os.getpid()).encode())
         with private(descriptor):
             yield descriptor
-    finally:
-        os.close(descriptor)
 
 
 def _locked(descriptor: int) -> bool:
+    import fcntl  # not on Windows
+
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
+    return True
+
+
+def _locked_by_sqlite(state: Path, stack: ExitStack) -> bool:
+    """For Windows: SQLite has the only file lock of the standard library that works, and can be tested, everywhere."""
+    import sqlite3
+
+    connection = sqlite3.connect(state / "run.lock.db", timeout=0)
+    try:
+        connection.execute("BEGIN EXCLUSIVE")
+    except sqlite3.OperationalError as error:
+        connection.close()
+        if error.sqlite_errorcode != sqlite3.SQLITE_BUSY:
+            raise
+        return False
+    stack.callback(connection.close)
     return True

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 _MAX_BYTES = 64 * 1024
-_HAS_MODES = os.name == "posix"
+_HAS_MODES = hasattr(os, "geteuid")  # Windows has neither these modes nor these owners
 
 
 def write_private_key(path: Path, private_key: bytes, password: str | bytes | None) -> None:
@@ -70,6 +70,27 @@ def read_private_key(path: Path, password: str | bytes | None) -> bytes:
     return key.private_bytes_raw()
 
 
+def make_key_folder(folder: Path) -> None:
+    """Make a missing `folder` with mode 0700; `IdentityError` if other users could swap or delete keys in it."""
+    folder.mkdir(0o700, parents=True, exist_ok=True)
+    status = folder.stat()
+    _require_own(folder, status)
+    # Many systems give each user a group of their own, and let it write to every new folder.
+    if _HAS_MODES and status.st_mode & (0o002 if status.st_gid == os.getegid() else 0o022):
+        mode = stat.S_IMODE(status.st_mode)
+        raise IdentityError(f"{folder} has mode {mode:04o}: others can replace the keys; run: chmod 700 {folder}")
+
+
+def _require_own(path: Path, status: os.stat_result) -> None:
+    """Refuse what belongs to neither this user nor root. The owner of a link chooses the key, and so counts too."""
+    for owner in (status.st_uid, path.lstat().st_uid):
+        if _HAS_MODES and owner not in (0, os.geteuid()):
+            raise IdentityError(
+                f"{path} belongs to user {owner}, who could read or replace the private key; run as that user, "
+                f"or, if you trust them, make user {os.geteuid()} its owner"
+            )
+
+
 def _encoded(password: str | bytes) -> bytes:
     return password.encode() if isinstance(password, str) else password
 
@@ -81,6 +102,7 @@ def _read(path: Path) -> bytes:
         status = os.fstat(descriptor)
         if not stat.S_ISREG(status.st_mode):
             raise IdentityError(f"{path} is not a regular file; a key file is")
+        _require_own(path, status)
         if _HAS_MODES and status.st_mode & 0o077:
             mode = stat.S_IMODE(status.st_mode)
             raise IdentityError(f"{path} has mode {mode:04o}: others can reach the private key; run: chmod 600 {path}")

@@ -95,8 +95,9 @@ class Identity:
     def load(cls, path: str | os.PathLike[str], password: str | bytes | None = None) -> Self:
         """The identity in a PEM file that `save` wrote, or in any other PKCS #8 file with an Ed25519 key.
 
-        Raises `IdentityError` naming the file when group or others have any permission on it, when the password is
-        wrong, missing or not needed, or when there is no Ed25519 private key in it; `OSError` when it cannot be opened.
+        Raises `IdentityError` naming the file when it belongs to another user (except root), when group or others have
+        any permission on it, when the password is wrong, missing or not needed, or when there is no Ed25519 private key
+        in it; `OSError` when it cannot be opened.
         """
         from converge.core._key_file import read_private_key  # loads `cryptography`, which few processes need
 
