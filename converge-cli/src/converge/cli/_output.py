@@ -29,6 +29,8 @@ def console(*, stderr: bool = False) -> Console:
 
 def is_in_foreground() -> bool:
     """Whether standard error is the terminal of this process, and no other job has it now."""
+    if not hasattr(os, "tcgetpgrp"):  # Windows has no background jobs
+        return os.isatty(2)
     try:
         return os.tcgetpgrp(2) == os.getpgrp()
     except OSError:

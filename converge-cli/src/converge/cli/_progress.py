@@ -43,7 +43,8 @@ class Display:
         self._drawn: Live | None = None
 
     def __enter__(self) -> Self:
-        os.register_at_fork(after_in_child=_print_directly)
+        if hasattr(os, "register_at_fork"):  # not on Windows
+            os.register_at_fork(after_in_child=_print_directly)
         return self
 
     def __exit__(

@@ -50,7 +50,7 @@ EXIT_NOT_STARTED: Final = 70
 """The exit code for an error before all agents have started; EX_SOFTWARE of the same."""
 EXIT_TERMINATED: Final = 128 + signal.SIGTERM
 """The exit code after a SIGTERM, as in shells: these agents have not ended by themselves."""
-STACK_SIGNAL: Final = signal.SIGURG
+STACK_SIGNAL: Final[int] = getattr(signal, "SIGURG", 0)  # Windows has neither this signal nor these processes
 """Has the process write the stack of its event loop to the lifeline, even while something blocks it.
 
 It is a signal that does nothing to a process which has no handler yet, or no longer.

@@ -15,13 +15,14 @@ if TYPE_CHECKING:
 
 __all__ = ["private"]
 
+_CAN_FORK = hasattr(os, "register_at_fork")  # not on Windows, where children inherit nothing by default
 _private: set[int] = set()
 
 
 @contextmanager
 def private(*descriptors: int) -> Iterator[None]:
     """Close `descriptors` in every child process that is forked or executed while the block runs."""
-    for descriptor in descriptors:
+    for descriptor in descriptors if _CAN_FORK else ():
         os.set_inheritable(descriptor, False)
     _private.update(descriptors)
     try:
@@ -38,4 +39,5 @@ def _close_in_fork() -> None:
     _private.clear()
 
 
-os.register_at_fork(after_in_child=_close_in_fork)
+if _CAN_FORK:
+    os.register_at_fork(after_in_child=_close_in_fork)

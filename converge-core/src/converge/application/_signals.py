@@ -70,7 +70,8 @@ def stop_signals(
             if signal.getsignal(number) == handler:
                 signal.signal(number, before[number])
 
-    _restore_in_forks(restore, handlers)
+    if hasattr(os, "register_at_fork"):  # not on Windows
+        _restore_in_forks(restore, handlers)
     try:
         yield request
     finally:

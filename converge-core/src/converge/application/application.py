@@ -14,6 +14,7 @@ from contextlib import (
     contextmanager,
 )
 from functools import partial
+from importlib.util import find_spec
 from itertools import groupby
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
@@ -82,6 +83,8 @@ def check(config: Config, plugins: PluginManager | None = None) -> None:
     """
     if not config.agents:
         raise ConfigError(config.file.name, "there are no [[agents]] to run")
+    if config.run.processes > 1 and find_spec("fcntl") is None:
+        raise ConfigError(config.place("[run] processes"), "several processes need Linux or macOS; use one, or WSL")
     ConfiguredPlugins(config, plugins).check()
     check_address(config)
     pools = {pool.id for pool in config.pools}

@@ -20,6 +20,7 @@ from converge.core.errors import ConvergeError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+_UNIX_MODULES: Final = ("fcntl", "grp", "pwd", "resource", "termios")
 _OURS: Final = {
     ("store", "postgres"): "converge-storage-postgres",
     ("store", "sqlite"): "converge-storage-sqlite",
@@ -120,6 +121,9 @@ class PluginBroken(PluginError, RuntimeError):
         self.reason = reason
 
     def _text(self) -> str:
+        if isinstance(self.__cause__, ModuleNotFoundError) and self.__cause__.name in _UNIX_MODULES:
+            other = "the memory store" if self.kind == "store" else "another plugin"
+            return f"the {self.kind} plugin {self.name!r} needs Linux or macOS; on Windows, use {other}, or WSL"
         owner = self.distribution
         check = f"reinstall or update {owner}, or run `converge plugins check --kind {self.kind}`"
         return f"{self._subject()} cannot be loaded: {self.reason}; {check if owner else 'its author has to fix it'}"

@@ -8,6 +8,7 @@ import signal
 import tomllib
 from contextlib import ExitStack
 from importlib.metadata import version
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -83,6 +84,8 @@ def serve(
     output, until it closes them, or any number with --http. Everybody who can reach the server can submit tasks to its
     pools and call its tools. Exit codes: 0 stopped, 1 failed, 2 wrong usage.
     """
+    if find_spec("fcntl") is None:
+        raise _UsageError("`converge mcp serve` needs Linux or macOS; on Windows, use WSL")
     if http is None and (token_env or http_public or cert or key or insecure):
         raise _UsageError("--token-env, --http-public, --cert, --key and --insecure are for --http")
     if http_public and not (token_env and (cert or insecure)):

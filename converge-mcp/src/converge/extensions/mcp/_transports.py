@@ -50,6 +50,8 @@ async def program(
     At the end of the block its standard input is closed, then its process group ended with SIGTERM and SIGKILL, within
     some seconds; a cancellation skips the waiting, not the SIGKILL. `on_end` is called when its output ends.
     """
+    if not hasattr(os, "killpg"):
+        raise OSError("starting an MCP server needs Linux or macOS; on Windows, start it yourself and give its url")
     process = await asyncio.create_subprocess_exec(
         command,
         *args,
