@@ -11,6 +11,7 @@ from converge.core.message import Message
 from converge.network.transport.websocket import HubLimits, WebSocketHub
 from converge.network.transport.websocket._outbox import Outbox
 from converge.network.transport.websocket._protocol import encode_messages
+from converge.network.transport.websocket._session import Inbox
 from tests.websocket.conftest import ALICE, BOB, Agents, all_of, by_hand, to, until
 
 
@@ -62,3 +63,12 @@ async def test_an_agent_that_confirms_nothing_is_stalled(hub: WebSocketHub) -> N
 async def test_the_number_of_senders_in_an_outbox_is_bounded() -> None:
     outbox = Outbox(2, 4096, 1000)
     assert [outbox.offer(b"x", sender) for sender in "abcde"] == [None] * 4 + ["outbox_messages"]
+
+
+async def test_large_messages_stay_unconfirmed_while_they_take_much_of_an_inbox() -> None:
+    inbox, seen = Inbox(100, 1000), []
+    inbox.on_less_excess = lambda: seen.append(inbox.excess)
+    inbox.extend([bytes(200)] * 4)
+    for _ in range(4):
+        await inbox.get(None)
+    assert seen == [2, 1, 0]

@@ -206,8 +206,9 @@ class Inbox:
 
     @property
     def excess(self) -> int:
-        """How many frames wait in the second half of the inbox."""
-        return max(0, self._count - self._half)
+        """About how many frames wait beyond half of the limit of messages, or a quarter of the limit of bytes."""
+        within_bytes = self._count * self._max_bytes // (4 * self._bytes or 1)
+        return max(0, self._count - min(self._half, within_bytes))
 
     def extend(self, frames: Sequence[bytes]) -> None:
         """Add the frames of a packet; after `close`, drop and count them."""
@@ -236,7 +237,7 @@ class Inbox:
         self._bytes -= len(frame)
         if not self.room.is_set() and self._count < self._max_messages and self._bytes < self._max_bytes:
             self._make_room()
-        if self._count >= self._half:
+        if self._count >= self._half or (self._bytes + len(frame)) * 4 > self._max_bytes:
             self.on_less_excess()
         return frame
 
