@@ -47,9 +47,8 @@ def assert_refuses(store: Store) -> None:
         store.get("task")
 
 
-@pytest.mark.parametrize("name", ["db", "db-wal"])
-def test_the_next_write_notices_a_deleted_file(store: SQLiteStore, tmp_path: Path, name: str) -> None:
-    (tmp_path / name).unlink()
+def test_the_next_write_notices_a_deleted_file(store: SQLiteStore, tmp_path: Path) -> None:
+    (tmp_path / "db").unlink()
     assert_refuses(store)
 
 

@@ -237,8 +237,7 @@ class Database:
                     self._check_files()
 
     def _check_files(self) -> None:
-        self._files.check_data()
-        self._files.check_locks()
+        self._files.check_all()
         with suppress(apsw.CorruptError, apsw.NotADBError, UnicodeDecodeError):  # left to the operation that meets it
             self._read_newest()
 

@@ -37,9 +37,8 @@ class OpenFiles:
         os.pwrite(lock_file, _INODES.pack(*self._inodes.values()), _INODES_AT)
 
     def check_data(self) -> None:
-        """Raise `StoreReplaced` unless the database and its log are still those that were opened."""
+        """Raise `StoreReplaced` unless the database is still the one that was opened; usually one stat."""
         found = self._stat(self._path)
-        self._stat(self._path + "-wal")
         if (modified := (found.st_ctime_ns, found.st_size)) != self._modified:
             with self._lock:
                 if not (self._advance() or self._advance()):  # twice: a checkpoint may be writing the header
@@ -48,10 +47,11 @@ class OpenFiles:
                     self.fail("the file was overwritten")
                 self._modified = modified
 
-    def check_locks(self) -> None:
-        """The same for the files through which processes take turns."""
-        self._stat(self._path + "-shm")
-        self._stat(self._path + ".lock")
+    def check_all(self) -> None:
+        """The same for all files: the log and the locks too."""
+        self.check_data()
+        for suffix in _SUFFIXES[1:]:
+            self._stat(self._path + suffix)
 
     def fail(self, what: str) -> NoReturn:
         """Note the `problem`, and raise it."""
