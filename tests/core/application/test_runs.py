@@ -13,6 +13,7 @@ from converge.application._keys import members
 from converge.application._runs import LEASE_SEC, RunLease
 from converge.application._supervisor import run
 from converge.application.config import Config, load_config
+from converge.core.errors import StoreReplaced
 from converge.extensions.storage.memory import MemoryStore
 from converge.runtime.errors import AlreadyRunning, ConfigError
 
@@ -117,6 +118,12 @@ def test_only_takes_the_names_of_entries(hosts: Hosts) -> None:
     assert [member.name for member in members(hosts.config("a", 'run.only=["hand"]'))] == ["hand"]
     with pytest.raises(ConfigError, match="Did you mean 'hand'"):
         hosts.config("a", 'run.only=["hands"]')
+
+
+async def test_a_run_ends_when_its_store_is_deleted(hosts: Hosts) -> None:
+    config = hosts.config("a")
+    with pytest.raises(StoreReplaced):  # progress is reported once all agents have started
+        await run(config, on_progress=lambda _: (config.folder / "shared.db").unlink(missing_ok=True))
 
 
 async def test_a_second_run_with_the_same_keys_starts_no_agent(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,7 +26,7 @@ from converge.application._keys import members
 from converge.application._plugins import ConfiguredPlugins
 from converge.core._store.records import Follower
 from converge.core.clock import Clock, SystemClock
-from converge.core.errors import StoreError
+from converge.core.errors import StoreError, StoreReplaced
 from converge.core.store import DELETED, versioned
 from converge.runtime.errors import AlreadyRunning
 
@@ -235,6 +235,8 @@ class LeaseThread:
                 if not lease.keep() and not self.ended.done():
                     self.ended.set_result(None)
                 is_failing = False
+            except StoreReplaced:
+                raise  # no retry can help, so the run ends
             except (StoreError, OSError) as error:
                 if not is_failing:
                     _log.warning("cannot renew the lease of this run, trying again: %s", error)
