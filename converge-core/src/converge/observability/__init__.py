@@ -1,1 +1,1 @@
-"""What is going on: metrics, traces, structured logs and a log of messages to replay. Importing any of it is cheap."""
+"""Metrics, traces, structured logs and a replayable message log. All of it is cheap to import."""

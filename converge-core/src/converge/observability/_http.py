@@ -1,6 +1,6 @@
-"""A small HTTP server for what watches over a process: GET and HEAD of a few paths, and nothing else.
+"""A small HTTP server for monitoring: it serves GET and HEAD on a few paths.
 
-It has no authentication and no TLS, so it listens on this machine unless it is told that the network is trusted.
+It has no authentication and no TLS, so it listens on loopback unless the network is declared trusted.
 Requests are parsed by h11 (RFC 9112). A connection is closed after its answer.
 """
 
@@ -30,11 +30,11 @@ __all__ = [
 ]
 
 MAX_REQUEST_BYTES: Final = 8_192
-"""The most that the line and the headers of a request may take."""
+"""The maximum size of the request line and headers."""
 MAX_CONNECTIONS: Final = 64
-"""How many may be open at one time; a further one is answered with 503 and closed."""
+"""The maximum number of open connections; further ones get a 503 and are closed."""
 REQUEST_TIMEOUT_SEC: Final = 5.0
-"""How long a connection has to send its request, and to take the answer."""
+"""How long a client has to send its request, and to read the response."""
 
 _ANSWER_TIMEOUT_SEC = 10.0
 _ALLOWED = ("GET", "HEAD")
@@ -52,7 +52,7 @@ _log = logging.getLogger(__name__)
 
 
 class Response(NamedTuple):
-    """What a route answers."""
+    """The response of a route."""
 
     body: str
     status: int = 200
@@ -60,7 +60,7 @@ class Response(NamedTuple):
 
 
 Route: TypeAlias = "Callable[[], Awaitable[Response]]"
-"""Gives the answer for its path. One that raises is a 500 without details; the log has them."""
+"""Returns the response for its path. An exception is logged and becomes a 500 without details."""
 
 
 class Address(NamedTuple):
@@ -83,7 +83,7 @@ class Address(NamedTuple):
 
     @property
     def is_local(self) -> bool:
-        """Whether only this machine reaches it."""
+        """Whether it is reachable from this machine only."""
         try:
             return ipaddress.ip_address(self.host).is_loopback
         except ValueError:
@@ -96,16 +96,16 @@ class Address(NamedTuple):
 class HttpServer:
     """Serves `routes` (path → route) at `address`, from the start of an `async with` block to its end.
 
-    `AddressError` for an address that other machines reach, unless `public` says that they may; an `OSError` that names
-    the address when it cannot be listened on. `url` is where it is. For one event loop.
+    Raises `AddressError` for a non-loopback address unless `public` is set, and an `OSError` that names the address
+    when it cannot be bound. Use it from one event loop.
     """
 
     def __init__(self, routes: Mapping[str, Route], address: Address, *, public: bool = False) -> None:
         if not address.is_local and not public:
             raise AddressError(
                 str(address),
-                "other machines reach it, and anybody who does may read what agents do; listen on 127.0.0.1, behind a "
-                "proxy that asks who it is, or say that the network is trusted (public)",
+                "other machines can reach it and read what agents do; listen on 127.0.0.1, behind an "
+                "authenticating proxy, or declare that the network is trusted (public)",
             )
         self._routes, self._address = dict(routes), address
         self._server: asyncio.Server | None = None
@@ -113,15 +113,15 @@ class HttpServer:
 
     @property
     def url(self) -> str:
-        """Where it listens, with the port it has; `RuntimeError` while it does not."""
+        """The URL, with the bound port; `RuntimeError` when the server is not listening."""
         if self._server is None:
-            raise RuntimeError("the server does not listen; enter its block first")
+            raise RuntimeError("the server is not listening; use it in an `async with` block")
         host, port = self._server.sockets[0].getsockname()[:2]
         return f"http://{Address(host, port)}"
 
     @property
     def descriptors(self) -> list[int]:
-        """Of the sockets on which it listens; none while it does not."""
+        """The file descriptors of the listening sockets; empty when the server is not listening."""
         return [] if self._server is None else [each.fileno() for each in self._server.sockets]
 
     async def __aenter__(self) -> Self:
@@ -152,7 +152,7 @@ class HttpServer:
         try:
             await self._answer(reader, writer)
         except (ConnectionError, TimeoutError) as error:
-            _log.debug("a connection has broken: %r", error)
+            _log.debug("connection lost: %r", error)
         except asyncio.CancelledError:
             pass  # the server ends; nobody else cancels this
         finally:
@@ -186,7 +186,7 @@ class HttpServer:
                 pass
 
     async def _response(self, connection: h11.Connection, reader: asyncio.StreamReader) -> tuple[Response, bool]:
-        """What to answer, and whether without its body."""
+        """The response, and whether to omit its body."""
         import h11
 
         try:
@@ -197,7 +197,7 @@ class HttpServer:
         except h11.RemoteProtocolError as error:
             return _error(431 if error.error_status_hint == 431 else 400), False
         if request is None:
-            raise ConnectionResetError("it was closed before it had asked")
+            raise ConnectionResetError("connection closed before a request arrived")
         method, path = request.method.decode("ascii"), request.target.decode("ascii", "replace").partition("?")[0]
         route = self._routes.get(path)
         if route is None:
@@ -229,7 +229,7 @@ async def _routed(path: str, route: Route) -> Response:
     try:
         async with asyncio.timeout(_ANSWER_TIMEOUT_SEC):
             return await route()
-    except Exception:  # noqa: BLE001  # who asks learns that it failed, and the log why
+    except Exception:  # noqa: BLE001  # the client gets a 500; the details go to the log
         _log.exception("answering %s failed", path)
         return _error(500)
 

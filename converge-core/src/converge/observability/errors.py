@@ -12,10 +12,10 @@ class MetricError(ConvergeError, ValueError):
 
 
 class ReplayLogError(ConvergeError, ValueError):
-    """A file is not a whole replay log; nothing was loaded. Attributes: `path`, `line` (1 is the first), `reason`."""
+    """A file is not a complete replay log; nothing was loaded. Attributes: `path`, `line` (1 is the first), `reason`."""
 
     def __init__(self, path: str, line: int, reason: str) -> None:
-        super().__init__(f"{path}, line {line}: {reason}; load a file that ReplayLog.export() has written")
+        super().__init__(f"{path}, line {line}: {reason}; load a file written by ReplayLog.export()")
         self.path, self.line, self.reason = path, line, reason
 
     def __reduce__(self) -> tuple[type[ReplayLogError], tuple[str, int, str]]:
@@ -23,7 +23,7 @@ class ReplayLogError(ConvergeError, ValueError):
 
 
 class AddressError(ConvergeError, ValueError):
-    """An address that cannot be listened on, or must not be. Attributes: `address`, `reason`."""
+    """A listen address is invalid or not allowed. Attributes: `address`, `reason`."""
 
     def __init__(self, address: str, reason: str) -> None:
         super().__init__(f"{address!r}: {reason}")

@@ -1,4 +1,4 @@
-"""Structured logs on top of the standard library's: one event a record, fields beside it, nothing to inject into."""
+"""Structured logging on top of the standard library: one event per record, with fields, safe from log injection."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ __all__ = [
 ]
 
 logged_agent: ContextVar[str | None] = ContextVar("logged_agent", default=None)
-"""The name of the agent whose code runs. Its runtime sets it, and it is in every line that is logged there."""
+"""The name of the running agent. Its runtime sets it, and the formatters add it to every line."""
 
 _Json: TypeAlias = Union[bool, int, float, str, "list[_Json]", "dict[str, _Json]", None]
 
@@ -66,7 +66,7 @@ def log_struct(logger: logging.Logger, level: int | str, event: str, **fields: o
 
 
 def log_with_details(logger: logging.Logger, level: int, text: str, details: str | None) -> None:
-    """Log `text`, with `details` where a traceback is, such as one that another process has formatted."""
+    """Log `text` with `details` in place of the traceback, such as one formatted by another process."""
     if logger.isEnabledFor(level):
         path, line, function, _ = logger.findCaller(stacklevel=2)
         record = logger.makeRecord(logger.name, level, path, line, text, (), None, function)
@@ -83,8 +83,8 @@ def configure_logging(
 ) -> None:
     """Send the log of this process to `stream`, or append it to `file`. By default it goes to the current `sys.stderr`.
 
-    Several processes may share a file, and it may be moved away at any time (logrotate): then a new one is made. One
-    that cannot be written now is an `OSError`, after which the log is as before.
+    Several processes may share a file, and it is recreated when it is moved away (logrotate). Raises `OSError`
+    when the file cannot be written; the logging setup is then unchanged.
 
     Sets up the root logger, so that the application's own loggers are included. Calling it again replaces what the
     earlier call set up and leaves other handlers alone. An unknown `level` is a `ValueError`.
@@ -105,13 +105,13 @@ def configure_logging(
 class JsonFormatter(logging.Formatter):
     """A record as one line of JSON in ASCII, whatever is in it.
 
-    Keys: `timestamp` (RFC 3339, UTC), `level`, `logger`, `message`, `agent` in the code of one, `event` (of
+    Keys: `timestamp` (RFC 3339, UTC), `level`, `logger`, `message`, `agent` inside an agent, `event` (of
     `log_struct`), `trace_id` and `span_id` inside a span, `exception`, `stack`, and the fields. A field that has one of
-    these names gets a `_` behind it, but `agent` replaces ours. Formatting never raises.
+    these names gets a trailing `_`, but `agent` replaces ours. Formatting never raises.
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line, without a line end."""
+        """The line, without a newline."""
         line: dict[str, _Json] = {
             "timestamp": _timestamp(record),
             "level": record.levelname,
@@ -135,14 +135,14 @@ class JsonFormatter(logging.Formatter):
 
 
 class TextFormatter(logging.Formatter):
-    """A record as a line to read: time, level, agent if there is one, logger, message, `name=value` of each field.
+    """A record as a readable line: time, level, agent if there is one, logger, message, `name=value` of each field.
 
-    Whatever does not print is escaped, so that a message cannot look like two or colour the terminal. A traceback
-    follows with each line set in.
+    Unprintable characters are escaped, so a message cannot forge a line or colour the terminal. A traceback
+    follows, indented.
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        """The lines, without a last line end."""
+        """The lines, without a trailing newline."""
         fields = dict(_fields(record))
         agent = fields.pop("agent", logged_agent.get())
         message = _message(record)
@@ -158,7 +158,7 @@ class TextFormatter(logging.Formatter):
 
 
 class _Handler(logging.StreamHandler[TextIO]):
-    """Writes to the stream it was given, else to the `sys.stderr` of the moment, which a program may replace."""
+    """Writes to the stream it was given, else to the current `sys.stderr`, which a program may replace."""
 
     def __init__(self, stream: TextIO | None) -> None:
         super().__init__(stream)
@@ -172,14 +172,14 @@ class _Handler(logging.StreamHandler[TextIO]):
 
 
 class _FileHandler(WatchedFileHandler):
-    """Appends to a file. The first time that this fails, it says so on standard error."""
+    """Appends to a file. The first failure is reported on standard error."""
 
     _has_failed = False
 
     def begin(self) -> None:
         """Write a first line, whatever the level: only a write shows that the disk has room. Raises `OSError`."""
         first = logging.makeLogRecord({"name": __name__, "levelno": logging.INFO, "levelname": "INFO"})
-        first.msg = f"process {first.process} logs here from now on"
+        first.msg = f"process {first.process} started logging to this file"
         with self._open() as stream:
             stream.write(self.format(first) + self.terminator)
 
@@ -187,7 +187,7 @@ class _FileHandler(WatchedFileHandler):
         """Write one record."""
         try:
             super().emit(record)
-        except (OSError, ValueError):  # a new file could not be made; whoever logs must not get this
+        except (OSError, ValueError):  # reopening failed; logging must never raise
             self.handleError(record)
 
     def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802  # the name of the base class
@@ -202,7 +202,7 @@ def _level(level: int | str) -> int:
         return level
     number = logging.getLevelNamesMapping().get(level.upper())
     if number is None:
-        raise ValueError(f"{level!r} is no log level; use debug, info, warning, error or critical")
+        raise ValueError(f"{level!r} is not a log level; use debug, info, warning, error or critical")
     return number
 
 
@@ -235,7 +235,7 @@ def _exception(formatter: logging.Formatter, record: logging.LogRecord) -> str:
             return _clip(formatter.formatException(record.exc_info))
         return _clip(record.exc_text or "")
     except Exception as error:  # noqa: BLE001  # an exception that cannot be shown must not cost the record
-        return f"[{type(error).__name__} when the exception was shown]"
+        return f"[{type(error).__name__} while formatting the exception]"
 
 
 def _escape(text: str) -> str:

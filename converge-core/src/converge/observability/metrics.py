@@ -20,10 +20,10 @@ CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 """The media type of `MetricsCollector.format_prometheus`."""
 
 DROPPED: Final = "converge_metrics_dropped_total"
-"""The counter of what was not recorded because a bound was reached."""
+"""Counts the values that were dropped because a limit was reached."""
 
 SOURCE_FAILURES: Final = "converge_metrics_source_failures_total"
-"""The counter of sources that could not say what they have."""
+"""Counts the failed calls of sources."""
 
 _MAX_LABEL_VALUE = 256
 _NAME = re.compile(r"[a-zA-Z_:][a-zA-Z0-9_:]*", re.ASCII)
@@ -36,7 +36,7 @@ _log = logging.getLogger(__name__)
 
 
 class Sample(NamedTuple):
-    """One value that a source gives; what has the same name and labels is added up."""
+    """One value from a source; samples with the same name and labels are summed."""
 
     name: str
     value: float
@@ -62,11 +62,11 @@ class MetricsCollector:
     """Counters and gauges by name and labels. Thread-safe.
 
     Names and label names are those of Prometheus (`[a-zA-Z_:][a-zA-Z0-9_:]*`; no colon in a label's). Memory is
-    bounded: beyond `max_names` metrics, or `max_series` combinations of labels in one metric, what is new is not
-    recorded but counted in `converge_metrics_dropped_total`; what is there goes on. A label value is cut after 256
+    bounded: beyond `max_names` metrics, or `max_series` combinations of labels in one metric, new series are not
+    recorded but counted in `converge_metrics_dropped_total`; existing ones still work. Label values are cut at 256
     characters. A bad name, label or value is a `MetricError` (ValueError).
 
-    What is counted elsewhere is asked for when somebody looks: see `add_source`.
+    Values that are counted elsewhere are collected on each read: see `add_source`.
     """
 
     def __init__(self, *, max_names: int = 500, max_series: int = 1_000) -> None:
@@ -76,10 +76,10 @@ class MetricsCollector:
         self._sources: tuple[Callable[[], Iterable[Sample]], ...] = ()
 
     def add_source(self, source: Callable[[], Iterable[Sample]]) -> Callable[[], None]:
-        """Ask `source` for samples at each look, until what is returned is called.
+        """Call `source` for samples on each read; returns a function that removes it.
 
-        It is called in the thread of who looks, and must be quick. Samples of the same name and labels, also of several
-        sources, are added up. One that raises, or gives what is no sample, is logged and counted in
+        It is called in the reader's thread, and must be quick. Samples of the same name and labels, even from several
+        sources, are summed. A source that raises or returns an invalid sample is logged and counted in
         `converge_metrics_source_failures_total`; the other sources are shown.
         """
         with self._lock:
@@ -92,7 +92,7 @@ class MetricsCollector:
         return remove
 
     def inc(self, name: str, value: float = 1, labels: Mapping[str, str] | None = None) -> None:
-        """Add `value`, finite and not negative, to a counter; one that is new starts at 0."""
+        """Add `value`, finite and not negative, to a counter; a new one starts at 0."""
         if not _is_finite(value) or value < 0:
             raise MetricError(f"{name}: a counter cannot grow by {value!r}; add a finite number, at least 0")
         key = _key(labels) if labels else ()
@@ -119,7 +119,7 @@ class MetricsCollector:
                 asked._add(source())
             except Exception:  # noqa: BLE001  # one source must not keep the others from being shown
                 self.inc(SOURCE_FAILURES)
-                _log.warning("a source of metrics has failed", exc_info=True)
+                _log.warning("a metrics source failed", exc_info=True)
         with self._lock:
             metrics = {name: (metric.kind, dict(metric.series)) for name, metric in self._metrics.items()}
         for name, metric in asked._metrics.items():
@@ -150,7 +150,7 @@ class MetricsCollector:
     def _add(self, samples: Iterable[Sample]) -> None:
         for name, value, kind, labels in samples:
             if not _is_finite(value):
-                raise MetricError(f"{name} cannot be {value!r}; a sample is a finite number")
+                raise MetricError(f"{name} cannot be {value!r}; a sample must be a finite number")
             key = _key(dict(labels)) if labels else ()
             series = self._series(name, kind, key)
             if series is not None:
@@ -161,7 +161,7 @@ class MetricsCollector:
         metric = self._metrics.get(name)
         if metric is None:
             if not _NAME.fullmatch(name):
-                raise MetricError(f"{name!r} is not the name of a metric; use letters, digits, _ and :, no digit first")
+                raise MetricError(f"{name!r} is not a valid metric name; use letters, digits, _ and :, no leading digit")
             if len(self._metrics) - (DROPPED in self._metrics) >= self._max_names and name != DROPPED:
                 self._drop()
                 return None
@@ -195,10 +195,10 @@ def _key(labels: Mapping[str, str]) -> _Labels:
     for name, value in labels.items():
         if not _LABEL_NAME.fullmatch(name):
             raise MetricError(
-                f"{name!r} is not the name of a label; use letters, digits and _, no digit and no __ first"
+                f"{name!r} is not a valid label name; use letters, digits and _, no leading digit or __"
             )
         if not isinstance(value, str):
-            raise MetricError(f"the label {name} is {value!r}; a label's value is a str")
+            raise MetricError(f"the label {name} is {value!r}; label values must be strings")
     return tuple(sorted((name, _cut(value)) for name, value in labels.items()))
 
 

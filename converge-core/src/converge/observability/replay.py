@@ -1,7 +1,7 @@
-"""A bounded log of the messages an agent saw, that can be written to a file and loaded back equal.
+"""A bounded log of the messages an agent saw, which can be exported to a file and loaded again.
 
 The file is JSON lines in ASCII: first a header, `{"format": "converge-replay", "version": 1, "events": n,
-"dropped": n}`, then one event a line. The count in the header tells a whole file from one that was cut.
+"dropped": n}`, then one event per line. The count in the header reveals a truncated file.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 __all__ = ["DEFAULT_MAX_BYTES", "DEFAULT_MAX_EVENTS", "Event", "ReplayLog"]
 
 DEFAULT_MAX_EVENTS: Final = 10_000
-"""How many events a log keeps unless told otherwise."""
+"""The default maximum number of events."""
 
 DEFAULT_MAX_BYTES: Final = 64 * 1024 * 1024
-"""How large they may be together unless told otherwise, each counted as its line in the file."""
+"""The default maximum size of all events, measured as lines in the file."""
 
 _FORMAT, _VERSION = "converge-replay", 1
 _MAX_LINE_BYTES = 16 * 1024 * 1024
@@ -47,7 +47,7 @@ class ReplayLog:
     `dropped`. One that is larger than `max_bytes` by itself is dropped at once. Thread-safe.
 
     A message is recorded with its signature, so that `Message.from_dict(event["data"])` can be verified later, also
-    by somebody else. A log has the payloads in it: treat its files as you treat them. `clock` gives Unix seconds.
+    by somebody else. The log contains payloads, so protect its files accordingly. `clock` gives Unix seconds.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class ReplayLog:
     ) -> None:
         for name, most in (("max_events", max_events), ("max_bytes", max_bytes)):
             if not _is_count(most) or most < 1:
-                raise ValueError(f"{name} is {most!r}; it is a number, at least 1")
+                raise ValueError(f"{name} is {most!r}; it must be a number, at least 1")
         self._max_events, self._max_bytes = max_events, max_bytes
         self._lines: deque[bytes] = deque()  # as in the file: a fraction of what the dicts would take
         self._size = 0
@@ -69,14 +69,14 @@ class ReplayLog:
 
     @property
     def events(self) -> list[Event]:
-        """The events kept, oldest first: copies, which are the caller's. Decodes all of them at each call."""
+        """Copies of the events, oldest first. Each call decodes all of them."""
         with self._lock:
             lines = list(self._lines)
         return [json.loads(line) for line in lines]
 
     @property
     def dropped(self) -> int:
-        """How many older events were forgotten."""
+        """How many older events were dropped."""
         return self._dropped
 
     def record_message(self, message: Message) -> None:
@@ -87,7 +87,7 @@ class ReplayLog:
             self._append(line)
 
     def export(self, path: str | os.PathLike[str]) -> None:
-        """Write the log to the file `path`, mode 0600: after a crash at any instant the old file is there, or the new.
+        """Write the log to the file `path` atomically, with mode 0600.
 
         Raises `OSError` when it cannot be written; the old file is untouched then.
         """
@@ -100,7 +100,7 @@ class ReplayLog:
         """Replace the content of this log by that of the file `path`; of a longer one the newest events are kept.
 
         Raises `ReplayLogError` (a ValueError) naming the line when the file is malformed or cut, and `OSError` when it
-        cannot be read; the log is unchanged then. The messages are not verified here: whoever reads them does that.
+        cannot be read; the log is unchanged then. The messages are not verified here: that is up to the caller.
         """
         loaded = ReplayLog(self._max_events, max_bytes=self._max_bytes)
         with Path(path).open("rb") as file:
@@ -132,7 +132,7 @@ def _objects(file: BinaryIO, path: str) -> Iterator[dict[str, object]]:
     while line := file.readline(_MAX_LINE_BYTES + 1):
         number += 1
         if not line.endswith(b"\n"):
-            raise ReplayLogError(path, number, f"the line is cut, or longer than {_MAX_LINE_BYTES} bytes")
+            raise ReplayLogError(path, number, f"the line is truncated, or longer than {_MAX_LINE_BYTES} bytes")
         try:
             value = json.loads(line, parse_constant=_refuse)
         except (ValueError, RecursionError) as error:

@@ -1,4 +1,4 @@
-"""Spans: timed steps within each other. Ids and `traceparent` are those of W3C Trace Context (Recommendation, 2021)."""
+"""Spans: nested, timed steps. Ids and `traceparent` are those of W3C Trace Context (Recommendation, 2021)."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ __all__ = [
 ]
 
 AttributeValue: TypeAlias = str | bool | int | float
-"""What an attribute of a span can be."""
+"""The value of a span attribute."""
 
 SpanKind: TypeAlias = Literal["internal", "producer", "consumer", "client", "server"]
-"""The part a span has in an exchange, by the names of OpenTelemetry: who sends and goes on is a producer, who sends and
-waits for the answer a client."""
+"""The role of a span, as OpenTelemetry names it: a producer sends without waiting, a client sends and
+waits for the response."""
 
 MAX_LINKS = 128
-"""Links kept of one span; the default limit of OpenTelemetry's SDKs."""
+"""The maximum number of links per span; the default limit of OpenTelemetry's SDKs."""
 
 _SAMPLED = 0x01
 _FORM = re.compile(r"(?!ff)([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?", re.ASCII)
@@ -60,7 +60,7 @@ _log = logging.getLogger(__name__)
 
 @frozen
 class SpanContext:
-    """What of a span travels in a `traceparent`: ids of 32 and 16 hex digits, and whether the trace is recorded."""
+    """The content of a `traceparent`: ids of 32 and 16 hex digits, and whether the trace is recorded."""
 
     trace_id: str
     span_id: str
@@ -86,8 +86,8 @@ def parse_traceparent(header: str) -> SpanContext | None:
 class Span:
     """One timed step. `start_ns` and `end_ns` are Unix nanoseconds; `error` is the exception that left the step.
 
-    `links` are other spans that it has to do with. One that is not `sampled` is exported nowhere, nor are those that it
-    leads to in other processes. `has_remote_parent`: its parent was named by a `traceparent`.
+    `links` are related spans. A span that is not `sampled` is not exported, and neither are its
+    descendants in other processes. `has_remote_parent`: its parent was named by a `traceparent`.
     """
 
     name: str
@@ -104,7 +104,7 @@ class Span:
     has_remote_parent: bool = False
 
     def set_attribute(self, name: str, value: AttributeValue) -> None:
-        """Note something about the step, before it ends."""
+        """Set an attribute; call it before the span ends."""
         self.attributes[name] = value
 
     @property
@@ -119,17 +119,17 @@ class Span:
 
 
 class SpanExporter(Protocol):
-    """Takes finished spans elsewhere. To implement one, write `export`.
+    """Exports finished spans. To implement one, write `export`.
 
-    One with a method `samples(span)` is asked, when a span begins a trace, whether that trace is worth recording; it is
-    as quick. A trace is recorded if one exporter wants it, or has no such method.
+    An optional method `samples(span)` is called for each root span and returns whether to record its trace; it must be
+    quick. A trace is recorded if one exporter wants it, or has no such method.
     """
 
     def export(self, span: Span) -> None:
         """Take one finished span.
 
         It is called where the span ended, possibly on an event loop and from several threads, so it has to be quick:
-        put the span in a queue. What it raises is logged and reaches nobody else.
+        put the span in a queue. Exceptions are logged and not propagated.
         """
 
 
@@ -142,26 +142,26 @@ def register_span_exporter(exporter: SpanExporter) -> None:
     """Give every span that ends from now on to `exporter`; registering it again changes nothing."""
     global _exporters  # spans end anywhere in the process, so its exporters are the process's
     if not callable(getattr(exporter, "export", None)):
-        raise TypeError(f"{type(exporter).__name__} is no span exporter; it needs a method export(span)")
+        raise TypeError(f"{type(exporter).__name__} is not a span exporter; it needs a method export(span)")
     with _exporters_lock:
         if not any(known is exporter for known in _exporters):
             _exporters = (*_exporters, exporter)
 
 
 def unregister_span_exporter(exporter: SpanExporter) -> None:
-    """Give no more spans to `exporter`; one that is not registered is no error."""
+    """Stop sending spans to `exporter`; does nothing if it is not registered."""
     global _exporters  # see register_span_exporter
     with _exporters_lock:
         _exporters = tuple(known for known in _exporters if known is not exporter)
 
 
 def is_tracing() -> bool:
-    """Whether anybody takes spans. Converge itself makes none otherwise: asking is all that tracing costs then."""
+    """Whether an exporter is registered. Without one, Converge creates no spans and only pays for this check."""
     return bool(_exporters)
 
 
 def is_in_trace() -> bool:
-    """Whether a span is open here, or a trace goes on here; quicker than to ask which."""
+    """Whether the current context belongs to a trace; faster than looking up its id."""
     return _current.get() is not None
 
 
@@ -172,7 +172,7 @@ def current_span() -> Span | None:
 
 
 def get_current_trace_id() -> str | None:
-    """The id of the trace that is open here, or goes on here from another process, 32 hex digits; None outside any."""
+    """The id of the current trace, local or continued from another process, as 32 hex digits; None without one."""
     span = _current.get()
     return span.trace_id if span else None
 
@@ -191,7 +191,7 @@ def start_span(
     kind: SpanKind = "internal",
     links: Sequence[SpanContext] = (),
 ) -> Span:
-    """A span that begins now and is not the one that is open here: for a step that no block encloses.
+    """Start a span without making it the current one, for a step that no block encloses.
 
     Arguments as for `trace`. Give it to `end_span`, or it is never exported.
     """
@@ -223,7 +223,7 @@ def end_span(span: Span, error: BaseException | str | None = None, *, end_ns: in
 
 
 class continuing:  # noqa: N801  # used like a function, as `trace`
-    """A block in which `parent` is the open span: one that does not end with it, or one of another process.
+    """A block in which `parent` is the current span: one that outlives the block, or one from another process.
 
     The latter is given as its W3C `traceparent`, and what is sent in the block carries that on: a process which exports
     nothing does not break a trace. A malformed one changes nothing.
@@ -249,7 +249,7 @@ class trace:  # noqa: N801  # used like a function: `with trace("name"):`, `asyn
 
     It is a child of the span that is open here, in this thread or asyncio task; without one it begins a trace. With
     `parent`, a W3C `traceparent`, it is a child of that instead; a malformed one begins a trace. Of `links`, at most
-    `MAX_LINKS` are kept. What the block raises is noted in the span and goes on. A generator function is refused: its
+    `MAX_LINKS` are kept. An exception is recorded in the span and propagates. A generator function is refused: its
     body runs outside the call.
     """
 
@@ -313,7 +313,7 @@ class trace:  # noqa: N801  # used like a function: `with trace("name"):`, `asyn
 
 
 def _is_wanted(root: Span) -> bool:
-    """Whether an exporter wants the trace that `root` begins; without exporters it is left to those of others."""
+    """Whether an exporter wants the trace that `root` begins; without exporters other processes decide."""
     for exporter in _exporters:
         samples = getattr(exporter, "samples", None)
         try:

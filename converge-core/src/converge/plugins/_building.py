@@ -1,4 +1,4 @@
-"""How a driver becomes an object, and an object options again."""
+"""Building an object from a driver and options, and describing an object as options."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _Parameters = Mapping[str, inspect.Parameter]
 
 @frozen
 class Call:
-    """What is left to do once everything is checked."""
+    """Builds the object once everything is checked."""
 
     make: Callable[..., object]
     positional: tuple[object, ...] = ()
@@ -74,7 +74,7 @@ def prepare(
 
 
 def options_of(obj: object, describe: Callable[[object, str], dict[str, object] | None]) -> dict[str, object] | None:
-    """The options from which `obj` can be built again, by its `to_options()`; None when it cannot say."""
+    """The options from which `obj` can be built again, by its `to_options()`; None when they are unknown."""
     options_class = getattr(obj, "converge_options", None)
     to_options = getattr(obj, "to_options", None)
     if not callable(to_options):
@@ -115,11 +115,11 @@ def _check_none(kind: str, name: str, table: Mapping[str, object]) -> None:
 
 
 def _not_built(kind: str, table: object) -> object:
-    raise AssertionError(f"no option is a plugin, and yet {table!r} is to be a {kind}")
+    raise AssertionError(f"unexpected nested {kind} plugin {table!r}")
 
 
 def takes(driver: object, name: str) -> bool:
-    """Whether `build` hands what is called `name` in its context on to `driver`."""
+    """Whether `build` passes the context argument `name` to `driver`."""
     make = getattr(driver, "from_options", None) if getattr(driver, "converge_options", None) is not None else None
     if make is None:
         make = driver
@@ -138,7 +138,7 @@ def _options_class(kind: str, name: str, driver: object) -> type | None:
     options_class = getattr(driver, "converge_options", None)
     if options_class is None or (isinstance(options_class, type) and attrs.has(options_class)):
         return options_class
-    raise PluginBroken(kind, name, reason=f"its converge_options is {options_class!r}, which is no attrs class")
+    raise PluginBroken(kind, name, reason=f"its converge_options is {options_class!r}, which is not an attrs class")
 
 
 def _is_ready(kind: str, driver: object) -> bool:
@@ -169,7 +169,7 @@ def _arguments(options: object) -> dict[str, object]:
 def _parameters(make: Callable[..., object]) -> _Parameters | None:
     try:
         return inspect.signature(make).parameters
-    except (TypeError, ValueError):  # some callables written in C do not say
+    except (TypeError, ValueError):  # some callables written in C have no signature
         return None
 
 

@@ -53,7 +53,7 @@ class CheckResult:
 def check_plugins(plugins: Iterable[PluginInfo], timeout: float) -> Generator[CheckResult]:
     """The result for each plugin as it is ready; as many processes at once as there are processors."""
     if not timeout > 0:
-        raise ValueError(f"the timeout of a check is a positive number of seconds, not {timeout}")
+        raise ValueError(f"the timeout of a check must be a positive number of seconds, not {timeout}")
     return _check_plugins(list(plugins), timeout)
 
 

@@ -5,7 +5,7 @@
     ├── PluginBroken        (RuntimeError)  it is installed, and importing it fails
     ├── PluginAmbiguous     (ValueError)    two distributions offer this kind and name
     ├── PluginIncompatible  (RuntimeError)  it was written for another plugin API
-    └── PluginOptionsError  (ValueError)    its options are not what it takes
+    └── PluginOptionsError  (ValueError)    its options are invalid
 
 The text of an error is made from its attributes when it is shown, so a caller that knows the place may set `where`.
 """
@@ -43,7 +43,7 @@ _OURS: Final = {
 
 
 class PluginError(ConvergeError):
-    """Base of what goes wrong with a plugin.
+    """Base class of plugin errors.
 
     Attributes: `kind`, `name`, `distribution`, `version` and `target` (`module:attribute`) of the plugin, each empty
     when it is not known; `where` is the place in the configuration that asked for it. The subclasses take the same

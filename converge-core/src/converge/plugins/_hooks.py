@@ -37,15 +37,15 @@ class DriverSpecs:
 
     @hookspec(firstresult=True)
     def converge_find_transport(self, name: str) -> object | None:
-        """The transport called `name`: what carries messages between agents."""
+        """The transport called `name`, which carries messages between agents."""
 
     @hookspec(firstresult=True)
     def converge_find_store(self, name: str) -> object | None:
-        """The store called `name`: what keeps tasks, pools and checkpoints."""
+        """The store called `name`, which keeps tasks, pools and checkpoints."""
 
     @hookspec(firstresult=True)
     def converge_find_executor(self, name: str) -> object | None:
-        """The executor called `name`: what carries out the decisions of an agent."""
+        """The executor called `name`, which executes the decisions of an agent."""
 
     @hookspec(firstresult=True)
     def converge_find_governance(self, name: str) -> object | None:
@@ -53,11 +53,11 @@ class DriverSpecs:
 
     @hookspec(firstresult=True)
     def converge_find_tool(self, name: str) -> object | None:
-        """The tool called `name`: what an agent may invoke."""
+        """The tool called `name`, which an agent may invoke."""
 
     @hookspec(firstresult=True)
     def converge_find_llm_provider(self, name: str) -> object | None:
-        """The LLM provider called `name`: who answers a chat."""
+        """The LLM provider called `name`, which answers chat requests."""
 
     @hookspec(firstresult=True)
     def converge_find_admission(self, name: str) -> object | None:
@@ -77,11 +77,11 @@ class DriverSpecs:
 
     @hookspec(firstresult=True)
     def converge_find_hooks(self, name: str) -> object | None:
-        """The lifecycle listener called `name`: what wants to know of events in a runtime."""
+        """The lifecycle listener called `name`, which receives runtime events."""
 
     @hookspec(firstresult=True)
     def converge_find_handlers(self, name: str) -> object | None:
-        """The handlers called `name`: what carries out decisions of kinds that core does not know."""
+        """The handlers called `name`, which execute custom decisions."""
 
 
 class _HookObject:
@@ -204,7 +204,7 @@ def _guarded(method: Callable[..., object], failed: _Failed) -> Callable[..., ob
 def _guarded_wrapper(
     method: Callable[..., Generator[None, object, object]], failed: _Failed
 ) -> Callable[..., Generator[None, object, object]]:
-    """Without effect when the wrapper fails: the result, or the error, that it wraps is passed on."""
+    """If the wrapper fails, the wrapped result or error is passed on unchanged."""
 
     @functools.wraps(method)
     def guarded(*args: object) -> Generator[None, object, object]:

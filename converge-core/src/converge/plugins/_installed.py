@@ -345,6 +345,6 @@ def _reason(error: BaseException) -> str:
     if isinstance(error, ModuleNotFoundError) and error.name:
         return f"the module {error.name!r} is not installed"
     if isinstance(error, SystemExit):
-        return f"its import asked the process to exit (SystemExit: {error.code!r})"
+        return f"its import tried to exit the process (SystemExit: {error.code!r})"
     text = str(error)
     return f"{type(error).__name__}: {text}" if text else type(error).__name__

@@ -82,7 +82,7 @@ class PluginManager:
         """
         kind = as_kind(kind)
         if not isinstance(name, str):
-            raise TypeError(f"the name of a plugin is a str, not {type(name).__name__}")
+            raise TypeError(f"the name of a plugin must be a str, not {type(name).__name__}")
         driver = self._hooks().find(kind, name)
         if driver is None:
             raise self._unknown(kind, name)
@@ -163,7 +163,7 @@ class PluginManager:
 
         kind = as_kind(kind)
         if driver is None:
-            raise TypeError("a driver cannot be None, which means that there is none")
+            raise TypeError("a driver cannot be None; to remove a plugin, disable it")
         plugin = override_of(kind, name, driver)
         self.register(plugin)
         self._overrides[id(plugin)] = kind, name, driver

@@ -44,7 +44,7 @@ def plugin_field(kind: str, **attributes: Any) -> Any:  # noqa: ANN401  # as att
 
 
 class Secret:
-    """A str that does not show itself: use it as the type of an option and call `reveal()` where it is needed.
+    """A redacted str: use it as the type of an option and call `reveal()` where it is needed.
 
     In a configuration it is written as `{ env = "NAME" }` and read from that environment variable when the object is
     built. `repr` and `str` are redacted; pickling is refused; a copy is the same object. `env` is the variable it
@@ -55,7 +55,7 @@ class Secret:
 
     def __init__(self, value: str, env: str | None = None) -> None:
         if not isinstance(value, str):
-            raise TypeError(f"a secret is a str, not {type(value).__name__}")
+            raise TypeError(f"a secret must be a str, not {type(value).__name__}")
         self.__value = value
         self.env = env
 
@@ -356,7 +356,7 @@ def _table(converter: Converter, value: object, kind: object) -> dict[object, ob
 
 
 def _items(converter: Converter, triples: Iterable[tuple[str, object, object]]) -> list[object]:
-    """Each value as its type; all refusals together, each under its path."""
+    """Convert each value to its type; all errors are reported together, each with its path."""
     made: list[object] = []
     problems = _Problems()
     for path, value, kind in triples:
@@ -430,7 +430,7 @@ def _field_value(converter: Converter, value: object, field: attrs.Attribute[obj
 
 
 def _plugins(build: Callable[[str, object], object], kind: str, values: Iterable[object]) -> list[object]:
-    """Each of `values` built, those that were built in code as they are; all refusals together."""
+    """Build each of `values` that is not an object yet; all errors are reported together."""
     made: list[object] = []
     problems = _Problems()
     for index, value in enumerate(values):

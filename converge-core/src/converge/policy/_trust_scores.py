@@ -84,7 +84,7 @@ class Standing:
         amounts = {"successes": successes, "failures": failures, "at": at}
         for name, value in amounts.items():
             if not is_amount(value) or value > _MAX_EVIDENCE:  # type: ignore[operator]  # a number, as is_amount found
-                raise TrustError(f"{name} is {value!r}; it is a finite number, at least 0")
+                raise TrustError(f"{name} is {value!r}; it must be a finite number, at least 0")
         return cls(check_trust(score, "score"), *(float(value) for value in amounts.values()))  # type: ignore[arg-type]  # numbers, as above
 
     @property
@@ -137,7 +137,7 @@ class Scores(Protocol):
     """Standings by agent id. Thread-safe."""
 
     def read(self, agent_id: str) -> Standing | None:
-        """What is known of the agent; None for nothing."""
+        """The standing of the agent; None if it is unknown."""
 
     def change(self, agent_id: str, move: Callable[[Standing | None], Standing | None], key: str | None) -> bool:
         """Store `move(what is known)` and return True; False if the outcome `key` has already been counted.
@@ -146,7 +146,7 @@ class Scores(Protocol):
         """
 
     def initial(self) -> dict[str, Standing]:
-        """What was given at the beginning; in memory, what is known now."""
+        """The initial standings; in memory, the current ones."""
 
 
 class MemoryScores:
@@ -215,7 +215,7 @@ class StoredScores:
                 return value
             moved = move(known)
             if moved is None:
-                raise TrustError("a standing in a store is never forgotten")
+                raise TrustError("a standing in a store cannot be deleted")
             if key is not None:
                 for leaving in recent[: 1 - _KEYS_IN_RECORD]:
                     self._set_mark(leaving)

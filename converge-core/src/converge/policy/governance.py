@@ -238,7 +238,7 @@ class VetoGovernance(GovernanceModel):
     def _vetoed(self, context: Mapping[str, object]) -> bool:
         exercised = _given(context, "veto_exercised", default=False)
         if not isinstance(exercised, bool):
-            raise PolicyContextError("veto_exercised", f"is {exercised!r}; it is True or False")
+            raise PolicyContextError("veto_exercised", f"is {exercised!r}; it must be True or False")
         votes = context.get("votes")
         return exercised or (isinstance(votes, Mapping) and votes.get(self.veto_agent_id) == VETO)
 
@@ -364,7 +364,7 @@ def _electors(context: Mapping[str, object], votes: object, counted: Tally) -> i
             raise PolicyContextError("electorate", "is not a list of agent ids without repetitions")
         strangers = [agent for agent in votes if agent not in ids] if isinstance(votes, Mapping) else []
         if strangers:
-            raise PolicyContextError("electorate", f"does not have {strangers[0]!r}, which has voted")
+            raise PolicyContextError("electorate", f"does not include the voter {strangers[0]!r}")
     else:
         raise PolicyContextError("electorate", "is missing; a quorum needs a list of agent ids, or their number")
     if counted.total > electors:

@@ -124,7 +124,7 @@ class TrustModel:
         lifted = versioned(store)
         if isinstance(self._scores, StoredScores):
             if self._scores.store is not lifted:
-                raise TrustError("this trust model keeps its scores in another store; give a model of its own")
+                raise TrustError("this trust model keeps its scores in another store; use a separate model")
         elif self._name not in (None, name):
             raise TrustError(f"this trust model has the name {self._name!r}, not {name!r}")
         else:
@@ -171,11 +171,11 @@ class TrustModel:
         `success` that is not a bool, a `weight` that is not above 0 and at most 1,000, or an `at` that is not a time.
         """
         if not isinstance(success, bool):
-            raise TrustError(f"an outcome is True or False, not {success!r}")
+            raise TrustError(f"success must be True or False, not {success!r}")
         if not is_amount(weight) or not 0 < weight <= MAX_WEIGHT:
-            raise TrustError(f"an outcome weighs more than 0 and at most {MAX_WEIGHT:g}, not {weight!r}")
+            raise TrustError(f"weight must be above 0 and at most {MAX_WEIGHT:g}, not {weight!r}")
         if at is not None and not is_amount(at):
-            raise TrustError(f"an outcome has a time in Unix seconds, at least 0, not {at!r}")
+            raise TrustError(f"`at` must be a time in Unix seconds, at least 0, not {at!r}")
         if key is not None:
             _check_text("the key of an outcome", key)
 
@@ -194,7 +194,7 @@ class TrustModel:
     def to_options(self) -> dict[str, Any]:
         """The options that make an equal model: `TrustModel(**options)`.
 
-        For a model in a store, these are its name and what it was given at the beginning, not the scores in the store.
+        For a model in a store, these are its name and its initial values, not the scores in the store.
         """
         options: dict[str, Any] = {"default_trust": self.default_trust}
         known = self._scores.initial()
@@ -222,7 +222,7 @@ class TrustModel:
     def __getstate__(self) -> dict[str, Any]:
         """The state for a copy, which is kept in memory. A model in a store cannot be copied."""
         if self.store is not None:
-            raise TypeError("a trust model in a store is not copied; make another one with the same store and name")
+            raise TypeError("a trust model in a store cannot be copied; create one with the same store and name")
         return {**self.__dict__, "_scores": self._scores.initial()}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -258,7 +258,7 @@ def _is_number(value: object) -> bool:
 
 def _check_text(what: str, value: object) -> str:
     if not isinstance(value, str) or not value:
-        raise TrustError(f"{what} is a non-empty str, not {value!r}")
+        raise TrustError(f"{what} must be a non-empty str, not {value!r}")
     return value
 
 
