@@ -16,6 +16,7 @@ from traceback import FrameSummary, TracebackException, extract_tb
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
 import converge
+from converge.core._describe import error_text
 from converge.core.errors import CallFailed
 
 if TYPE_CHECKING:
@@ -201,10 +202,7 @@ def as_exception(error: BaseException) -> Exception:
 
 def describe(error: BaseException) -> str:
     """The type and the text of `error`, even when its `__str__` raises."""
-    try:
-        text = str(error)
-    except Exception:  # noqa: BLE001  # an error that cannot be shown is still an error
-        text = "an error without a text"
+    text = error_text(error)
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 

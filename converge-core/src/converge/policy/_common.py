@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Mapping
 
 from attrs import frozen
 
+from converge.core._describe import error_text
 from converge.policy.errors import PolicyOptionError
 
-__all__ = ["NoOptions", "check_agent_id", "class_name", "describe_answer", "describe_error", "is_amount"]
+__all__ = ["NoOptions", "check_agent_id", "describe_error", "is_amount"]
 
 
 @frozen
@@ -29,24 +29,9 @@ def is_amount(value: object) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool) and 0 <= value < float("inf")
 
 
-def class_name(policy: object) -> str:
-    """The full name of the class of `policy`."""
-    return f"{type(policy).__module__}.{type(policy).__qualname__}"
-
-
-def describe_answer(answer: object) -> str:
-    """The type of `answer`. A coroutine is closed, so that Python does not warn that it was never awaited."""
-    if inspect.iscoroutine(answer):
-        answer.close()
-    return type(answer).__name__
-
-
 def describe_error(error: Exception, context: object) -> str:
     """The error in one line, without the token that the policy got."""
-    try:
-        text = str(error)
-    except Exception:  # noqa: BLE001  # str() of an error of a plugin may raise
-        text = "an error without a text"
+    text = error_text(error)
     token = context.get("token") if isinstance(context, Mapping) else None
     if isinstance(token, str) and token:
         text = text.replace(token, "<token>")

@@ -9,8 +9,9 @@ from typing import ClassVar
 
 from attrs import field, frozen
 
+from converge.core._describe import class_name, describe_answer
 from converge.plugins import Secret
-from converge.policy._common import NoOptions, check_agent_id, class_name, describe_answer, describe_error
+from converge.policy._common import NoOptions, check_agent_id, describe_error
 from converge.policy._scrypt import check_verifier, make_verifier, verifies
 from converge.policy.errors import PolicyOptionError
 

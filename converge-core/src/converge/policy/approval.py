@@ -40,7 +40,9 @@ def _names(value: object) -> frozenset[str]:
 
 def _check_timeout(policy: object, attribute: Attribute[float], value: object) -> None:
     if not isinstance(value, int | float) or isinstance(value, bool) or not 0 < value < float("inf"):
-        raise PolicyOptionError("ApprovalPolicy", "timeout_sec", f"is {value!r}; it must be a finite number of seconds above 0")
+        raise PolicyOptionError(
+            "ApprovalPolicy", "timeout_sec", f"is {value!r}; it must be a finite number of seconds above 0"
+        )
 
 
 @frozen

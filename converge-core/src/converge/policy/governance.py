@@ -22,11 +22,10 @@ from typing import TYPE_CHECKING, ClassVar
 
 from attrs import field, frozen
 
+from converge.core._describe import class_name, describe_answer
 from converge.policy._common import (
     NoOptions,
     check_agent_id,
-    class_name,
-    describe_answer,
     describe_error,
     is_amount,
 )

@@ -9,10 +9,7 @@ from converge.runtime._tools.reference import ToolReference, can_isolate
 from converge.runtime.executor import ProcessExecutorOptions, StandardExecutor
 
 if TYPE_CHECKING:
-    from converge.coordination.pool_manager import PoolManager
-    from converge.coordination.task_manager import TaskManager
     from converge.core.tools import Tool, ToolRegistry
-    from converge.network.network import AgentNetwork
 
 __all__ = ["ProcessExecutor"]
 
@@ -22,31 +19,14 @@ class ProcessExecutor(StandardExecutor):
 
     A tool that another process cannot import is not called: one that the registry has already is a
     `ToolNotImportable` here, one that comes later has that as its outcome. So is a system without such processes
-    (they take Linux). `options` are those of `StandardExecutor` but `tool_isolation`.
+    (they need Linux). The arguments are those of `StandardExecutor`, except `tool_isolation`.
     """
 
     converge_options: ClassVar[type] = ProcessExecutorOptions
 
-    def __init__(
-        self,
-        agent_id: str,
-        network: AgentNetwork | None = None,
-        task_manager: TaskManager | None = None,
-        pool_manager: PoolManager | None = None,
-        *,
-        tool_registry: ToolRegistry | None = None,
-        **options: Any,
-    ) -> None:
+    def __init__(self, agent_id: str, *args: Any, tool_registry: ToolRegistry | None = None, **options: Any) -> None:
         _check(tool_registry)
-        super().__init__(
-            agent_id,
-            network,
-            task_manager,
-            pool_manager,
-            tool_registry=tool_registry,
-            tool_isolation="process",
-            **options,
-        )
+        super().__init__(agent_id, *args, tool_registry=tool_registry, tool_isolation="process", **options)
 
 
 def _check(registry: ToolRegistry | None) -> None:

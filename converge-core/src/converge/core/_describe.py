@@ -1,0 +1,27 @@
+"""Describing the objects, results and errors of user code in a log line."""
+
+from __future__ import annotations
+
+import inspect
+
+__all__ = ["class_name", "describe_answer", "error_text"]
+
+
+def class_name(value: object) -> str:
+    """The full name of the class of `value`."""
+    return f"{type(value).__module__}.{type(value).__qualname__}"
+
+
+def describe_answer(answer: object) -> str:
+    """The type of `answer`. A coroutine is closed, so that Python does not warn that it was never awaited."""
+    if inspect.iscoroutine(answer):
+        answer.close()
+    return type(answer).__name__
+
+
+def error_text(error: BaseException) -> str:
+    """The text of `error`, even when its `__str__` raises."""
+    try:
+        return str(error)
+    except Exception:  # noqa: BLE001  # user code may raise anything
+        return "an error without a text"
