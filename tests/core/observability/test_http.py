@@ -139,7 +139,7 @@ async def test_leaving_closes_what_is_open_and_frees_the_port() -> None:
 
 
 def test_it_has_no_url_while_it_does_not_listen() -> None:
-    with pytest.raises(RuntimeError, match="does not listen"):
+    with pytest.raises(RuntimeError, match="is not listening"):
         _ = HttpServer({}, LOCAL).url
 
 

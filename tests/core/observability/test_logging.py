@@ -133,9 +133,9 @@ def test_by_default_the_log_goes_to_the_stderr_of_the_moment(
 
 def test_an_unknown_level_is_refused_and_nothing_is_set_up() -> None:
     handlers = list(logging.getLogger().handlers)
-    with pytest.raises(ValueError, match="'loud' is no log level"):
+    with pytest.raises(ValueError, match="'loud' is not a log level"):
         configure_logging("loud")
-    with pytest.raises(ValueError, match="'loud' is no log level"):
+    with pytest.raises(ValueError, match="'loud' is not a log level"):
         log_struct(get_logger("app"), "loud", "event")
     assert logging.getLogger().handlers == handlers
 
@@ -203,7 +203,7 @@ def test_a_file_gets_whole_lines_and_a_new_one_is_made_when_it_is_moved(configur
     file.rename(tmp_path / "app.log.1")
     get_logger("app").warning("second")
     lines = [line.split(maxsplit=2)[2] for line in (tmp_path / "app.log.1").read_text().splitlines()]
-    assert lines == [f"converge.observability.logging: process {os.getpid()} logs here from now on", "app: first"]
+    assert lines == [f"converge.observability.logging: process {os.getpid()} started logging to this file", "app: first"]
     assert file.read_text().endswith("app: second\n")
 
 
@@ -359,7 +359,7 @@ def test_an_exception_that_cannot_be_shown_does_not_cost_the_record() -> None:
 
 def test_exception_information_that_is_none_does_not_cost_the_record() -> None:
     broken = record("failed", exc_info=("no", "such", "thing"))
-    assert as_json(broken)["exception"].endswith("when the exception was shown]")
+    assert as_json(broken)["exception"].endswith("while formatting the exception]")
     assert TextFormatter().format(broken).split("\n")[0].endswith("failed")
 
 

@@ -41,7 +41,7 @@ def test_a_source_that_fails_is_counted_and_the_others_are_shown(source: Any, ca
     metrics.add_source(lambda: [Sample("good_total", 1)])
     assert metrics.snapshot()["counters"]["good_total"] == 1
     assert metrics.snapshot()["counters"][SOURCE_FAILURES] >= 1
-    assert "a source of metrics has failed" in caplog.text
+    assert "a metrics source failed" in caplog.text
 
 
 def test_sources_are_bounded_too() -> None:

@@ -90,15 +90,15 @@ def test_a_gauge_refuses_what_is_no_finite_number(metrics: MetricsCollector, val
 
 @pytest.mark.parametrize("name", ["", "1a", "a.b", "a b", "a\n", "a{}", "ä", "a-b"])
 def test_a_bad_name_is_refused(metrics: MetricsCollector, name: str) -> None:
-    with pytest.raises(ValueError, match="not the name of a metric"):
+    with pytest.raises(ValueError, match="not a valid metric name"):
         metrics.inc(name)
-    with pytest.raises(ValueError, match="not the name of a metric"):
+    with pytest.raises(ValueError, match="not a valid metric name"):
         metrics.gauge(name, 1)
 
 
 @pytest.mark.parametrize("name", ["", "1a", "a:b", "__name", "a\n"])
 def test_a_bad_label_is_refused(metrics: MetricsCollector, name: str) -> None:
-    with pytest.raises(MetricError, match="not the name of a label"):
+    with pytest.raises(MetricError, match="not a valid label name"):
         metrics.inc("m", labels={name: "x"})
 
 

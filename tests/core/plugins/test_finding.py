@@ -134,7 +134,7 @@ def test_a_pip_hint_is_never_made_from_the_name(manager: PluginManager) -> None:
     ("source", "reason"),
     [
         ("raise ValueError('the moon is wrong')", "ValueError: the moon is wrong"),
-        ("raise SystemExit(3)", "its import asked the process to exit (SystemExit: 3)"),
+        ("raise SystemExit(3)", "its import tried to exit the process (SystemExit: 3)"),
         ("class Odd(BaseException): pass\nraise Odd", "Odd"),
         ("import no_such_module_anywhere", "the module 'no_such_module_anywhere' is not installed"),
         ("from json import no_such_name", "cannot import name 'no_such_name'"),
@@ -235,7 +235,7 @@ def test_a_driver_for_this_plugin_api_is_found(here: Site, manager: PluginManage
 def test_a_kind_that_does_not_exist_is_a_value_error_with_a_hint(manager: PluginManager) -> None:
     with pytest.raises(ValueError, match=r"'stores' is not a plugin kind; the kinds are transport, .*'store'\?"):
         manager.find("stores", "memory")
-    with pytest.raises(TypeError, match="the name of a plugin is a str, not int"):
+    with pytest.raises(TypeError, match="the name of a plugin must be a str, not int"):
         manager.find("store", 5)  # type: ignore[arg-type]  # the wrong type is the point
 
 

@@ -295,7 +295,7 @@ class UnresolvedOptions:
         (options_of(collections.deque[int]), "an option cannot be of type collections.deque[int]"),
         (options_of(list[Opaque]), "an option cannot be of type Opaque"),
         (UnresolvedOptions, "cannot be resolved (name 'Elsewhere' is not defined); import it at run time"),
-        (Opaque, "which is no attrs class"),
+        (Opaque, "which is not an attrs class"),
     ],
 )
 def test_an_options_class_that_cannot_work_is_a_broken_plugin(

@@ -103,5 +103,5 @@ def test_secrets_are_equal_by_value() -> None:
 
 
 def test_a_secret_is_a_str() -> None:
-    with pytest.raises(TypeError, match="a secret is a str, not bytes"):
+    with pytest.raises(TypeError, match="a secret must be a str, not bytes"):
         Secret(b"x")  # type: ignore[arg-type]  # the wrong type is the point

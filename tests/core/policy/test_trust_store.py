@@ -65,7 +65,7 @@ def test_a_model_is_kept_in_one_place() -> None:
         model.bind(MemoryStore(), "x")
     with pytest.raises(TrustError, match="has the name 'x', not 'y'"):
         TrustModel(name="x").bind(MemoryStore(), "y")
-    with pytest.raises(TypeError, match="not copied"):
+    with pytest.raises(TypeError, match="cannot be copied"):
         copy.deepcopy(model)
     assert "kept as 'x'" in repr(model)
     for name in ("", 7):

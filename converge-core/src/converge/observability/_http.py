@@ -104,7 +104,7 @@ class HttpServer:
         if not address.is_local and not public:
             raise AddressError(
                 str(address),
-                "other machines can reach it and read what agents do; listen on 127.0.0.1, behind an "
+                "other machines reach it and could read what agents do; listen on 127.0.0.1, behind an "
                 "authenticating proxy, or declare that the network is trusted (public)",
             )
         self._routes, self._address = dict(routes), address

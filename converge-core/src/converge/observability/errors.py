@@ -12,7 +12,7 @@ class MetricError(ConvergeError, ValueError):
 
 
 class ReplayLogError(ConvergeError, ValueError):
-    """A file is not a complete replay log; nothing was loaded. Attributes: `path`, `line` (1 is the first), `reason`."""
+    """A file is not a valid replay log; nothing was loaded. Attributes: `path`, `line` (1 is the first), `reason`."""
 
     def __init__(self, path: str, line: int, reason: str) -> None:
         super().__init__(f"{path}, line {line}: {reason}; load a file written by ReplayLog.export()")

@@ -161,7 +161,9 @@ class MetricsCollector:
         metric = self._metrics.get(name)
         if metric is None:
             if not _NAME.fullmatch(name):
-                raise MetricError(f"{name!r} is not a valid metric name; use letters, digits, _ and :, no leading digit")
+                raise MetricError(
+                    f"{name!r} is not a valid metric name; use letters, digits, _ and :, no leading digit"
+                )
             if len(self._metrics) - (DROPPED in self._metrics) >= self._max_names and name != DROPPED:
                 self._drop()
                 return None
@@ -194,9 +196,7 @@ def _is_finite(value: object) -> bool:
 def _key(labels: Mapping[str, str]) -> _Labels:
     for name, value in labels.items():
         if not _LABEL_NAME.fullmatch(name):
-            raise MetricError(
-                f"{name!r} is not a valid label name; use letters, digits and _, no leading digit or __"
-            )
+            raise MetricError(f"{name!r} is not a valid label name; use letters, digits and _, no leading digit or __")
         if not isinstance(value, str):
             raise MetricError(f"the label {name} is {value!r}; label values must be strings")
     return tuple(sorted((name, _cut(value)) for name, value in labels.items()))
