@@ -55,6 +55,13 @@ def test_who_answers_late_or_about_nothing_is_told_in_one_line(converge: Converg
     assert converge("approvals", "show", "nothing", *STORE).code == 1
 
 
+@pytest.mark.parametrize("command", ["approve", "deny", "show"])
+def test_an_empty_id_does_not_match_the_only_approval(converge: Converge, asked: str, command: str) -> None:
+    told = converge("approvals", command, "", *STORE)
+    assert (told.code, told.err) == (1, "Error: the approval id is empty; `converge approvals list` shows the ids\n")
+    assert asked in converge("approvals", "list", *STORE).out
+
+
 def test_without_a_name_the_login_name_is_kept(converge: Converge, asked: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LOGNAME", "erin")
     assert "denied by erin" in converge("approvals", "deny", asked, *STORE).out

@@ -280,6 +280,12 @@ def test_schedules_and_their_next_run_are_below_the_tasks(converge: Converge, ta
     assert re.fullmatch(r"next: report in \d+ \w+\n", converge("tasks").out)
 
 
+def test_an_empty_id_does_not_match_the_only_task(converge: Converge, tasks: TaskManager) -> None:
+    tasks.submit(Task())
+    assert "the task id is empty" in converge("cancel", "").err
+    assert len(tasks.list_pending_tasks()) == 1
+
+
 def test_ids_are_shortened_where_only_one_task_has_them(converge: Converge, tasks: TaskManager) -> None:
     tasks.submit_many([Task(id="abc"), Task(id="abd"), Task(id="abde")])
     assert "3 tasks begin with ab; write more of the id" in converge("cancel", "ab").err

@@ -118,6 +118,8 @@ def _answer(
 
 def _full_id(approvals: Approvals, start: str) -> str:
     """The only id that begins with `start`; `start` itself when there are several or none."""
+    if not start:  # an unset shell variable must not approve the only decision
+        raise click.ClickException("the approval id is empty; `converge approvals list` shows the ids")
     found = [record.id for record in approvals.all() if record.id.startswith(start)]
     return found[0] if len(found) == 1 else start
 

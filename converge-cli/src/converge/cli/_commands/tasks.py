@@ -277,6 +277,8 @@ def _full_id(manager: TaskManager, start: str) -> str:
     A copy may be shortened as `<start of the id>~2`.
     """
     base, tilde, number = start.partition("~")
+    if not start:  # an unset shell variable must not match the only task
+        raise click.ClickException("the task id is empty; `converge tasks` lists the ids")
     found = [task_id for task_id in manager.find_ids(base) if task_id.endswith(tilde + number)]
     if start in found:
         return start
