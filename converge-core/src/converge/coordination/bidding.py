@@ -124,7 +124,9 @@ class BiddingProtocol:
         record = self._records.change(
             self.auction_id, lambda record: record.accept(agent_id, amount, content, self._clock.time())
         )
-        return next(bid for bid in reversed(record.bids) if bid.agent_id == agent_id)
+        bid = record.bid_of(agent_id)
+        assert bid is not None  # it was accepted
+        return bid
 
     def resolve(self, *, agent_id: str | None = None) -> str | None:
         """End the auction, unless it has ended, and return the winner's id; None when there was no valid bid.

@@ -227,27 +227,24 @@ def _has_extensions(packed: bytes) -> bool:
 def _has_plain_types(value: object, packed: bytes) -> bool:
     """Whether `value`, which belongs to `packed`, is certainly plain data; False means: use `check`.
 
-    Most suspicious bytes are those of a float. Testing the types in each container at once costs a fifth of `check`.
+    Most suspicious bytes are those of a float. Testing the types of each level at once costs a fifth of `check`.
     """
-    if _LARGE.search(packed) is not None:
-        return False
-    level: list[Any] = [value] if type(value) in _CONTAINER_TYPES else [(value,)]
-    for _ in range(MAX_DEPTH):
-        below: list[Any] = []
-        for container in level:
-            items: Any = container
-            if type(container) is dict:
-                if not _STR_ALONE.issuperset(map(type, container)):
-                    return False
-                items = container.values()
-            types = {*map(type, items)}
-            if not types <= _SCALAR_TYPES:
-                if not types <= _TYPES:
-                    return False
-                below += [item for item in items if type(item) in _CONTAINER_TYPES]
-        if not below:
+    may_be_large = _LARGE.search(packed) is not None
+    level: list[Any] = [value]
+    for _ in range(MAX_DEPTH + 1):
+        types = {*map(type, level)}
+        if not types <= _TYPES or (may_be_large and any(item > MAX_INT for item in level if type(item) is int)):
+            return False
+        if types <= _SCALAR_TYPES:
             return True
-        level = below
+        containers, level = [item for item in level if type(item) in _CONTAINER_TYPES], []
+        for container in containers:
+            if type(container) is not dict:
+                level += container
+            elif _STR_ALONE.issuperset(map(type, container)):
+                level += container.values()
+            else:
+                return False
     return False
 
 

@@ -185,7 +185,7 @@ class AuctionRecord:
     rules: AuctionRules
     opened_at: float
     state: str = _OPEN
-    bids: list[Bid] = field(factory=list)
+    _bids: list[list[Any]] = field(factory=list)  # as stored: a new bid need not convert all earlier ones
     winner: str | None = None
     price: Amount | None = None
     ended_at: float | None = None
@@ -203,8 +203,22 @@ class AuctionRecord:
 
     def to_plain(self) -> dict[str, Plain]:
         """The record as the store takes it."""
-        bids: list[Plain] = [[bid.agent_id, bid.amount, bid.content, bid.at] for bid in self.bids]
-        return asdict(self, recurse=False) | {"rules": self.rules.to_plain(), "bids": bids}
+        plain = asdict(self, recurse=False)
+        plain.update(rules=self.rules.to_plain(), bids=plain.pop("_bids"))
+        return plain
+
+    @property
+    def bids(self) -> list[Bid]:
+        """The bids in the order in which they were accepted."""
+        return [Bid(*row) for row in self._bids]
+
+    def bid_of(self, agent_id: str) -> Bid | None:
+        """The latest bid of the agent; None when it has made none."""
+        return next((Bid(*row) for row in reversed(self._bids) if row[0] == agent_id), None)
+
+    @property
+    def _last(self) -> Bid:
+        return Bid(*self._bids[-1])
 
     @property
     def is_open(self) -> bool:
@@ -229,10 +243,10 @@ class AuctionRecord:
             return self.rules.floor_price if price is None else price
         if self.rules.type is not _ENGLISH:
             return None
-        if not self.bids:
+        if not self._bids:
             return self.rules.start_price
         step = self.rules.min_increment or 0
-        return self.bids[-1].amount - step if self.rules.reverse else self.bids[-1].amount + step
+        return self._last.amount - step if self.rules.reverse else self._last.amount + step
 
     def accept(self, agent_id: str, amount: object, content: Plain, now: float) -> AuctionRecord:
         """The auction after a bid; itself when the agent has already made this bid.
@@ -275,36 +289,36 @@ class AuctionRecord:
         return self._sold(best, price, now)
 
     def _accept_sealed(self, bid: Bid, now: float) -> AuctionRecord:
-        own = next((known for known in self.bids if known.agent_id == bid.agent_id), None)
+        own = self.bid_of(bid.agent_id)
         if own is not None:
             if bid.repeats(own):
                 return self
             raise self._refused(bid.agent_id, "it has already made another bid; the first one counts")
-        if len(self.bids) >= MAX_BIDDERS:
+        if len(self._bids) >= MAX_BIDDERS:
             raise self._refused(bid.agent_id, f"the auction has {MAX_BIDDERS} bids, which is the limit")
-        return evolve(self, bids=[*self.bids, bid])
+        return evolve(self, bids=[*self._bids, _row(bid)])
 
     def _accept_english(self, bid: Bid, now: float) -> AuctionRecord:
-        if self.bids and bid.repeats(self.bids[-1]):
+        if self._bids and bid.repeats(self._last):
             return self
         asked = self.asking_price(now)
         if asked is not None and self.rules.beats(asked, bid.amount):
             bound = "at most" if self.rules.reverse else "at least"
             raise self._refused(bid.agent_id, f"the amount must be {bound} {asked}, not {bid.amount}")
-        if self.bids and not self.rules.beats(bid.amount, self.bids[-1].amount):
-            raise self._refused(bid.agent_id, f"{bid.amount} does not beat the last bid of {self.bids[-1].amount}")
-        return evolve(self, bids=[*self.bids, bid][-MAX_HISTORY:])
+        if self._bids and not self.rules.beats(bid.amount, self._last.amount):
+            raise self._refused(bid.agent_id, f"{bid.amount} does not beat the last bid of {self._last.amount}")
+        return evolve(self, bids=[*self._bids, _row(bid)][-MAX_HISTORY:])
 
     def _accept_dutch(self, bid: Bid, now: float) -> AuctionRecord:
         asked = self.asking_price(now)
         if asked is not None and bid.amount < asked:
             raise self._refused(bid.agent_id, f"{bid.amount} is below the present price of {asked}")
         price = bid.amount if self.rules.start_price is None or asked is None else asked
-        return evolve(self, bids=[bid])._sold(bid, price, now)
+        return evolve(self, bids=[_row(bid)])._sold(bid, price, now)
 
     def _second_price(self, best: Bid) -> Amount:
         reserve = self.rules.reserve_price
-        others = [bid.amount for bid in self.bids if bid is not best]
+        others = [bid.amount for bid in self.bids if bid.agent_id != best.agent_id]
         if self.rules.reverse:
             limits = others if reserve is None else [*others, reserve]
             return min(limits, default=best.amount)
@@ -322,7 +336,7 @@ class AuctionRecord:
         has_result = [self.winner is not None, self.price is not None]
         if has_result != [self.state == _SOLD] * 2 or self.is_open != (self.ended_at is None):
             raise ValueError("its state does not match its result")
-        if self.winner is not None and self.winner not in {bid.agent_id for bid in self.bids}:
+        if self.winner is not None and self.bid_of(self.winner) is None:
             raise ValueError("its winner has not made a bid")
         if self.price is not None:
             amount_of(self.price, "price")
@@ -338,13 +352,17 @@ _ACCEPT = {
 }
 
 
-def _stored_bid(data: Any) -> Bid:  # noqa: ANN401  # what a store holds
+def _row(bid: Bid) -> list[Any]:
+    return [bid.agent_id, bid.amount, bid.content, bid.at]
+
+
+def _stored_bid(data: Any) -> list[Any]:  # noqa: ANN401  # what a store holds
     if not isinstance(data, list) or len(data) != 4:
         raise ValueError("a bid is not [agent, amount, content, time]")
     agent_id, amount, content, at = data
     is_usual = type(agent_id) is str and agent_id and type(amount) in (int, float) and type(at) is float
     if is_usual and 0 <= amount <= MAX_INT and at >= 0:  # quick: each bid reads all those before it, up to a thousand
-        return Bid(agent_id, amount, content, at)
+        return data
     if not is_time(at):
         raise ValueError("a bid has no time")
-    return Bid(check_agent(agent_id), amount_of(amount, "amount"), content, at)
+    return [check_agent(agent_id), amount_of(amount, "amount"), content, at]

@@ -10,9 +10,9 @@ with the first vote, any agent may vote for any option, and it stays open.
 from __future__ import annotations
 
 import math
+import operator
 from bisect import bisect_left
 from copy import deepcopy
-from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 from attrs import asdict, evolve, field, frozen
@@ -24,7 +24,7 @@ from converge.policy._votes import option_key
 from converge.policy.errors import PolicyContextError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
 __all__ = ["Ballot", "BallotResult", "check_option"]
 
@@ -95,7 +95,7 @@ class Ballot:
             if not isinstance(value := getattr(self, name), types):
                 raise ValueError(f"{name} is {type(value).__name__}")
         if self.pool_id is None:
-            for option in self.votes.values():
+            for option in _distinct(self.votes.values()):
                 _check_countable(option)
             if self != Ballot(id=self.id, votes=self.votes):
                 raise ValueError("it has settings but no pool")
@@ -107,8 +107,7 @@ class Ballot:
         _check_electorate(self.electorate)
         _check_extra_options(self.extra_options, self.electorate)
         _check_rules(self.rules, self.options, self.electorate)
-        for agent_id, option in self.votes.items():
-            self._offered(agent_id, option)
+        self._check_votes()
         if self.winner is not None and not (self.is_closed and self.may_win(self.winner)):
             raise ValueError(f"the winner {self.winner!r} is not an option, or the ballot is open")
 
@@ -171,6 +170,13 @@ class Ballot:
         """Whether anyone could vote for this option."""
         return any(_is_option(option, offered) for offered in (self.options, *self.extra_options.values()))
 
+    def _check_votes(self) -> None:
+        """Check all votes at once where possible, because each new vote reads all earlier ones."""
+        are_offered = all(_is_option(option, self.options) for option in _distinct(self.votes.values()))
+        if not are_offered or not {*self.electorate}.issuperset(self.votes):
+            for agent_id, option in self.votes.items():
+                self._offered(agent_id, option)
+
     def _offered(self, agent_id: str, option: Plain) -> Plain:
         """The option as it was offered to this agent; `ValueError` with the reason when it may not vote for it."""
         if self.pool_id is None:
@@ -190,6 +196,14 @@ def check_option(option: object) -> Plain:
     if isinstance(option, _SCALARS) and option == option:
         return option
     raise ValueError(f"an option is a str, a number, a bool or bytes, not {option!r}")
+
+
+def _distinct(options: Collection[Plain]) -> Collection[Plain]:
+    """`options` without repetitions; all of them if one is a list or a dict."""
+    try:
+        return {*options}
+    except TypeError:
+        return options
 
 
 def _check_countable(option: Plain) -> Plain:
@@ -215,7 +229,7 @@ def _check_options(options: list[Plain]) -> None:
 def _check_electorate(electorate: list[Any]) -> None:
     if not all(isinstance(agent_id, str) and agent_id for agent_id in electorate):
         raise ValueError("the electorate is not a list of agent ids")
-    if not electorate or any(one >= other for one, other in pairwise(electorate)):
+    if not electorate or any(map(operator.ge, electorate, electorate[1:])):
         raise ValueError("the electorate is empty, unsorted or names an agent twice")
 
 
