@@ -222,14 +222,10 @@ def tree_with_paths(leaves: Sequence[bytes]) -> tuple[bytes, list[bytes]]:
     while len(below := levels[-1]) > 1:
         above = [node_hash(below[at], below[at + 1]) for at in range(0, len(below) - 1, 2)]
         levels.append(above + below[len(above) * 2 :])  # the last one of an odd level moves up
-    paths = []
-    for index in range(len(leaves)):
-        path = []
-        for level in levels[:-1]:
-            if index ^ 1 < len(level):
-                path.append(level[index ^ 1])
-            index >>= 1
-        paths.append(b"".join(path))
+    paths = [b""]
+    for level in reversed(levels[:-1]):  # the path of a node is its sibling, if any, and the path of its parent
+        padded = [*level, b""]
+        paths = [padded[at ^ 1] + paths[at >> 1] for at in range(len(level))]
     return levels[-1][0], paths
 
 

@@ -219,7 +219,8 @@ class Message:
         """
         signed = self._signed
         payload = pack_limited(self.payload, "payload") if signed is None else signed.payload
-        if self.signature or self.topics or len(payload) > max_size - _MAX_ADDRESS_BYTES:  # else it certainly fits
+        known = len(payload) if signed is None else len(signed.body) + len(self.signature)
+        if known > max_size - _MAX_ADDRESS_BYTES or (signed is None and (self.signature or self.topics)):
             size = len(self.to_bytes())
             if size > max_size:
                 raise ValueError(
@@ -470,7 +471,7 @@ class Message:
 def _with(message: _M, **values: Any) -> _M:
     """A copy of `message` with other values, which were checked before."""
     copy = object.__new__(type(message))
-    object.__setattr__(copy, "__dict__", {**vars(message), **values})
+    object.__setattr__(copy, "__dict__", message.__dict__ | values)
     return copy
 
 
