@@ -79,11 +79,13 @@ async def alone(runs: int, clock: Callable[[], float]) -> float:
     registry.register(multiply)
     network = AgentNetwork(LocalTransport(clerk.id, LocalTransportRegistry()))
     executor = StandardExecutor(clerk.id, network, tool_registry=registry)
-    message = Message(recipient=clerk.id, payload={"text": "What is 6 times 7?"}).sign(boss)
+    messages = itertools.cycle(  # two, because the agent ignores a repeat of the message that it is answering
+        [Message(recipient=clerk.id, payload={"text": "What is 6 times 7?"}).sign(boss) for _ in range(2)]
+    )
 
     async def run() -> None:
         clerk.outcomes = ()
-        clerk.outcomes = tuple(await executor.execute(await clerk.decide([message], [])))
+        clerk.outcomes = tuple(await executor.execute(await clerk.decide([next(messages)], [])))
         assert clerk.outcomes[0].value == 42, clerk.outcomes
         (answer,) = await clerk.decide([], [])
         assert isinstance(answer, SendMessage), answer
