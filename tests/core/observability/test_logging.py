@@ -203,7 +203,10 @@ def test_a_file_gets_whole_lines_and_a_new_one_is_made_when_it_is_moved(configur
     file.rename(tmp_path / "app.log.1")
     get_logger("app").warning("second")
     lines = [line.split(maxsplit=2)[2] for line in (tmp_path / "app.log.1").read_text().splitlines()]
-    assert lines == [f"converge.observability.logging: process {os.getpid()} started logging to this file", "app: first"]
+    assert lines == [
+        f"converge.observability.logging: process {os.getpid()} started logging to this file",
+        "app: first",
+    ]
     assert file.read_text().endswith("app: second\n")
 
 

@@ -18,6 +18,7 @@ from converge.core.identity import Identity
 from converge.core.message import Message
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
+from converge.observability.logging import TextFormatter
 from converge.policy.safety import ActionPolicy
 from converge.runtime.loop import Inbox
 from tests import virtual_time
@@ -167,6 +168,28 @@ async def test_cancelling_a_task_ends_the_work_on_it_and_the_messages_are_shown_
     assert agent.payloads[0] == [0, 1]
     assert sorted(n for payloads in agent.payloads[1:] for n in payloads) == [0, 1]
     assert all(shown == [] for _, shown, _ in agent.shown[1:])
+
+
+async def test_the_log_says_what_ended_an_attempt_although_another_has_begun(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
+    tasks, agent = TaskManager(), Scripted(lambda *_: asyncio.sleep(3600))
+    await started_holding(world, agent, tasks, Task(id="t", constraints={"max_retries": 1}), 1)
+    await agent.called(1)
+    tasks.fail_task("t", "too slow", agent_id=agent.id)
+    assert tasks.claim("other", "t")
+    await until(lambda: "was cancelled" in caplog.text)
+    assert "its work on task t was cancelled: too slow" in caplog.text
+
+
+async def test_a_timeout_is_not_logged_under_the_name_of_the_first_agent_of_the_node(
+    world: World, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(caplog.handler, "formatter", TextFormatter())
+    tasks, agent = TaskManager(), Scripted(lambda *_: asyncio.sleep(3600))
+    await started_holding(world, agent, tasks, Task(id="t", constraints={"timeout_sec": 0.1}), 1)
+    await until(lambda: "task_manager: " in caplog.text)
+    assert "WARNING  converge.coordination.task_manager: " in caplog.text
 
 
 async def test_a_result_that_can_never_be_stored_fails_the_task_once(

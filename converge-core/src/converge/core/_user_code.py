@@ -216,7 +216,8 @@ def describe_import(error: BaseException) -> str:
 def traceback_of(error: BaseException) -> str:
     """The traceback of `error` for the log: only the lines of the user's own code, unless the level there is DEBUG."""
     trace = TracebackException.from_exception(error)
-    if any(map(_is_own, trace.stack)) and not _log.isEnabledFor(logging.DEBUG):
+    origin = (trace.__cause__ or trace) if isinstance(error, CallFailed) else trace
+    if any(map(_is_own, origin.stack)) and not _log.isEnabledFor(logging.DEBUG):
         _leave_libraries_out(trace)
     return "".join(trace.format()).rstrip()
 

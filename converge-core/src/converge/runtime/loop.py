@@ -589,7 +589,7 @@ class AgentRuntime:
                 await self._show(messages, tasks, changed=changed or answered)
         except _WorkLost as lost:
             self._backlog.put_back(messages, attempt)
-            await self._log_lost(lost.task_ids)
+            await self._log_lost(lost.claims)
             if self.agent.state is AgentState.BUSY:
                 self.agent.state = AgentState.IDLE
         except Exception as error:  # noqa: BLE001  # user code; reported, counted, backed off
@@ -704,7 +704,7 @@ class AgentRuntime:
             if not call.done():
                 await cancel_all([call], GRACE_SEC)
         if is_lost:
-            raise _WorkLost([task_id for task_id, _ in claims - self._claims()])
+            raise _WorkLost(dict(claims - self._claims()))
         return await call
 
     def _claims(self) -> set[tuple[str, int]]:
@@ -810,13 +810,17 @@ class AgentRuntime:
             del self._worked_at[task.id]
         self._held = [task for task in self._held if task not in idle]
 
-    async def _log_lost(self, task_ids: Iterable[str]) -> None:
-        """Say why the work on these tasks was cancelled."""
+    async def _log_lost(self, claims: dict[str, int]) -> None:
+        """Log the event that ended each of these attempts. Another agent may have claimed the task since."""
         assert self._tasks is not None  # it has held them
-        for task_id in task_ids:
+        for task_id, attempt in claims.items():
             try:
-                last = (await self._on_store(self._tasks.history, task_id))[-1]
-                reason = last.event if last.reason is None else last.reason
+                ends = (
+                    each.reason or each.event
+                    for each in await self._on_store(self._tasks.history, task_id)
+                    if each.attempt == attempt and each.event not in ("claimed", "awarded", "started")
+                )
+                reason = next(ends, "it lost its claim")
             except Exception as error:  # noqa: BLE001  # the work has ended, whatever the store says
                 reason = describe(error)
             _log.warning("%s: its work on task %s was cancelled: %s", self.agent.name, task_id, reason)
@@ -1087,9 +1091,9 @@ class AgentRuntime:
 class _WorkLost(Exception):
     """The agent has lost tasks while `decide` worked on them, so the call was cancelled."""
 
-    def __init__(self, task_ids: list[str]) -> None:
-        super().__init__(f"cancelled, because the agent no longer holds {', '.join(task_ids)}")
-        self.task_ids = task_ids
+    def __init__(self, claims: dict[str, int]) -> None:
+        super().__init__(f"cancelled, because the agent no longer holds {', '.join(claims)}")
+        self.claims = claims  # task id -> attempt
 
 
 def _future() -> asyncio.Future[None]:

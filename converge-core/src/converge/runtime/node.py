@@ -21,10 +21,11 @@ from converge.coordination.task_manager import TaskBatcher
 from converge.core._store.notices import POLL_INTERVAL_SEC, Pace, as_of_now
 from converge.core._user_code import FailureStreak, as_exception, backoff, call_directly, describe
 from converge.network.nodes import AgentStatus, NodeRecord
+from converge.observability.logging import logged_agent
 from converge.runtime._main_guard import check_main_guard
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Coroutine
 
     from converge.coordination.approvals import Approvals
     from converge.coordination.task_manager import TaskChanges, TaskManager
@@ -196,7 +197,7 @@ class Node:
             self._discoveries.remove(discovery)  # so that the next start tries it again
             raise
         if self._heartbeat is None:
-            self._heartbeat = asyncio.create_task(self._beat(), name="converge-heartbeat")
+            self._heartbeat = _start_job(self._beat(), name="converge-heartbeat")
 
     def add(self, agent_id: str, agent: _HasStatus) -> None:
         """List an agent in the record until `remove`."""
@@ -291,9 +292,9 @@ class TaskService:
         """Begin."""
         self._remove_listener = self._tasks.add_listener(self._changed)
         self._jobs = [
-            asyncio.create_task(self._follow(self._pace), name="converge-follow-tasks"),
-            asyncio.create_task(self._renew(), name="converge-renew-claims"),
-            asyncio.create_task(self._sweep(), name="converge-retention"),
+            _start_job(self._follow(self._pace), name="converge-follow-tasks"),
+            _start_job(self._renew(), name="converge-renew-claims"),
+            _start_job(self._sweep(), name="converge-retention"),
         ]
 
     async def watch(self) -> None:
@@ -440,6 +441,13 @@ class TaskService:
         self._due[agent_id] = min(when, self._due.get(agent_id, when))
 
 
+def _start_job(work: Coroutine[None, None, None], name: str) -> asyncio.Task[None]:
+    """Start a job that serves all agents: its log lines do not name the agent that happened to need it first."""
+    context = contextvars.copy_context()
+    context.run(logged_agent.set, None)
+    return asyncio.create_task(work, name=name, context=context)
+
+
 async def _wait(event: asyncio.Event, seconds: float) -> None:
     """Wait until `event` is set, at most that long, and clear it."""
     with suppress(TimeoutError):
@@ -458,7 +466,7 @@ class ApprovalService:
 
     def open(self) -> None:
         """Begin."""
-        self._job = asyncio.create_task(self._follow(), name="converge-approvals")
+        self._job = _start_job(self._follow(), name="converge-approvals")
 
     async def close(self) -> None:
         """End, and wait for the end."""
