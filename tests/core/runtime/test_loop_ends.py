@@ -378,3 +378,13 @@ async def test_tasks_that_nobody_wants_hide_no_others(world: World) -> None:
     for n in range(1, 4):
         tasks.submit(Task(id=f"t{n}", objective="count", inputs={"n": n}))
         await ended(tasks, f"t{n}")
+
+
+async def test_an_agent_that_was_woken_takes_no_turn_once_it_is_told_to_stop(world: World) -> None:
+    agent = Scripted()
+    runtime = await world.started(agent)
+    await agent.called(1)
+    agent.context.wake()
+    runtime.begin_stop()
+    await runtime.wait_stopped()
+    assert agent.calls == 1

@@ -517,13 +517,15 @@ class AgentRuntime:
 
     async def _loop(self) -> None:
         wait = False
-        while self.agent.state is not AgentState.OFFLINE and not self._is_ending:
+        while self._takes_turns():
             try:
                 if wait:
                     await self._scheduler.wait_for_work(self._patience())
+                    if self._is_ending:
+                        break
                 await self._turn()
                 wait = not self._has_more()
-                if not wait:
+                if not wait and self._takes_turns():
                     await asyncio.sleep(0)  # an agent with a backlog leaves room for the others
             except asyncio.CancelledError:
                 if self._is_cancelled_for_good():
@@ -534,6 +536,9 @@ class AgentRuntime:
                 raise as_exception(error) from error
         if self._on_last_turn is not None:
             self._on_last_turn()
+
+    def _takes_turns(self) -> bool:
+        return self.agent.state is not AgentState.OFFLINE and not self._is_ending
 
     def _is_cancelled_for_good(self) -> bool:
         """Whether a CancelledError comes from the stop or the end of the event loop, and not from user code."""
