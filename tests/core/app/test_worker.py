@@ -265,4 +265,5 @@ async def test_whatever_work_does_and_whoever_interferes_every_task_ends_and_eve
             ended = await tasks.wait_async(task.id)
             assert ended.result == (f"done {task.id}" if ended.state is TaskState.COMPLETED else None)
         await until(lambda: not any(worker._jobs for worker in workers))  # nobody else can see it
+        await asyncio.sleep(0)  # a job that was just cancelled ends in the next iteration of the event loop
         assert not working
