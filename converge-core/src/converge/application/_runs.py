@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, NamedTuple
 from uuid import uuid4
 
 import attrs
-import msgspec
 
 from converge.application._keys import members
 from converge.application._plugins import ConfiguredPlugins
@@ -47,7 +46,8 @@ _PREFIX, _END = "run:", ":end"
 _log = logging.getLogger(__name__)
 
 
-class _Record(msgspec.Struct):
+@attrs.define
+class _Record:
     host: str
     process_id: int
     lock: str  # equal for two runs that exclude each other by the lock of their state folder
@@ -140,9 +140,11 @@ class RunLease:
         self._renewed = self._clock.monotonic()
 
     def _stamped(self) -> Plain:
-        return msgspec.structs.asdict(self._record) | {"renewed_at": self._clock.time()}
+        return attrs.asdict(self._record) | {"renewed_at": self._clock.time()}
 
     def _read(self) -> None:
+        import msgspec  # a run on a store in memory does not need it
+
         is_complete, changes = self._follower.poll()
         if is_complete:
             self._seen.clear()
