@@ -8,8 +8,9 @@ import threading
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-from converge.app._worker import awaiting, current_agent
+from converge.app._worker import awaiting, current_agent, current_task
 from converge.coordination.errors import UnknownTask
+from converge.core._budgets import inherit_budgets
 from converge.core._user_code import FailureStreak, call_in_thread
 from converge.core.errors import ConvergeError, StoreError
 from converge.core.tools import current_call
@@ -90,6 +91,10 @@ class Client:
     def submit(self, task: Task) -> None:
         """Store `task`; in an event loop, that is done by the time somebody has waited for its result."""
         check_main_guard()
+        if _in_tool():
+            inherit_budgets(task, current_call().budgets)
+        elif (parent := current_task.get()) is not None:
+            task.spend_from(parent)
         agent = self._agent_here()
         if agent is None:
             self._check_place()

@@ -18,6 +18,7 @@ from converge.app._schedule import Timetable
 from converge.app._typed_function import AppFunction, TypedFunction
 from converge.app._worker import Worker
 from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS
+from converge.core._budgets import budgets_of, check_budget
 from converge.core._user_code import call_in_thread
 from converge.core.capability import Capability
 from converge.core.task import Task
@@ -54,6 +55,8 @@ class TaskOptions(TypedDict, total=False):
     """How long an attempt may take, in seconds or as a timedelta. By default for ever."""
     concurrency: int | None
     """How many tasks a worker does at a time: by default 100 of a coroutine function, else one for each processor."""
+    budget: dict[str, float] | None
+    """The `requests`, `tokens` and `money` that language models may spend on each task, subtasks included."""
 
 
 class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
@@ -72,6 +75,7 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         backoff: float = 1.0,
         timeout: float | timedelta | None = None,
         concurrency: int | None = None,
+        budget: dict[str, float] | None = None,
     ) -> None:
         super().__init__(function)
         self._client, self._concurrency = client, concurrency
@@ -87,6 +91,9 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
             self._constraints["timeout_sec"] = seconds
         if concurrency is not None:
             self._check("concurrency", concurrency, 1, int)
+        if budget is not None:
+            check_budget(budget)
+            self._constraints["budget"] = {**budget}
         self._timetable = None
         if schedule is not None:
             self.typed.to_inputs((), {})  # raises when it needs arguments
@@ -192,6 +199,7 @@ class FunctionWorker(Worker):
             task.id,
             task.attempt,
             traceparent=get_current_traceparent(),
+            budgets=budgets_of(task.id, task.constraints),
         )
         with calling(call):
             if function.is_async:

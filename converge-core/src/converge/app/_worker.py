@@ -30,10 +30,13 @@ if TYPE_CHECKING:
     from converge.core.task import Task
     from converge.runtime.context import AgentContext
 
-__all__ = ["BackgroundAgent", "GiveUp", "Retry", "Worker", "awaiting", "current_agent", "details_of", "reason_of"]
+__all__ = ["BackgroundAgent", "GiveUp", "Retry", "Worker", "awaiting", "current_agent", "current_task", "details_of", "reason_of"]
 
 current_agent: ContextVar[Agent | None] = ContextVar("converge_current_agent", default=None)
 """The agent whose job this is: what a job submits and asks is in the name of its agent."""
+
+current_task: ContextVar[Task | None] = ContextVar("converge_current_task", default=None)
+"""The task that this job works on: what the job submits spends from its budgets."""
 
 _current_job: ContextVar[asyncio.Task[Any] | None] = ContextVar("converge_current_job", default=None)
 
@@ -162,6 +165,7 @@ class Worker(BackgroundAgent):
                     yield task
 
     async def _do(self, task: Task) -> Decision:
+        current_task.set(task)
         try:
             with _span(task):
                 if inspect.iscoroutinefunction(self.work):

@@ -33,6 +33,7 @@ _RECORDS = {
     "approval:": ("approvals_sec", "ended_at", "deadline"),
     "auction:": ("auctions_sec", "ended_at", "closes_at"),  # the latter is one of its rules
     "ballot:": ("ballots_sec", "closed_at", "deadline"),
+    "budget:": ("budgets_sec", "used_at", "used_at"),
     "dead-letter:": ("dead_letters_sec", "since", "since"),
     "delegation:": ("delegations_sec", "revoked_at", "expires_at"),
     "negotiation:": ("negotiations_sec", "ended_at", "deadline"),
@@ -55,6 +56,7 @@ class Retention:
     approvals_sec: float = field(default=7 * _DAY, validator=_check)
     auctions_sec: float = field(default=30 * _DAY, validator=_check)
     ballots_sec: float = field(default=30 * _DAY, validator=_check)
+    budgets_sec: float = field(default=30 * _DAY, validator=_check)
     dead_letters_sec: float = field(default=30 * _DAY, validator=_check)
     delegations_sec: float = field(default=30 * _DAY, validator=_check)
     negotiations_sec: float = field(default=30 * _DAY, validator=_check)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, cast
 
 from attrs import define, field
 
+from converge.core._budgets import budgets_of, inherit_budgets
 from converge.core.capability import Capability
 from converge.core.plain import Plain
 from converge.core.topic import Topic
@@ -59,7 +60,8 @@ class Task:
     `claim_ttl_sec` (how long a claim lives unless renewed; default 300), `max_retries` (further attempts after the
     claimant failed it; default 0), `retry_backoff_sec` (the pause after the first failure, doubled with each further
     one; default 0), `max_attempts` (claims in all), `award_only` (nobody claims it, it is awarded), `cpu`,
-    `memory_mb` (checked against the agent's `ResourceLimits`).
+    `memory_mb` (checked against the agent's `ResourceLimits`), `budget` (the `requests`, `tokens` and `money` that
+    language models may spend on this task and its subtasks).
 
     `priority`: the higher is listed first. `depends_on`: ids of tasks that have to be COMPLETED before anybody may
     claim this one; when one of them ends otherwise, this one is FAILED. `idempotency_key`: tasks with the same key have
@@ -99,3 +101,7 @@ class Task:
             raise ValueError(f"the idempotency key {self.idempotency_key!r} gives the id {derived}, not {given!r}")
         if given is None:
             self.id = derived or str(uuid.uuid4())
+
+    def spend_from(self, parent: Task) -> None:
+        """Charge this task to the budgets of `parent`. Call it once, before the task is submitted."""
+        inherit_budgets(self, budgets_of(parent.id, parent.constraints))

@@ -22,10 +22,11 @@ from typing import (
     runtime_checkable,
 )
 
-from attrs import frozen
+from attrs import field, frozen
 
 from converge.core._tool_schema import Documentation, ToolSchema, documentation_of, is_simple, schema_of
 from converge.core._typed_values import check_parameters
+from converge.core.plain import Plain
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -323,7 +324,7 @@ class ToolCall:
     number counts the calls for that claim from 1. Without a task it is a new UUID. `epoch` is the fencing
     token: it grows with every claim of the task, so a service that knows it can refuse an older one. `timeout_sec` is
     how long the call may take (None: no limit). `traceparent` is the span of the call, to be sent on (W3C Trace
-    Context).
+    Context). `budgets` are those that the task passes on to its subtasks.
     """
 
     tool: str
@@ -333,6 +334,7 @@ class ToolCall:
     epoch: int | None = None
     timeout_sec: float | None = None
     traceparent: str | None = None
+    budgets: dict[str, Plain] | None = field(default=None, eq=False, repr=False)
 
 
 _current: ContextVar[ToolCall | None] = ContextVar("converge_tool_call", default=None)

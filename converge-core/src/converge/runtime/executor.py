@@ -25,6 +25,7 @@ from converge.coordination.task_manager import (
     ReportMove,
     SubmitMove,
 )
+from converge.core._budgets import inherit_budgets
 from converge.core._store.notices import as_of_now
 from converge.core._user_code import as_exception, call_directly, call_user_code, describe
 from converge.core.agent import Outcome
@@ -450,6 +451,8 @@ class StandardExecutor:
             raise TypeError(f"a Task is submitted, not {type(task).__name__}")
         if not self._is_for_its_pool(task):
             raise Refused(f"the pool {task.pool_id!r} is for tasks of other types than that of task {task.id}")
+        if len(held := self._claims()) == 1:  # as with tools: of several tasks, nobody knows which one this is for
+            inherit_budgets(task, next(iter(held)).budgets)
         return SubmitMove(task, submitted_by=self.agent_id)
 
     def _is_for_its_pool(self, task: Task) -> bool:

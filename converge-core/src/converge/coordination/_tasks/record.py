@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from attrs import field, fields, frozen
 
 from converge.coordination.errors import ClaimLost, InvalidTransition
+from converge.core._budgets import INHERITED, budgets_of, check_budget
 from converge.core._did_you_mean import did_you_mean
 from converge.core._task_text import call_text, shorten_ids
 from converge.core.plain import Plain, copied, pack, same, unpack_own
@@ -56,7 +57,7 @@ _IMMUTABLE = (
 )
 _CONSTRAINTS = frozenset(
     {"timeout_sec", "deadline", "claim_ttl_sec", "max_retries", "retry_backoff_sec", "max_attempts", "award_only"}
-    | {"cpu", "memory_mb"}
+    | {"cpu", "memory_mb", "budget", INHERITED}
 )
 _STATES = frozenset(state.value for state in TaskState if state is not TaskState.RUNNING)
 _SHAPE: dict[str, tuple[type, ...]] = {
@@ -90,6 +91,8 @@ class Claim:
     agent_id: str
     attempt: int
     expires_at: float
+    budgets: dict[str, Plain] | None = field(default=None, eq=False, repr=False)
+    """The budgets that the task passes on to its subtasks."""
 
     @property
     def token(self) -> int:
@@ -211,8 +214,10 @@ class TaskRecord:
         return {name: value for name, value in self.__dict__.items() if value or not (value is None or name in _EMPTY)}
 
     def same_task_as(self, other: TaskRecord) -> bool:
-        """Whether all fields that never change are equal."""
-        return all(same(getattr(self, name), getattr(other, name)) for name in _IMMUTABLE)
+        """Whether all fields that never change are equal. It does not matter whose budget pays for the task."""
+        return same(self.constraints | {INHERITED: None}, other.constraints | {INHERITED: None}) and all(
+            same(getattr(self, name), getattr(other, name)) for name in _IMMUTABLE if name != "constraints"
+        )
 
     def mirror_into(self, task: Task) -> None:
         """Copy the fields that change over a task's life, and where it came from, into `task`."""
@@ -252,7 +257,8 @@ class TaskRecord:
 
     def to_claim(self) -> Claim:
         """The claim of the agent that holds the task."""
-        return Claim(self.id, self.assigned_to or "", self.attempt, self.lease_expires_at or 0.0)
+        budgets = budgets_of(self.id, self.constraints) or None
+        return Claim(self.id, self.assigned_to or "", self.attempt, self.lease_expires_at or 0.0, budgets)
 
     def to_first_task(self, task_id: str) -> Task:
         """A new PENDING task with the same request under another id."""
@@ -627,6 +633,10 @@ def _check_submitted(constraints: Mapping[str, Plain]) -> None:
         need = constraints.get(name, 0)
         if isinstance(need, bool) or not isinstance(need, int | float) or not 0 <= need < math.inf:
             raise ValueError(f"the constraint {name} is a finite number of at least 0, not {need!r}")
+    if not isinstance(constraints.get(INHERITED, {}), dict):
+        raise ValueError(f"the constraint {INHERITED} is invalid; set it with Task.spend_from")
+    for budget in budgets_of("", constraints).values():
+        check_budget(budget)
 
 
 def _check_constraints(constraints: Mapping[str, Plain]) -> None:

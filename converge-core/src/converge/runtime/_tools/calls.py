@@ -162,7 +162,7 @@ class ToolCalls:
             del self._numbers[next(iter(self._numbers))]  # the oldest claim, which has ended
         self._numbers[of_claim] += 1
         key = f"{claim.task_id}:{claim.attempt}:{self._numbers[of_claim]}"
-        return ToolCall(decision.tool_name, self._agent_id, key, claim.task_id, claim.attempt, timeout, trace)
+        return ToolCall(decision.tool_name, self._agent_id, key, *of_claim, timeout, trace, claim.budgets)
 
     def _claim(self, task_id: str | None) -> Claim | None:
         held = self._claims()

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 from attrs import evolve, field, fields, frozen
 
+from converge.core._budgets import budgets_of, check_budget, inherit_budgets
 from converge.core.agent import Agent
 from converge.core.clock import Clock, SystemClock
-from converge.core.decisions import ClaimTask, Decision, FailTask, InvokeTool, ReleaseTask, ReportTask, SendMessage
+from converge.core.decisions import ClaimTask, Decision, FailTask, InvokeTool, ReleaseTask, ReportTask, SendMessage, SubmitTask
 from converge.extensions.llm._agent.budget import CALLS_IN_A_ROW, Budget, Exhausted, Ledger, Spent
 from converge.extensions.llm._agent.call import CallFailed, call, estimated_usage
 from converge.extensions.llm._agent.decisions import DECISIONS, MAX_DECISIONS, DecisionRules, Refused, read_decision
@@ -30,6 +31,7 @@ from converge.extensions.llm._agent.prompt import (
 )
 from converge.extensions.llm._agent.reply import calls_in, json_in, remembered
 from converge.extensions.llm._agent.result import ResultType
+from converge.extensions.llm._agent.task_budget import BudgetBusy, OverBudget, Reservation
 from converge.extensions.llm._providers.base import Request, as_chat_provider, check_ready, takes_schema
 from converge.extensions.llm.chat import Usage
 from converge.plugins import plugin_field
@@ -54,6 +56,8 @@ _MAX_FAILURES: Final = 5
 _MAX_PAUSE_SEC: Final = 60.0
 _MAX_RETRY_AFTER_SEC: Final = 3_600.0
 _STORE_PAUSE_SEC: Final = 1.0
+_BUDGET_PAUSE_SEC: Final = 0.25
+_DEFAULT_OUTPUT_TOKENS: Final = 4096
 _MAX_ANSWER_CHARS: Final = 16_000
 _NEED_PEERS: Final = frozenset({"Delegate", "SendMessage"})
 _ENDINGS: Final = (ReportTask, FailTask, ReleaseTask)
@@ -73,7 +77,7 @@ class LLMAgentOptions:
     budget: Budget = field(factory=Budget)
     memory: MemoryWindow = field(factory=MemoryWindow)
     timeout_sec: float = 120.0
-    max_output_tokens: int | None = 4096
+    max_output_tokens: int | None = _DEFAULT_OUTPUT_TOKENS
     temperature: float | None = None
     max_prompt_bytes: int = _DEFAULT_PROMPT_BYTES
     native_calls: bool = True
@@ -143,7 +147,7 @@ class LLMAgent(Agent):
         budget: Budget | None = None,
         memory: MemoryWindow | None = None,
         timeout_sec: float = 120.0,
-        max_output_tokens: int | None = 4096,
+        max_output_tokens: int | None = _DEFAULT_OUTPUT_TOKENS,
         temperature: float | None = None,
         max_prompt_bytes: int = _DEFAULT_PROMPT_BYTES,
         native_calls: bool = True,
@@ -285,7 +289,9 @@ class LLMAgent(Agent):
         """A conversation about a task that the agent has claimed."""
         if self._is_from_outside(task):
             self._ledger.in_a_row = 0
-        talk = Talk(task_text(task, self._room // 2), task, self._result)
+        talk = Talk(task_text(task, self._room // 2), task, self._result, budgets=budgets_of(task.id, task.constraints))
+        for budget in talk.budgets.values():
+            check_budget(budget)
         if task.outputs is not None:
             talk.result = ResultType(task.outputs)
         return talk
@@ -335,6 +341,12 @@ class LLMAgent(Agent):
             talk.take_results()
             try:
                 reply = await self._ask(talk)
+            except BudgetBusy:
+                self._call_again(_BUDGET_PAUSE_SEC)
+                return []
+            except OverBudget as over:
+                self.counts.add("budget_stops", budget="task")
+                return self._give_up(talk, str(over), retry=False)
             except CallFailed as failed:
                 if self._has_failed(talk, failed):
                     return self._give_up(talk, str(failed), for_now=failed.is_transient)
@@ -356,20 +368,53 @@ class LLMAgent(Agent):
         return self._put_back(talk)
 
     async def _ask(self, talk: Talk) -> Reply:
-        """The reply of the model. Raises `CallFailed`."""
+        """The reply of the model. Raises `CallFailed`, `OverBudget` or `BudgetBusy`."""
         form = self._form(talk)
         system = "\n\n".join(filter(None, (self._words.strip(), form.text)))
         known = await self._known_agents()
         messages = talk.prompt(system, self._memory, self._prompt_bytes - form.size - len(known.encode()))
         messages[-1] = evolve(messages[-1], content=messages[-1].content + known)
         request = Request(tuple(messages), form.specs, self._output_limit(), self._temperature, form.schema)
-        estimated = estimated_usage(request.messages)
+        return await (self._call_on_task_budget(talk, request) if talk.budgets else self._call(talk, request))
+
+    async def _call_on_task_budget(self, talk: Talk, request: Request) -> Reply:
+        """Call the model, and charge the call to the budgets of the task."""
+        context = self._context
+        if context is None or context.tasks is None:
+            raise OverBudget("a task with a budget needs a runtime with a task manager")
+        reservation = Reservation(context.tasks.store, talk.budgets, self._ledger.budget, self._clock)
+        estimated = estimated_usage(request)
+        most = Usage(estimated.input_tokens, request.max_output_tokens or _DEFAULT_OUTPUT_TOKENS)
+        used: Usage | None = None
+        try:
+            try:
+                allowed = await context.run(reservation.reserve, most, self._timeout)
+            except (BudgetBusy, OverBudget):
+                raise
+            except Exception as error:  # a store may raise anything
+                raise CallFailed("store", f"the task's budget could not be updated: {error}", spent=False) from error
+            used = estimated  # also if this is cancelled
+            reply = await self._call(talk, evolve(request, max_output_tokens=allowed))
+            used = reply.usage
+        except CallFailed as failed:
+            used = used if failed.spent else None
+            raise
+        finally:
+            try:
+                await context.run(reservation.settle, used)
+            except Exception:  # noqa: BLE001  # the reply is paid for, so it is used
+                _log.exception("%s: the cost of a call could not be stored; its reservation counts as spent", self.name)
+        return reply
+
+    async def _call(self, talk: Talk, request: Request) -> Reply:
+        """Call the model, and charge the call to the budget of the agent."""
+        estimated = estimated_usage(request)
         self._ledger.begin(Usage(estimated.input_tokens, request.max_output_tokens or 0))
         if self._ledger.budget.has_totals and not await self._save():  # or a restart would forget this call
             self._ledger.cancel()
             raise CallFailed("store", "the store cannot take what the call spends", spent=False)
         self.counts.add("requests")
-        self._print(talk, "<", messages[-1].content)
+        self._print(talk, "<", request.messages[-1].content)
         used = estimated  # also if this is cancelled
         try:
             reply = await call(self.provider, request, agent_id=self.id, timeout_sec=self._timeout)
@@ -500,6 +545,11 @@ class LLMAgent(Agent):
             raise Refused("repeated", f"the same call has failed before, with {failure}; do something else")
         if isinstance(decision, SendMessage) and (asked := talk.message) and decision.message.recipient == asked.sender:
             decision = SendMessage(decision.message.evolve(headers={"in_reply_to": asked.id}))
+        if isinstance(decision, SubmitTask) and talk.task is not None:
+            inherit_budgets(decision.task, talk.budgets)
+            if not talk.budgets and (most := self._ledger.budget.calls_in_a_row) is not None:
+                # otherwise two agents could submit tasks to each other forever
+                inherit_budgets(decision.task, {talk.task.id: {"requests": int(most)}})
         return self._allowed(decision, known, offer)
 
     def _about(self, talk: Talk, task_id: str, name: str, fields: dict[str, Any]) -> dict[str, Any]:
@@ -617,7 +667,7 @@ class LLMAgent(Agent):
         _log.warning("%s: the call of the model failed, next try in %.0f s: %s", self.name, pause, failed)
         return talk.failures >= _MAX_FAILURES and not (failed.is_transient and talk.task is None)
 
-    def _give_up(self, talk: Talk, why: str, *, for_now: bool = False) -> list[Decision]:
+    def _give_up(self, talk: Talk, why: str, *, for_now: bool = False, retry: bool = True) -> list[Decision]:
         """Fail the task that `talk` is about, or put it back; a message is dropped."""
         talk.has_ended = True
         if talk.task is None:
@@ -629,7 +679,7 @@ class LLMAgent(Agent):
             return [ReleaseTask(talk.task.id)]
         self.counts.add("tasks_given_up")
         _log.warning("%s gives up task %s: %s", self.name, talk.task.id, why)
-        return [FailTask(talk.task.id, why)]
+        return [FailTask(talk.task.id, why, retry=retry)]
 
     # -- what is spent and remembered
 
@@ -648,7 +698,8 @@ class LLMAgent(Agent):
         context = self._context
         if context is None or context.store is None or context is self._loaded_from:
             return True
-        if self._clock.monotonic() < self._not_before:
+        if (pause := self._not_before - self._clock.monotonic()) > 0:
+            self._call_again(pause)
             return False
         try:
             stored = await context.run(context.store.get, self._key)

@@ -44,7 +44,8 @@ class Budget:
 
     `requests_per_minute` counts the calls of the last 60 seconds. `requests`, `tokens` and `money` are limits in total,
     or for each window of `window_sec` seconds. Money is in the currency of the prices, which are for a million tokens.
-    `calls_in_a_row` limits the calls without a new message or task from somebody else.
+    `calls_in_a_row` limits the calls without a new message or task from somebody else. It also limits the calls for
+    all subtasks that the model submits for a task without a budget, whichever agents do them.
     """
 
     requests_per_minute: int | None = field(default=120, validator=_positive)
@@ -57,8 +58,17 @@ class Budget:
     calls_in_a_row: int | None = field(default=50, validator=_positive)
 
     def __attrs_post_init__(self) -> None:
-        if self.money is not None and not (self.input_price or self.output_price):
+        if self.money is not None and not self.has_prices:
             raise ValueError("money is limited, but input_price and output_price are not given: nothing would cost any")
+
+    def cost(self, usage: Usage) -> float:
+        """What `usage` costs at these prices."""
+        return (usage.input_tokens * self.input_price + usage.output_tokens * self.output_price) / _MILLION
+
+    @property
+    def has_prices(self) -> bool:
+        """Whether calls cost money."""
+        return bool(self.input_price or self.output_price)
 
     @property
     def has_totals(self) -> bool:
@@ -165,7 +175,8 @@ class Ledger:
     def cancel(self) -> None:
         """Take back the last call, which was not made."""
         self.charge(Usage())
-        self._current().requests -= 1
+        self.spent.requests = max(self.spent.requests - 1, 0)  # a window may have begun since
+        self.in_a_row -= 1
 
     def charge(self, usage: Usage) -> float:
         """Count the tokens that the last call has taken; return what they cost."""
@@ -174,8 +185,7 @@ class Ledger:
         return self._add(usage, 1)
 
     def _add(self, usage: Usage, sign: int) -> float:
-        spent, budget = self._current(), self.budget
-        cost = (usage.input_tokens * budget.input_price + usage.output_tokens * budget.output_price) / _MILLION
+        spent, cost = self._current(), self.budget.cost(usage)
         spent.input_tokens = max(spent.input_tokens + sign * usage.input_tokens, 0)  # a window may have begun since
         spent.output_tokens = max(spent.output_tokens + sign * usage.output_tokens, 0)
         spent.money = max(spent.money + sign * cost, 0.0)

@@ -17,10 +17,8 @@ from converge.extensions.llm.errors import ContextFull
 from converge.observability.tracing import trace
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from converge.extensions.llm._providers.base import Request
-    from converge.extensions.llm.chat import ChatMessage, ChatProvider
+    from converge.extensions.llm.chat import ChatProvider
 
 __all__ = ["CallFailed", "call", "estimated_usage"]
 
@@ -52,7 +50,7 @@ class CallFailed(ConvergeError, RuntimeError):
     ) -> None:
         super().__init__(text)
         self.reason, self.retry_after, self.spent = reason, retry_after, spent
-        self.is_transient = reason in _TRANSIENT or status in _OF_THE_ACCOUNT
+        self.is_transient = reason in _TRANSIENT or reason == "store" or status in _OF_THE_ACCOUNT
         self.is_rejected = not self.is_transient and (
             status in _OF_THE_REQUEST or (not status and reason == "Rejected")
         )
@@ -89,7 +87,7 @@ async def call(provider: ChatProvider, request: Request, *, agent_id: str, timeo
     attributes = request_attributes(_vendor(provider), model, request.max_output_tokens, request.temperature)
     with trace(f"chat {model}".strip(), {**attributes, "gen_ai.agent.id": agent_id}, kind="client") as span:
         try:
-            reply = _checked(await _call_with_timeout(provider, request, timeout_sec), request.messages)
+            reply = _checked(await _call_with_timeout(provider, request, timeout_sec), request)
         except CallFailed as failed:
             span.set_attribute("error.type", failed.reason)
             raise
@@ -154,7 +152,7 @@ async def _cancel(task: asyncio.Task[object]) -> None:
         task.exception()  # marks it as seen, or asyncio would report it
 
 
-def _checked(given: object, messages: Sequence[ChatMessage]) -> Reply:
+def _checked(given: object, request: Request) -> Reply:
     """`given` as a reply whose fields have the right types."""
     if not isinstance(given, Reply):
         raise CallFailed("no_reply", f"the provider returned {type(given).__name__}, not a Reply")
@@ -172,16 +170,17 @@ def _checked(given: object, messages: Sequence[ChatMessage]) -> Reply:
     return Reply(
         text,
         tuple(calls[:_MAX_CALLS_READ]),
-        Usage(*tokens) if is_reported else estimated_usage(messages, text),
+        Usage(*tokens) if is_reported else estimated_usage(request, text),
         str(given.model)[:200],
         str(given.finish)[:40],
         given.extra if isinstance(given.extra, dict) else None,
     )
 
 
-def estimated_usage(messages: Sequence[ChatMessage], text: str = "") -> Usage:
+def estimated_usage(request: Request, text: str = "") -> Usage:
     """About how many tokens a call took: one for each four bytes, rounded up."""
-    sent = sum(len(message.content.encode(errors="replace")) for message in messages)
+    sent = sum(len(message.content.encode(errors="replace")) for message in request.messages)
+    sent += sum(len(f"{tool.name}{tool.description}{tool.parameters}") for tool in request.tools)
     received = len(text.encode(errors="replace"))
     return Usage(-(-sent // _BYTES_PER_TOKEN), -(-received // _BYTES_PER_TOKEN))
 

@@ -9,6 +9,7 @@ from attrs import define, evolve, field, frozen
 
 from converge.core.decisions import Decision, InvokeTool
 from converge.core.message import Message
+from converge.core.plain import Plain
 from converge.core.task import Task
 from converge.extensions.llm._agent.result import ResultType
 from converge.extensions.llm._providers.context import fit_messages, size_of
@@ -16,7 +17,6 @@ from converge.extensions.llm.chat import ChatMessage
 
 if TYPE_CHECKING:
     from converge.core.agent import Outcome
-    from converge.core.plain import Plain
 
 __all__ = ["Call", "Memory", "MemoryWindow", "Talk", "key_of"]
 
@@ -113,6 +113,8 @@ class Talk:
     task: Task | None = None
     result: ResultType | None = None
     message: Message | None = None
+    budgets: dict[str, Plain] = field(factory=dict)
+    """The budgets that the task spends from."""
     messages: list[ChatMessage] = field(init=False)
     calls: dict[str, Call] = field(factory=dict)
     """The calls of the last reply, by id."""

@@ -1,0 +1,121 @@
+"""The budget of a task, shared by all agents that work on it or on its subtasks.
+
+Each budget has one record in the store of the tasks. A call reserves the most that it can cost before it starts, and
+replaces that with its real cost when it ends. If its process dies in between, the reservation counts as spent.
+"""
+
+from __future__ import annotations
+
+import uuid
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import msgspec
+
+from converge.core._store.records import update
+from converge.core.errors import ConvergeError, ForeignRecord
+from converge.core.store import versioned
+from converge.extensions.llm.chat import Usage
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping
+
+    from converge.core.clock import Clock
+    from converge.core.plain import Plain
+    from converge.core.store import Store
+    from converge.extensions.llm._agent.budget import Budget
+
+__all__ = ["BudgetBusy", "OverBudget", "Reservation"]
+
+_PREFIX: Final = "budget:"
+_Amounts = dict[str, Annotated[float, msgspec.Meta(ge=0)]]  # of requests, tokens and money
+
+
+class OverBudget(ConvergeError, RuntimeError):
+    """A task's budget allows no more calls."""
+
+
+class BudgetBusy(ConvergeError, RuntimeError):
+    """Running calls have reserved the rest of a task's budget. They may leave some of it."""
+
+
+class _Record(msgspec.Struct):
+    spent: _Amounts
+    reserved: dict[str, tuple[float, _Amounts]]  # by call: when it times out, and the most that it can cost
+    used_at: float  # Unix seconds, for retention
+
+
+class Reservation:
+    """One call's share of `budgets`, at the prices in `prices`. Methods block, and raise what the store raises."""
+
+    def __init__(self, store: Store, budgets: Mapping[str, Any], prices: Budget, clock: Clock) -> None:
+        self._store, self._budgets, self._prices, self._clock = versioned(store), budgets, prices, clock
+        self._id = uuid.uuid4().hex
+        self._task_ids: list[str] = []  # whose budgets have this reservation
+        self._most = Usage()
+
+    def reserve(self, most: Usage, timeout_sec: float) -> int:
+        """Reserve `most` in every budget, and return how many output tokens they allow.
+
+        Raises `OverBudget` or `BudgetBusy`. Call `settle` afterwards in any case.
+        """
+        self._most = most
+        for task_id in sorted(self._budgets):
+            self._change(task_id, partial(self._reserve, task_id, timeout_sec))
+            self._task_ids.append(task_id)
+        return self._most.output_tokens
+
+    def settle(self, used: Usage | None) -> None:
+        """Replace the reservation with what the call used; None if it does not count."""
+
+        def replace(record: _Record) -> None:
+            record.reserved.pop(self._id, None)
+            if used is not None:
+                record.spent = _sum([record.spent, self._cost(used)])
+
+        while self._task_ids:
+            self._change(self._task_ids.pop(), replace)
+
+    def _reserve(self, task_id: str, timeout_sec: float, record: _Record) -> None:
+        limits, now = self._budgets[task_id], self._clock.time()
+        if "money" in limits and not self._prices.has_prices:
+            raise OverBudget(
+                f"the budget of task {task_id} limits money; set input_price and output_price in the agent's budget"
+            )
+        running = [amounts for until, amounts in record.reserved.values() if until > now]
+        spent = _sum([record.spent, *(amounts for until, amounts in record.reserved.values() if until <= now)])
+        for name, limit in limits.items():
+            if spent[name] >= limit:
+                raise OverBudget(f"the budget of task {task_id} is used up ({name} = {limit})")
+        if "tokens" in limits:
+            left = int(limits["tokens"] - spent["tokens"])
+            self._most = Usage(self._most.input_tokens, min(self._most.output_tokens, left))
+        cost = self._cost(self._most)
+        total = _sum([spent, *running, cost])
+        if running and any(total[name] > limit for name, limit in limits.items()):
+            raise BudgetBusy(f"other calls have reserved the rest of the budget of task {task_id}")
+        record.reserved[self._id] = now + timeout_sec, cost
+
+    def _cost(self, usage: Usage) -> _Amounts:
+        return {"requests": 1, "tokens": usage.input_tokens + usage.output_tokens, "money": self._prices.cost(usage)}
+
+    def _change(self, task_id: str, change: Callable[[_Record], None]) -> None:
+        def changed(value: Plain) -> Plain:
+            record = _Record({}, {}, 0.0) if value is None else msgspec.convert(value, _Record)
+            change(record)
+            reserved: Plain = {call: [until, {**amounts}] for call, (until, amounts) in record.reserved.items()}
+            return {"spent": {**record.spent}, "reserved": reserved, "used_at": self._clock.time()}
+
+        key = _PREFIX + task_id
+        try:
+            update(self._store, key, changed)
+        except (msgspec.ValidationError, ForeignRecord) as error:
+            raise OverBudget(f"the record {key!r} is damaged ({error}); delete it to reset the budget") from None
+
+
+def _sum(parts: Iterable[_Amounts]) -> _Amounts:
+    total = {"requests": 0.0, "tokens": 0.0, "money": 0.0}
+    for part in parts:
+        for name in total:
+            total[name] += part.get(name, 0)
+    return total
