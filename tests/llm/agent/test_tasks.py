@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from enum import Enum
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -167,6 +168,56 @@ async def test_a_task_with_an_invalid_schema_fails_without_a_call() -> None:
     assert model.calls == 0
 
 
+class Sum(msgspec.Struct):
+    result: int
+
+
+@pytest.mark.parametrize(
+    ("kind", "reply", "result"),
+    [
+        (list[dict[str, str]], '[{"type": "person"}]', [{"type": "person"}]),
+        (None, '[{"type": "person"}]', [{"type": "person"}]),
+        (None, "a = []; b = []", "a = []; b = []"),
+        (list[int], "[]", []),
+        (Sum, '{"result": {"result": 3}}', {"result": 3}),
+        (Sum, '{"result": 3}', {"result": 3}),
+    ],
+)
+@pytest.mark.parametrize("provider", [Model, TextModel])
+async def test_a_result_may_look_like_the_protocol(provider: Any, kind: Any, reply: str, result: Any) -> None:
+    one = agent(provider(reply), result=kind)
+    assert await one.decide([], [held(one)]) == [ReportTask("t", result)]
+
+
+async def test_no_result_is_not_taken_for_a_text() -> None:
+    one = agent(ScriptedProvider(['{"result": null}', "No idea."]), result=str)
+    assert await one.decide([], [held(one)]) == [FailTask("t", "the model cannot do it: No idea.", retry=False)]
+
+
+async def test_a_correction_spells_out_the_schema_that_the_server_ignored() -> None:
+    model = ScriptedProvider(["At 1, 2.", '{"x": 1, "y": 2}'])
+    one = agent(model, result=Point)
+    await one.decide([], [held(one)])
+    assert '"required":["x","y"]' in model.asked[1].messages[0].content
+
+
+async def test_the_definitions_of_an_older_schema_stay_at_the_top() -> None:
+    model, definitions = ScriptedProvider(["3"]), {"n": {"type": "integer"}}
+    one = agent(model, result={"$ref": "#/definitions/n", "definitions": definitions})
+    assert await one.decide([], [held(one)]) == [ReportTask("t", 3)]
+    assert (model.asked[0].schema or {})["definitions"] == definitions
+
+
+@pytest.mark.filterwarnings("ignore:Automatically retrieving")  # as an error, it would hide the download
+async def test_the_schema_of_a_task_cannot_make_the_agent_open_a_url(tmp_path: Path) -> None:
+    file = tmp_path / "private.json"
+    file.write_text('{"const": "s3cret"}')
+    one = agent(Model("1", "1"))
+    (failed,) = await one.decide([], [held(one, outputs={"$ref": file.as_uri()})])
+    assert "which is not part of it" in repr(failed)
+    assert "s3cret" not in repr(failed)
+
+
 # -- tasks that are not done
 
 
@@ -215,11 +266,12 @@ async def test_a_model_that_says_nothing_useful_fails_the_task(reply: Any, why: 
     assert model.calls == 2
 
 
-async def test_a_call_that_has_failed_is_not_made_again() -> None:
+@pytest.mark.parametrize("status", ["failed", "refused"])
+async def test_a_call_that_has_failed_is_not_made_again(status: Any) -> None:
     wrong = calls(("multiply", {"a": "six"}))
     one = agent(Model(wrong, wrong, "42"), tools=[multiply])
     (call,) = await one.decide([], [held(one)])
-    one.outcomes = (Outcome(call, "failed", error="a is no number"),)
+    one.outcomes = (Outcome(call, status, error="a is no number"),)
     assert await one.decide([], [held(one)]) == [ReportTask("t", "42")]
     assert one.counts.values["refused:repeated"] == 1
 
@@ -351,3 +403,12 @@ async def test_a_transcript_is_printed_for_people(capsys: pytest.CaptureFixture[
     assert capsys.readouterr().err == (
         'clerk < task t\n  What is 6 times 7?\nclerk > task t\n  multiply({"a":6,"b":7})\n'
     )
+
+
+async def test_a_transcript_has_all_tool_results_and_no_terminal_codes(capsys: pytest.CaptureFixture[str]) -> None:
+    both = calls(("multiply", {"a": 1, "b": 1}), ("multiply", {"a": 1, "b": 2}))
+    one = agent(Model(both, "\x1b[2J"), tools=[multiply], verbose=True)
+    one.name = "clerk"
+    one.outcomes = tuple(Outcome(call, "done", n) for n, call in enumerate(await one.decide([], [held(one)]), 1))
+    await one.decide([], [held(one)])
+    assert capsys.readouterr().err.endswith("clerk < task t\n  1\n  2\nclerk > task t\n  \\u001b[2J\n")

@@ -5,11 +5,13 @@ from __future__ import annotations
 import logging
 import sys
 from collections import Counter
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 from attrs import evolve, field, fields, frozen
 
 from converge.core._budgets import budgets_of, check_budget, inherit_budgets
+from converge.core._task_text import shorten_ids
 from converge.core.agent import Agent
 from converge.core.clock import Clock, SystemClock
 from converge.core.decisions import ClaimTask, Decision, FailTask, InvokeTool, ReleaseTask, ReportTask, SendMessage, SubmitTask
@@ -25,6 +27,7 @@ from converge.extensions.llm._agent.prompt import (
     message_form,
     message_text,
     pending_text,
+    printable,
     task_form,
     task_text,
     to_json,
@@ -414,7 +417,8 @@ class LLMAgent(Agent):
             self._ledger.cancel()
             raise CallFailed("store", "the store cannot take what the call spends", spent=False)
         self.counts.add("requests")
-        self._print(talk, "<", request.messages[-1].content)
+        news = [*takewhile(lambda message: message.role in ("user", "tool"), reversed(request.messages))]
+        self._print(talk, "<", *(message.content for message in reversed(news)))
         used = estimated  # also if this is cancelled
         try:
             reply = await call(self.provider, request, agent_id=self.id, timeout_sec=self._timeout)
@@ -498,7 +502,7 @@ class LLMAgent(Agent):
             if reply.finish == "length" and talk.task is not None:
                 raise Refused("cut_off", "your reply was too long, and was cut off; be brief")
             names = {*offer.tools, *DECISIONS, REPORT}
-            calls = calls_in(reply, message, names, native=self._native)
+            calls = calls_in(reply, message, names, native=self._native, may_be_result=talk.task is not None)
             return await self._take_calls(talk, calls, offer) if calls else self._take_text(talk, reply)
         except Refused as refused:
             if not talk.calls:
@@ -582,24 +586,27 @@ class LLMAgent(Agent):
         """The end of a task by a text: its result, or why there is none."""
         text = reply.text.strip()
         reason = text if reply.finish == "refused" or talk.has_no_result else None
-        if reason is None and text in ("", "[]"):
+        if reason is None and (not text or (text == "[]" and talk.result is None)):
             raise Refused("empty", "your reply was empty; do the task")
         value = json_in(text, whole=talk.result is None)
         reason = _reason_in(value) if reason is None else reason
         if reason is not None:
             return FailTask(task_id, f"the model cannot do it: {reason:.1000}", retry=False)
-        fields = {"task_id": task_id, "result": self._checked_result(talk, value, text)}
+        candidates = (value, text) if _unwrapped(value) is value else (value,)  # the wrapper is no result of type str
+        fields = {"task_id": task_id, "result": self._checked_result(talk, *candidates)}
         return self._allowed(read_decision("ReportTask", fields, self.id), (), self._offer(talk))
 
     def _checked_result(self, talk: Talk, *candidates: Any) -> Any:  # noqa: ANN401  # JSON
         """The first of `candidates` that fits the type of the result; `Refused` says what is wrong with the first."""
         if talk.result is None:
             return candidates[0]
-        is_wrapped = "result" not in talk.result.schema.get("properties", {})
+        values = [_unwrapped(value) for value in candidates]
+        if "result" in talk.result.schema.get("properties", {}):  # what looks like the wrapper may be the result
+            values += candidates
         problem: Exception | None = None
-        for value in candidates:
+        for value in values:
             try:
-                return talk.result.checked(_unwrapped(value) if is_wrapped else value)
+                return talk.result.checked(value)
             except (TypeError, ValueError) as error:
                 problem = problem or error
         if candidates[0] == {"result": None}:
@@ -750,9 +757,9 @@ class LLMAgent(Agent):
     def _print(self, talk: Talk, mark: str, *texts: str) -> None:
         """Show a person what was said, if `verbose`."""
         if self.verbose:
-            about = "message" if talk.task is None else f"task {talk.task.id}"
+            about = "message" if talk.task is None else f"task {shorten_ids(talk.task.id)}"
             text = "\n  ".join(line for text in texts for line in text.splitlines())
-            sys.stderr.write(f"{self.name} {mark} {about}\n  {text}\n")
+            sys.stderr.write(printable(f"{self.name} {mark} {about}\n  {text}\n"))
 
 
 def _unwrapped(value: Any) -> Any:  # noqa: ANN401  # JSON

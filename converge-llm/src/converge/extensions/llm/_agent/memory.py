@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -119,7 +120,7 @@ class Talk:
     calls: dict[str, Call] = field(factory=dict)
     """The calls of the last reply, by id."""
     failed_calls: dict[str, str] = field(factory=dict)
-    """The results of tools that have failed, by what was called."""
+    """The results of tool calls that failed or were refused, by what was called."""
     useless: int = 0
     """Replies in a row that led to nothing."""
     failures: int = 0
@@ -158,7 +159,7 @@ class Talk:
         if not one.waits:
             one.result = result
             one.is_news = isinstance(outcome.decision, InvokeTool) or outcome.status != "done"
-        if outcome.status == "failed" and isinstance(outcome.decision, InvokeTool):
+        if outcome.status in ("failed", "refused") and isinstance(outcome.decision, InvokeTool):
             self.failed_calls[key_of(outcome.decision)] = result
         return True
 
@@ -199,4 +200,4 @@ class Talk:
 
 def key_of(call: InvokeTool) -> str:
     """What tells whether two calls of tools are the same."""
-    return f"{call.tool_name} {sorted(call.params.items(), key=str)}"
+    return f"{call.tool_name} {json.dumps(call.params, sort_keys=True, default=repr)}"

@@ -37,6 +37,7 @@ __all__ = [
     "message_form",
     "message_text",
     "pending_text",
+    "printable",
     "task_form",
     "task_text",
     "to_json",
@@ -127,7 +128,8 @@ def task_form(
         report = ToolSpec(REPORT, "Report the result. This ends the task.", parameters)
         return ReplyForm((*functions, report), schema if insist and takes_schema else None, _CANNOT)
     if takes_schema and result is not None and not functions:
-        return ReplyForm(schema=schema)
+        # some servers ignore a schema, so a correction spells it out
+        return ReplyForm(schema=schema, text=f"Reply with JSON of this schema: {to_json(schema)}" if insist else "")
     if takes_schema and functions:
         calls = [object_of(name={"const": spec.name}, arguments=spec.parameters) for spec in functions]
         ends = object_of(result=result or {"type": "string"}), object_of(cannot={"type": "string"})
@@ -257,12 +259,17 @@ def to_json(value: object, room: int = 2**20) -> str:
         except Exception:  # noqa: BLE001  # the result of a tool may raise anything when it is read
             shown = "(it cannot be shown)"
         text = json.dumps(shown, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
-        line = _UNSEEN.sub(lambda found: json.dumps(found[0])[1:-1], text)
+        line = printable(text)
         if len(line.encode()) <= max(room, 40):
             return line
         if most <= 10:
             return '"(too much to be shown)"'
         most //= 2
+
+
+def printable(text: str) -> str:
+    """`text` with control characters and invisible ones as JSON escapes; tabs and newlines stay."""
+    return _UNSEEN.sub(lambda found: json.dumps(found[0])[1:-1], text)
 
 
 def _cut_text(text: str, room: int) -> str:

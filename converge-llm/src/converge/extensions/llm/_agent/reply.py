@@ -39,18 +39,20 @@ def remembered(reply: Reply, *, native: bool) -> ChatMessage:
     return ChatMessage("assistant", cut, tuple(calls.values()), extra=reply.extra)
 
 
-def calls_in(reply: Reply, message: ChatMessage, names: Collection[str], *, native: bool) -> dict[str, ToolCall]:
+def calls_in(reply: Reply, message: ChatMessage, names: Collection[str], *, native: bool, may_be_result: bool = False) -> dict[str, ToolCall]:
     """The functions that `reply` calls, by their ids in `message`, what is remembered of it; `Refused` if unreadable.
 
     A text can call functions too: `{"name": …, "arguments": {…}}`, which is also what servers hand on when a model
     leaves out its marks, or an array of decisions, `[{"type": …, …}]`. If the model can call functions in the way of
     its vendor (`native`), such a text counts only if it is nothing else, because the model may quote one. Otherwise
-    there may be words around it.
+    there may be words around it. If the text `may_be_result`, an array that names no decision is data.
     """
     if message.tool_calls:
         return {kept.id: call for kept, call in zip(message.tool_calls, reply.tool_calls, strict=False)}
     text = _checked(reply.text)
     found = [calls for value in _values_in(text, whole=native) if (calls := _calls(value, names)) is not None]
+    if may_be_result and found and not any(str(call.name) in names for calls in found for call in calls):
+        return {}
     if len(found) > 1 and not _MARKED_CALL.search(text):
         raise Refused("several", "your reply has several parts that call functions; write one")
     if not found and _BROKEN.match(text) and _decoded(_unwrapped(text)) is _NOTHING:

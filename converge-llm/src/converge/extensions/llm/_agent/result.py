@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
 __all__ = ["ResultType", "any_of", "object_of", "result_schema"]
 
+_DEFINITIONS = frozenset({"$defs", "definitions"})  # the second is the name up to draft 7
+
 
 class ResultType:
     """The type of a result: a class (dataclass, attrs, msgspec, pydantic), any other type hint, or a JSON schema.
@@ -26,21 +28,26 @@ class ResultType:
         self.schema = dict(kind) if isinstance(kind, Mapping) else result_schema(kind)
         if self._type is None:
             import jsonschema  # takes a tenth of a second, and most agents need none
+            import referencing
 
             kind_of_check = jsonschema.validators.validator_for(self.schema, jsonschema.Draft202012Validator)
             try:
                 kind_of_check.check_schema(self.schema)
             except jsonschema.SchemaError as error:
                 raise ValueError(f"the schema of the result is invalid at {error.json_path}: {error.message}") from None
-            self._validator = kind_of_check(self.schema)
+            self._validator = kind_of_check(self.schema, registry=referencing.Registry())  # the default fetches URLs
 
     def checked(self, data: Plain) -> Plain:
         """`data` as it is stored; `TypeError` or `ValueError` says what does not fit, and where."""
         if self._type is not None:
             return self._type.to_plain(self._type.from_plain(data))
         import jsonschema
+        from referencing.exceptions import Unresolvable
 
-        error = jsonschema.exceptions.best_match(self._validator.iter_errors(data))
+        try:
+            error = jsonschema.exceptions.best_match(self._validator.iter_errors(data))
+        except Unresolvable as missing:
+            raise ValueError(f"the schema refers to {missing.ref!r}, which is not part of it") from None
         if error is not None:
             raise ValueError(f"{error.message:.300} - at `{error.json_path}`")
         return data
@@ -84,9 +91,10 @@ def _without_definitions(schemas: Iterable[dict[str, Any]]) -> tuple[list[dict[s
     parts: list[dict[str, Any]] = []
     definitions: dict[str, Any] = {}
     for schema in schemas:
-        definitions |= schema.get("$defs", {})
-        parts.append({key: value for key, value in schema.items() if key != "$defs"})
-    return parts, {"$defs": definitions} if definitions else {}
+        for key in schema.keys() & _DEFINITIONS:
+            definitions[key] = definitions.get(key, {}) | schema[key]
+        parts.append({key: value for key, value in schema.items() if key not in _DEFINITIONS})
+    return parts, definitions
 
 
 def _mentions(value: object, reference: str) -> bool:
