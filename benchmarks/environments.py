@@ -10,10 +10,10 @@ import venv
 from contextlib import suppress
 from pathlib import Path
 
-__all__ = ["environment", "run_peer"]
+__all__ = ["environment", "last_line_of", "run_peer"]
 
 ROOT = Path(__file__).parents[1]
-ALSO_NEEDED = {"spade": ("greenlet",)}  # which it does not say
+ALSO_NEEDED = {"spade": ("greenlet",), "pydantic-ai-slim": ("pydantic-ai-slim[openai]",)}
 
 
 def environment(peer: str) -> Path | None:
@@ -33,6 +33,11 @@ def environment(peer: str) -> Path | None:
 
 def run_peer(python: Path, script: str, *arguments: str) -> float:
     """Microseconds an operation, as the peer's script prints in its last line. `ValueError` when it prints none."""
+    return float(last_line_of(python, script, *arguments))
+
+
+def last_line_of(python: Path, script: str, *arguments: str, timeout: float = 120) -> str:
+    """The last line that a peer's script prints. `ValueError` when it prints none."""
     command = [str(python), str(ROOT / "benchmarks" / "peers" / script), *arguments]
     with (
         tempfile.TemporaryDirectory(prefix="converge-peer-", ignore_cleanup_errors=True) as folder,  # some write files
@@ -41,10 +46,10 @@ def run_peer(python: Path, script: str, *arguments: str) -> float:
         ) as process,
     ):
         try:
-            printed, errors = process.communicate(timeout=120)
+            printed, errors = process.communicate(timeout=timeout)
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)  # some leave processes behind
     if not printed.strip():
         raise ValueError(f"it has printed nothing: {errors[-150:]}")
-    return float(printed.splitlines()[-1])
+    return printed.splitlines()[-1]

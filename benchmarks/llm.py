@@ -1,8 +1,13 @@
-"""What a decision with one tool call costs, when the model answers at once.
+"""What an agent costs: calls and tokens for ten small jobs, and time for a decision with one tool call.
 
-    python benchmarks/llm.py [--rounds 5] [--runs 300]
+    python benchmarks/llm.py [--only jobs|time] [--rounds 5] [--runs 300] [--url URL --model NAME]
 
-A run is: a user's message → the model calls the tool `multiply` → its result goes back → the model answers. Ours is
+Jobs: each library does the jobs of `_llm_jobs.py` through its own OpenAI client, against a perfect scripted model. The
+bar is no more calls and tokens per finished job than the best of the others. With `--url`, a real model on a local
+server does the jobs, and there is no bar.
+
+Time, with a model that answers at once. A run is:
+a user's message → the model calls the tool `multiply` → its result goes back → the model answers. Ours is
 `LLMAgent`, twice: with nothing but the executor that calls its tool, which is what the others do; and in an
 `AgentRuntime`, which besides carries a message in and the answer out, signed. The others are pydantic-ai and
 openai-agents on models of their own kind that answer at once, each in an environment of its own under `.bench`. Each
@@ -16,19 +21,24 @@ from __future__ import annotations
 import argparse
 import asyncio
 import itertools
+import json
 import subprocess
 import sys
 import time
+from functools import partial
 from typing import TYPE_CHECKING
 
-from environments import environment, run_peer
+from _llm_jobs import JOBS, MAX_CALLS, MAX_OUTPUT_TOKENS, Job, metered, score
+from environments import environment, last_line_of, run_peer
 from figures import Figure, compare, header, report, summary
 
+from converge.coordination.task_manager import TaskManager
+from converge.core.task import Task
 from converge.core.decisions import SendMessage
 from converge.core.identity import Identity
 from converge.core.message import Message
 from converge.core.tools import ToolRegistry, tool
-from converge.extensions.llm import Budget, LLMAgent, MemoryWindow, Reply, ScriptedProvider, ToolCall
+from converge.extensions.llm import Budget, LLMAgent, MemoryWindow, OpenAIProvider, Reply, ScriptedProvider, ToolCall
 from converge.network.network import AgentNetwork
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry
 from converge.runtime.executor import StandardExecutor
@@ -41,6 +51,11 @@ if TYPE_CHECKING:
     from converge.extensions.llm.chat import ChatMessage
 
 PEERS = {"pydantic-ai-slim": "pydantic_ai_decisions.py", "openai-agents": "openai_agents_decisions.py"}
+JOB_PEERS = {
+    "pydantic-ai": ("pydantic-ai-slim", "pydantic_ai_jobs.py"),
+    "pydantic-ai, native output": ("pydantic-ai-slim", "pydantic_ai_jobs.py", "native"),
+    "openai-agents": ("openai-agents", "openai_agents_jobs.py"),
+}
 CLOCKS = {"wall": time.perf_counter, "CPU": time.process_time}
 
 
@@ -147,13 +162,92 @@ def figures(rounds: int, runs: int) -> Iterator[Figure]:
             print(f"SKIPPED {peer}: {str(error)[:200]}", flush=True)
 
 
+async def do_job(job: Job, url: str, model: str, *, native_calls: bool) -> object:
+    """The result of a job, or the model's reason for declining it. Raises if it ends in any other way."""
+    provider = OpenAIProvider("none", model, base_url=url)
+    worker = LLMAgent(
+        Identity.generate(),
+        provider,
+        job.system,
+        tools=[tool(function) for function in job.tools],
+        result=job.result,
+        budget=Budget(calls_in_a_row=MAX_CALLS),
+        temperature=0.0,
+        max_output_tokens=MAX_OUTPUT_TOKENS,
+        native_calls=native_calls,
+    )
+    tasks = TaskManager()
+    try:
+        if not job.fields:
+            message = Message(recipient=worker.id, payload={"text": job.objective}).sign(Identity.generate())
+            (answer,) = await worker.decide([message], [])
+            assert isinstance(answer, SendMessage), answer
+            return answer.message.payload
+        async with AgentRuntime(worker, LocalTransport(worker.id, LocalTransportRegistry()), task_manager=tasks):
+            task = await tasks.wait_async(tasks.submit(Task(objective=job.objective, inputs=job.inputs)), 300)
+    finally:
+        await provider.aclose()
+    if task.error is not None and not task.error.startswith("the model cannot do it"):
+        raise RuntimeError(task.error)
+    return task.error or task.result
+
+
+def our_jobs(model: str, url: str, *, native_calls: bool = True) -> dict[str, list[str]]:
+    return score(lambda job: asyncio.run(do_job(job, url, model, native_calls=native_calls)))
+
+
+def their_jobs(python: Path, script: str, arguments: list[str], url: str) -> dict[str, list[str]]:
+    return dict(json.loads(last_line_of(python, script, url, *arguments, timeout=900)))
+
+
+def job_costs(name: str, do_jobs: Callable[[str], dict[str, list[str]]], real_url: str | None) -> dict[str, float]:
+    """Print a library's totals, and return its costs per finished job."""
+    with metered(real_url) as meter:
+        names = do_jobs(meter.url)
+    wrong = ", ".join(job.name for job in JOBS if job.name not in names["right"])
+    totals = len(names["finished"]), len(names["right"]), meter.calls, meter.prompt_tokens, meter.schema_tokens
+    print(f"{name:32}{''.join(f'{total:9}' for total in totals)}  {wrong}", flush=True)
+    if real_url is None and wrong:
+        raise SystemExit(f"{name} fails with a perfect model: {wrong}")
+    costs = {"calls": meter.calls, "prompt tokens, schemas included,": meter.prompt_tokens + meter.schema_tokens}
+    return {what: total / max(len(names["finished"]), 1) for what, total in costs.items()}
+
+
+def job_figures(real_url: str | None, model: str) -> list[Figure]:
+    print(f"{'ten jobs':32} finished    right    calls   prompt   schema  wrong")
+    ours = job_costs("converge", partial(our_jobs, model), real_url)
+    job_costs("converge, native_calls=False", partial(our_jobs, model, native_calls=False), real_url)
+    others = []
+    for name, (peer, script, *options) in JOB_PEERS.items():
+        if (python := environment(peer)) is None:
+            print(f"SKIPPED {name}: it cannot be installed here", flush=True)
+        else:
+            others.append(job_costs(name, partial(their_jobs, python, script, [model, *options]), real_url))
+    best = {what: min(costs[what] for costs in others) for what in ours if others}
+    bar = 1.0 if real_url is None else None
+    return [
+        Figure(f"{what} per job / best peer", ours[what], theirs, ours[what] / theirs, bar, at_most=True)
+        for what, theirs in best.items()
+    ]
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--runs", type=int, default=300)
+    parser.add_argument("--only", choices=["jobs", "time"])
+    parser.add_argument("--url", help="a local server with a real model, such as http://127.0.0.1:8080/v1")
+    parser.add_argument("--model", default="local")
     arguments = parser.parse_args()
-    print(header("µs"))
-    return summary("llm", report(figures(arguments.rounds, arguments.runs)))
+    shown: list[Figure] = []
+    if arguments.only != "time":
+        costs = job_figures(arguments.url, arguments.model)
+        print(header(""))
+        shown += report(costs)
+    if arguments.only != "jobs":
+        print(header("µs"))
+        shown += report(figures(arguments.rounds, arguments.runs))
+    return summary("llm", shown)
 
 
 if __name__ == "__main__":
