@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 POOL = "desk"
 ROUNDS = 2
 MAX_QUESTIONS = 4
+MAX_REQUESTS = 60  # for the whole job, by all three agents
 T = TypeVar("T")
 
 
@@ -157,6 +158,7 @@ class Editor(Agent):
             required_capabilities=[capability],
             constraints={"max_retries": 1},
         )
+        task.spend_from(Task(id=self._job, constraints={"budget": {"requests": MAX_REQUESTS}}))
         await self.context.run(self.context.tasks.submit, task)
         (task,) = await self.context.wait_for_tasks([task.id])
         if task.error is not None:
