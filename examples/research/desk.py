@@ -96,7 +96,7 @@ class Researcher(LLMAgent):
 
 
 class Editor(Agent):
-    """Knows no answer; knows what a good one looks like."""
+    """Hands out the tasks, checks the citations and publishes the answer."""
 
     converge_options = EditorOptions
 
@@ -135,7 +135,7 @@ class Editor(Agent):
         return f"no answer: {objection}"
 
     async def _round(self, number: int, findings: list[dict[str, Any]], objection: str) -> str:
-        """What is to be said against the answer of this round; nothing when it is published."""
+        """The objection to this round's answer; empty if the answer was published."""
         draft = await self._do(f"write-{number}", "plan", _WRITING, Draft, findings=findings, objection=objection)
         problems = [problem for one in draft.citations if (problem := self._library.problem(one))]
         if problems or not draft.citations:

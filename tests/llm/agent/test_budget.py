@@ -60,7 +60,7 @@ async def test_it_says_once_that_it_stops_and_counts_each_time(
         for _ in range(4):
             await ask(one)
     assert [record.getMessage() for record in caplog.records] == [
-        f"{one.name} does not ask its model: the budget of requests is used up"
+        f"{one.name} has stopped calling its model: the budget of requests is used up"
     ]
     assert metrics.snapshot()["counters"]['converge_llm_budget_stops_total{budget="requests"}'] == 3
 
@@ -163,7 +163,7 @@ async def test_a_model_that_goes_on_calling_is_stopped_until_something_new_comes
         ({"tokens": True}, "tokens is True"),
         ({"money": float("nan")}, "money is nan"),
         ({"requests_per_minute": -1}, "requests_per_minute is -1"),
-        ({"money": 1.0}, "nothing would cost any"),
+        ({"money": 1.0}, "every call would be free"),
         ({"input_price": float("inf")}, "input_price is inf"),
     ],
 )

@@ -490,12 +490,12 @@ def test_options_out_of_bounds_are_refused(options: dict[str, Any], complaint: s
 
 
 def test_what_is_no_provider_is_refused() -> None:
-    with pytest.raises(TypeError, match="is no provider"):
+    with pytest.raises(TypeError, match="is not a provider"):
         agent(object())
 
 
 def test_unknown_decisions_are_refused() -> None:
-    with pytest.raises(ValueError, match="Fly: no decision a model can make"):
+    with pytest.raises(ValueError, match="Fly: not a decision that a model can make"):
         DecisionRules(["Fly"])
     with pytest.raises(TypeError, match="a list of names"):
         DecisionRules("JoinPool")

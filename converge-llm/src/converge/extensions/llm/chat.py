@@ -96,7 +96,7 @@ class ChatProvider(Protocol):
     Both methods raise `ProviderError`, have a time limit of their own, stop at once when they are cancelled, and work
     on several event loops. A provider that keeps connections also has `aclose()`.
 
-    One that can be told the form of its replies has `takes_schema = True`, and a keyword argument `schema` of both
+    One that supports structured output has `takes_schema = True`, and a keyword argument `schema` of both
     methods: a JSON schema of an object, which the text of the reply then follows unless the model calls a tool. Others
     are never passed `schema`.
     """

@@ -121,7 +121,7 @@ class LLMAgent(Agent):
     It claims the tasks that fit its pools and capabilities, one at a time, and asks the model to do them: the request
     is the objective of the task, its inputs as data, and the agent's tools. The model ends the task by its result, or
     by saying why it cannot do it. `result` is the type of the results (a class, any type hint, or a JSON schema); a
-    task can bring a JSON schema of its own in `outputs`. A reply that is of no use is corrected at most `corrections`
+    task can bring a JSON schema of its own in `outputs`. An unusable reply is corrected at most `corrections`
     times, and then the task fails with the reason. Other decisions are offered to the model if `rules` list them.
 
     `provider` is any object with `chat(messages) -> str`, or with `complete`, for the vendor's function calling;
@@ -145,7 +145,7 @@ class LLMAgent(Agent):
         system_prompt: str | None = None,
         *,
         tools: Sequence[Tool] = (),
-        result: Any = None,  # noqa: ANN401  # a type hint is no class
+        result: Any = None,  # noqa: ANN401  # a type hint need not be a class
         rules: DecisionRules | None = None,
         budget: Budget | None = None,
         memory: MemoryWindow | None = None,
@@ -222,13 +222,13 @@ class LLMAgent(Agent):
         return any(decision is asked for asked in self._to_ask)
 
     def on_start(self) -> None:
-        """Raise what the provider is known to lack, such as a key."""
+        """Raise if the provider is not ready, for example without a key."""
         check_ready(self.provider)
 
     # -- deciding
 
     async def decide(self, messages: list[Message], tasks: list[Task]) -> Sequence[Decision]:
-        """Go on with the tasks that the agent holds, answer `messages`, and claim the next task."""
+        """Continue the tasks that the agent holds, answer `messages`, and claim the next task."""
         try:
             return await self._decide(messages, tasks)
         except Exception as error:  # noqa: BLE001  # no input may stop the agent
@@ -272,7 +272,7 @@ class LLMAgent(Agent):
             self._decisions += self._claim(pending)
 
     def _take_outcomes(self) -> None:
-        """Note what came of the model's calls."""
+        """Record the outcomes of the model's calls."""
         talks = (*self._work.values(), *self._mail)
         room = self._room // (2 * max(len(self.outcomes), 1))
         for outcome in self.outcomes:
@@ -333,13 +333,13 @@ class LLMAgent(Agent):
         return []
 
     def _is_from_outside(self, task: Task) -> bool:
-        """Whether it is not the agent itself that goes on and on."""
+        """Whether somebody else submitted the task."""
         return task.submitted_by != self.id
 
     # -- one turn of the model
 
     async def _turn(self, talk: Talk) -> list[Decision]:
-        """What the model decides next; it is told why a reply is of no use, and asked again."""
+        """What the model decides next; it is told why a reply is unusable, and asked again."""
         while not self._must_wait():
             talk.take_results()
             try:
@@ -363,7 +363,7 @@ class LLMAgent(Agent):
                 self.counts.add("bad_replies", reason=refused.reason)
                 talk.useless += 1
                 if talk.useless > self._corrections:
-                    return self._give_up(talk, f"the replies of the model were of no use: {refused}")
+                    return self._give_up(talk, f"the model gave no usable reply: {refused}")
                 continue
             talk.useless = 0
             self.counts.add("decisions", len(decisions))
@@ -415,7 +415,7 @@ class LLMAgent(Agent):
         self._ledger.begin(Usage(estimated.input_tokens, request.max_output_tokens or 0))
         if self._ledger.budget.has_totals and not await self._save():  # or a restart would forget this call
             self._ledger.cancel()
-            raise CallFailed("store", "the store cannot take what the call spends", spent=False)
+            raise CallFailed("store", "the agent's spending could not be stored", spent=False)
         self.counts.add("requests")
         news = [*takewhile(lambda message: message.role in ("user", "tool"), reversed(request.messages))]
         self._print(talk, "<", *(message.content for message in reversed(news)))
@@ -570,7 +570,7 @@ class LLMAgent(Agent):
         return fields
 
     def _take_text(self, talk: Talk, reply: Reply) -> list[Decision]:
-        """What a text decides: it is the result of the task, or the answer to a message."""
+        """Take a text reply as the result of the task, or the answer to a message."""
         decisions: list[Decision] = []
         if talk.task is not None:
             decisions = [self._ending(talk, talk.task.id, reply)]
@@ -583,7 +583,7 @@ class LLMAgent(Agent):
         return decisions
 
     def _ending(self, talk: Talk, task_id: str, reply: Reply) -> Decision:
-        """The end of a task by a text: its result, or why there is none."""
+        """The decision that ends a task after a text reply: a report, or a failure with the reason."""
         text = reply.text.strip()
         reason = text if reply.finish == "refused" or talk.has_no_result else None
         if reason is None and (not text or (text == "[]" and talk.result is None)):
@@ -592,7 +592,7 @@ class LLMAgent(Agent):
         reason = _reason_in(value) if reason is None else reason
         if reason is not None:
             return FailTask(task_id, f"the model cannot do it: {reason:.1000}", retry=False)
-        candidates = (value, text) if _unwrapped(value) is value else (value,)  # the wrapper is no result of type str
+        candidates = (value, text) if _unwrapped(value) is value else (value,)  # the wrapper must not pass for a str
         fields = {"task_id": task_id, "result": self._checked_result(talk, *candidates)}
         return self._allowed(read_decision("ReportTask", fields, self.id), (), self._offer(talk))
 
@@ -639,7 +639,7 @@ class LLMAgent(Agent):
         exhausted = self._ledger.exhausted()
         if exhausted is not None:
             if self.exhausted is None or self.exhausted.budget != exhausted.budget:
-                _log.warning("%s does not ask its model: %s", self.name, exhausted)
+                _log.warning("%s has stopped calling its model: %s", self.name, exhausted)
             self.counts.add("budget_stops", budget=exhausted.budget.replace(" ", "_"))
             if exhausted.again_in_sec is not None:
                 self._call_again(exhausted.again_in_sec)
@@ -671,7 +671,7 @@ class LLMAgent(Agent):
         pause = min(2.0 ** min(self._failures - 1, 10), _MAX_PAUSE_SEC)
         pause = max(pause, min(failed.retry_after or 0.0, _MAX_RETRY_AFTER_SEC))
         self._not_before = self._clock.monotonic() + pause
-        _log.warning("%s: the call of the model failed, next try in %.0f s: %s", self.name, pause, failed)
+        _log.warning("%s: the model call failed, retrying in %.0f s: %s", self.name, pause, failed)
         return talk.failures >= _MAX_FAILURES and not (failed.is_transient and talk.task is None)
 
     def _give_up(self, talk: Talk, why: str, *, for_now: bool = False, retry: bool = True) -> list[Decision]:
@@ -679,13 +679,13 @@ class LLMAgent(Agent):
         talk.has_ended = True
         if talk.task is None:
             self.counts.add("messages_given_up")
-            _log.error("%s gives up a message: %s", self.name, why)
+            _log.error("%s gives up on a message: %s", self.name, why)
             return []
         if for_now:
             _log.warning("%s puts task %s back: %s", self.name, talk.task.id, why)
             return [ReleaseTask(talk.task.id)]
         self.counts.add("tasks_given_up")
-        _log.warning("%s gives up task %s: %s", self.name, talk.task.id, why)
+        _log.warning("%s gives up on task %s: %s", self.name, talk.task.id, why)
         return [FailTask(talk.task.id, why, retry=retry)]
 
     # -- what is spent and remembered
@@ -713,7 +713,7 @@ class LLMAgent(Agent):
         except Exception:  # noqa: BLE001  # a store may raise anything; it is asked again
             self._not_before = self._clock.monotonic() + _STORE_PAUSE_SEC
             self._call_again(_STORE_PAUSE_SEC)
-            _log.exception("%s: what it has spent cannot be read; it does not ask its model before", self.name)
+            _log.exception("%s: could not read its spending; no model calls until it can", self.name)
             return False
         if stored is not None and self._loaded_from is None:
             self._restore(stored)
@@ -731,7 +731,7 @@ class LLMAgent(Agent):
             self._ledger.restore(record.get("spent"))
         except ValueError:
             self.counts.add("memory_lost")
-            _log.exception("%s: what it has spent, in %r, is damaged", self.name, self._key)
+            _log.exception("%s: its spending record in %r is damaged", self.name, self._key)
 
     async def _save(self) -> bool:
         """Store what was said and spent; False if that failed."""
@@ -743,7 +743,7 @@ class LLMAgent(Agent):
             await context.run(context.store.put, self._key, record)
         except Exception:  # noqa: BLE001  # only a restart would miss the record
             self.counts.add("memory_failures")
-            _log.exception("%s: what was said and spent cannot be stored", self.name)
+            _log.exception("%s: could not store its memory and spending", self.name)
             return False
         return True
 

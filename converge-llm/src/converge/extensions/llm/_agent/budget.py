@@ -59,7 +59,7 @@ class Budget:
 
     def __attrs_post_init__(self) -> None:
         if self.money is not None and not self.has_prices:
-            raise ValueError("money is limited, but input_price and output_price are not given: nothing would cost any")
+            raise ValueError("money is limited, but input_price and output_price are not set, so every call would be free")
 
     def cost(self, usage: Usage) -> float:
         """What `usage` costs at these prices."""
@@ -107,11 +107,11 @@ class Spent:
         """The opposite of `to_plain`; `ValueError` for any other data."""
         for name, value in data.items():
             if not _is_number(value) or (isinstance(value, float) and name not in ("since", "money")):
-                raise ValueError(f"this is no record of what was spent: {name} is {value!r}")
+                raise ValueError(f"invalid spending record: {name} is {value!r}")
         try:
             return cls(**data)
         except TypeError as error:
-            raise ValueError(f"this is no record of what was spent: {error}") from None
+            raise ValueError(f"invalid spending record: {error}") from None
 
 
 class Ledger:
@@ -127,10 +127,10 @@ class Ledger:
         self._expected = Usage()  # of the call that runs
 
     def restore(self, record: object) -> None:
-        """Go on with what `Spent.to_plain` gave; `ValueError` for any other data, which stops a budget with totals."""
+        """Resume from a `Spent.to_plain` record; `ValueError` for any other data, which stops a budget with totals."""
         self._is_unknown = True
         if not isinstance(record, dict):
-            raise ValueError("this is no record of what was spent")
+            raise ValueError("invalid spending record")
         self.spent = Spent.from_plain(record)
         self._is_unknown = False
 

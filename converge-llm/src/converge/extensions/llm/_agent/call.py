@@ -96,7 +96,7 @@ async def call(provider: ChatProvider, request: Request, *, agent_id: str, timeo
 
 
 async def _call_with_timeout(provider: ChatProvider, request: Request, seconds: float) -> object:
-    with call_clock() as clock:  # which stands still while the call waits for its turn at the server
+    with call_clock() as clock:  # paused while the call waits for its turn at the server
         task = asyncio.create_task(_reply_or_failure(provider, request), name="converge-llm-call")
     try:
         while not task.done() and (left := seconds - clock.seconds) > 0:

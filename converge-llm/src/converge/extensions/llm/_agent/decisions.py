@@ -363,7 +363,7 @@ def _decision_names(value: object) -> frozenset[str] | None:
     names = _names(value)
     unknown = sorted(name for name in names or () if name not in DECISIONS)
     if unknown:
-        raise ValueError(f"{', '.join(unknown)}: no decision a model can make; choose from {', '.join(DECISIONS)}")
+        raise ValueError(f"{', '.join(unknown)}: not a decision that a model can make; choose from {', '.join(DECISIONS)}")
     return names
 
 
@@ -420,7 +420,7 @@ class DecisionRules:
             raise Refused("unknown_recipient", f"{decision.delegatee_id!r:.80} is not the id of a known agent")
         elif isinstance(decision, InvokeTool) and decision.tool_name not in tools:
             known = ", ".join(sorted(tools)[:20]) or "none"
-            raise Refused("unknown_tool", f"there is no tool {decision.tool_name!r:.80}; there is {known}")
+            raise Refused("unknown_tool", f"there is no tool {decision.tool_name!r:.80}; available tools: {known}")
         return self._judge(decision)
 
     def _check_message(self, message: Message, peers: Collection[str]) -> None:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Call", "Memory", "MemoryWindow", "Talk", "key_of"]
 
-_UNKNOWN: Final = '"the result was lost; look before you repeat this"'
+_UNKNOWN: Final = '"the result was lost; check whether the call took effect before you repeat it"'
 
 
 @frozen(kw_only=True)
@@ -82,7 +82,7 @@ class Memory:
         try:
             pairs = msgspec.convert(data, list[tuple[str, str]])
         except msgspec.ValidationError as error:
-            raise ValueError(f"this is no memory of a conversation: {error}") from None
+            raise ValueError(f"invalid conversation memory: {error}") from None
         self._pairs = pairs
         self._pairs = self._last(self.window.bytes)
 
@@ -150,7 +150,7 @@ class Talk:
         return not self.has_ended and any(one.result is None and not one.waits for one in self.calls.values())
 
     def take_outcome(self, outcome: Outcome, result: str) -> bool:
-        """Note what came of a call, and what the model is told of it; False if it is no call of the last reply."""
+        """Record a call's outcome and the result for the model; False if the last reply made no such call."""
         calls = (one for one in self.calls.values() if one.result is None and one.decision == outcome.decision)
         one = next(calls, None)
         if one is None:
@@ -199,5 +199,5 @@ class Talk:
 
 
 def key_of(call: InvokeTool) -> str:
-    """What tells whether two calls of tools are the same."""
+    """A key that is equal for identical tool calls."""
     return f"{call.tool_name} {json.dumps(call.params, sort_keys=True, default=repr)}"

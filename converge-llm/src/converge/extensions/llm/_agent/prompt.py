@@ -1,6 +1,6 @@
 """What a model is shown: the functions that it can call, and what others wrote, as data.
 
-Data is one line of JSON. JSON has no line break inside a line, so whatever stands in it cannot end the line and pass
+Data is one line of JSON. JSON has no line break inside a line, so whatever it contains cannot end the line and pass
 for something else.
 """
 
@@ -174,7 +174,7 @@ def _tool_spec(tool: Tool, taken: Collection[str]) -> ToolSpec:
 
 
 def _without_texts(schema: Any) -> Any:  # noqa: ANN401  # JSON
-    """`schema` without what only explains it."""
+    """`schema` without descriptions, titles and examples."""
     if isinstance(schema, list):
         return [_without_texts(item) for item in schema]
     if not isinstance(schema, dict):
@@ -214,7 +214,7 @@ def task_text(task: Task, room: int) -> str:
 
 
 def message_text(message: Message, room: int, *, with_sender: bool) -> str:
-    """A message in at most `room` bytes: a mere text as it is, everything else as data."""
+    """A message in at most `room` bytes: plain text as it is, everything else as data."""
     if not with_sender and message.payload.keys() == {"text"} and isinstance(message.payload["text"], str):
         return _cut_text(message.payload["text"], room)
     if not with_sender:

@@ -23,7 +23,7 @@ class ResultType:
     Raises `TypeError` for a type whose values cannot be stored, and `ValueError` for an invalid schema.
     """
 
-    def __init__(self, kind: Any) -> None:  # noqa: ANN401  # a type hint is no class
+    def __init__(self, kind: Any) -> None:  # noqa: ANN401  # a type hint need not be a class
         self._type = None if isinstance(kind, Mapping) else ValueType(kind)
         self.schema = dict(kind) if isinstance(kind, Mapping) else result_schema(kind)
         if self._type is None:
@@ -53,7 +53,7 @@ class ResultType:
         return data
 
 
-def result_schema(kind: Any) -> dict[str, Any]:  # noqa: ANN401  # a type hint is no class
+def result_schema(kind: Any) -> dict[str, Any]:  # noqa: ANN401  # a type hint need not be a class
     """The JSON schema (draft 2020-12) of a type, for `Task(outputs=…)`; objects have exactly the fields of the type."""
     import msgspec
 

@@ -56,7 +56,7 @@ class Request:
 
 
 def takes_schema(provider: object) -> bool:
-    """Whether `provider` can be told the form of its replies (`ChatProvider`)."""
+    """Whether `provider` supports structured output (`ChatProvider`)."""
     return getattr(provider, "takes_schema", False) is True
 
 
@@ -109,11 +109,11 @@ def as_chat_provider(provider: object) -> ChatProvider:
         return cast("ChatProvider", provider)
     if callable(getattr(provider, "chat", None)):
         return _Threaded(cast("LLMProvider", provider))
-    raise TypeError(f"{type(provider).__name__} is no provider: it has neither chat(messages) nor complete(messages)")
+    raise TypeError(f"{type(provider).__name__} is not a provider: it has neither chat(messages) nor complete(messages)")
 
 
 def check_ready(provider: object) -> None:
-    """Raise what `provider` is known to lack, such as `KeyMissing`, without a request.
+    """Raise an error such as `KeyMissing` if `provider` is not ready. Makes no request.
 
     Providers that have no method `check_ready()` pass.
     """

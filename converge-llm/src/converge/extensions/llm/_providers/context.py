@@ -1,4 +1,4 @@
-"""Conversations that are too long for a model, made shorter."""
+"""Shortens conversations that are too long for a model."""
 
 from __future__ import annotations
 

@@ -99,14 +99,14 @@ class RecordingProvider(Provider):
 
     @property
     def takes_schema(self) -> bool:
-        """Whether the provider can be told the form of its replies; in a replay, as it was recorded."""
+        """Whether the provider supports structured output; in a replay, as it was recorded."""
         return self._header.get("takes_schema") is True if self.provider is None else takes_schema(self.provider)
 
     def __repr__(self) -> str:
         return f"RecordingProvider({self.provider!r}, {str(self.path)!r}, mode={self.mode!r})"
 
     def check_ready(self) -> None:
-        """Raise what the provider is known to lack. A replay is always ready."""
+        """Raise if the provider is not ready. A replay is always ready."""
         if not self.replaying:
             check_ready(self.provider)
 
@@ -247,7 +247,7 @@ def _load(path: Path) -> tuple[dict[str, Any], list[_Entry]]:
         raise FileNotFoundError(f"there is no recording at {path}; make it with mode='record'") from None
     head = _decoded(path, 1, lines[0]) if lines else {}
     if _VERSION_KEY not in head:
-        raise ValueError(f"{path} is no recording of replies")
+        raise ValueError(f"{path} is not a recording of replies")
     if head[_VERSION_KEY] != _VERSION:
         raise ValueError(
             f"{path} has version {head[_VERSION_KEY]!r} of the format, this release reads {_VERSION}; record it again"

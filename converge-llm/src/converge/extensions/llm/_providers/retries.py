@@ -99,14 +99,14 @@ class RetryingProvider(Provider):
 
     @property
     def takes_schema(self) -> bool:
-        """Whether the provider can be told the form of its replies."""
+        """Whether the provider supports structured output."""
         return takes_schema(self.provider)
 
     def __repr__(self) -> str:
         return f"RetryingProvider({self.provider!r}, attempts={self.attempts})"
 
     def check_ready(self) -> None:
-        """Raise what the provider is known to lack."""
+        """Raise if the provider is not ready."""
         check_ready(self.provider)
 
     def to_options(self) -> dict[str, object]:
@@ -216,7 +216,7 @@ class FallbackProvider(Provider):
 
     @property
     def takes_schema(self) -> bool:
-        """Whether every provider can be told the form of its replies."""
+        """Whether every provider supports structured output."""
         return all(map(takes_schema, self.providers))
 
     def __repr__(self) -> str:

@@ -1,4 +1,4 @@
-"""Turns at a server that can do only so many calls at once, and the time that a call takes without its wait."""
+"""Limits concurrent calls to a server, and times each call without its wait in the queue."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _clock: ContextVar[CallClock | None] = ContextVar("converge_llm_call_clock", def
 
 
 class CallClock:
-    """How long a call has taken. It stands still while the call waits for its turn."""
+    """How long a call has taken. It is paused while the call waits for its turn."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock, self._started = clock, clock()
@@ -38,11 +38,11 @@ class CallClock:
         return (self._clock() if since is None else since) - self._started - self._waited
 
     def stop(self) -> None:
-        """Stand still."""
+        """Pause the clock."""
         self._waiting_since = self._clock()
 
     def go_on(self) -> None:
-        """Run again."""
+        """Resume the clock."""
         if self._waiting_since is not None:
             self._waited, self._waiting_since = self._waited + self._clock() - self._waiting_since, None
 
