@@ -33,10 +33,10 @@ from environments import environment, last_line_of, run_peer
 from figures import Figure, compare, header, report, summary
 
 from converge.coordination.task_manager import TaskManager
-from converge.core.task import Task
 from converge.core.decisions import SendMessage
 from converge.core.identity import Identity
 from converge.core.message import Message
+from converge.core.task import Task
 from converge.core.tools import ToolRegistry, tool
 from converge.extensions.llm import Budget, LLMAgent, MemoryWindow, OpenAIProvider, Reply, ScriptedProvider, ToolCall
 from converge.network.network import AgentNetwork

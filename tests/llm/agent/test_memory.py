@@ -79,7 +79,7 @@ def test_the_window_forgets_the_oldest() -> None:
 
 @pytest.mark.parametrize("data", [None, 1, "x", {}, [1], [["a"]], [["a", "b", "c"]], [["a", 1]]], ids=range(8))
 def test_what_is_no_memory_is_refused(data: Any) -> None:
-    with pytest.raises(ValueError, match="this is no memory"):
+    with pytest.raises(ValueError, match="invalid conversation memory"):
         Memory().restore(data)
 
 

@@ -30,7 +30,17 @@ if TYPE_CHECKING:
     from converge.core.task import Task
     from converge.runtime.context import AgentContext
 
-__all__ = ["BackgroundAgent", "GiveUp", "Retry", "Worker", "awaiting", "current_agent", "current_task", "details_of", "reason_of"]
+__all__ = [
+    "BackgroundAgent",
+    "GiveUp",
+    "Retry",
+    "Worker",
+    "awaiting",
+    "current_agent",
+    "current_task",
+    "details_of",
+    "reason_of",
+]
 
 current_agent: ContextVar[Agent | None] = ContextVar("converge_current_agent", default=None)
 """The agent whose job this is: what a job submits and asks is in the name of its agent."""

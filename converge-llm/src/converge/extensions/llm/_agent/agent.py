@@ -14,7 +14,16 @@ from converge.core._budgets import budgets_of, check_budget, inherit_budgets
 from converge.core._task_text import shorten_ids
 from converge.core.agent import Agent
 from converge.core.clock import Clock, SystemClock
-from converge.core.decisions import ClaimTask, Decision, FailTask, InvokeTool, ReleaseTask, ReportTask, SendMessage, SubmitTask
+from converge.core.decisions import (
+    ClaimTask,
+    Decision,
+    FailTask,
+    InvokeTool,
+    ReleaseTask,
+    ReportTask,
+    SendMessage,
+    SubmitTask,
+)
 from converge.extensions.llm._agent.budget import CALLS_IN_A_ROW, Budget, Exhausted, Ledger, Spent
 from converge.extensions.llm._agent.call import CallFailed, call, estimated_usage
 from converge.extensions.llm._agent.decisions import DECISIONS, MAX_DECISIONS, DecisionRules, Refused, read_decision

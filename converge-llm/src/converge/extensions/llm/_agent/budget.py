@@ -59,7 +59,9 @@ class Budget:
 
     def __attrs_post_init__(self) -> None:
         if self.money is not None and not self.has_prices:
-            raise ValueError("money is limited, but input_price and output_price are not set, so every call would be free")
+            raise ValueError(
+                "money is limited, but input_price and output_price are not set, so every call would be free"
+            )
 
     def cost(self, usage: Usage) -> float:
         """What `usage` costs at these prices."""

@@ -363,7 +363,9 @@ def _decision_names(value: object) -> frozenset[str] | None:
     names = _names(value)
     unknown = sorted(name for name in names or () if name not in DECISIONS)
     if unknown:
-        raise ValueError(f"{', '.join(unknown)}: not a decision that a model can make; choose from {', '.join(DECISIONS)}")
+        raise ValueError(
+            f"{', '.join(unknown)}: not a decision that a model can make; choose from {', '.join(DECISIONS)}"
+        )
     return names
 
 

@@ -39,7 +39,9 @@ def remembered(reply: Reply, *, native: bool) -> ChatMessage:
     return ChatMessage("assistant", cut, tuple(calls.values()), extra=reply.extra)
 
 
-def calls_in(reply: Reply, message: ChatMessage, names: Collection[str], *, native: bool, may_be_result: bool = False) -> dict[str, ToolCall]:
+def calls_in(
+    reply: Reply, message: ChatMessage, names: Collection[str], *, native: bool, may_be_result: bool = False
+) -> dict[str, ToolCall]:
     """The functions that `reply` calls, by their ids in `message`, what is remembered of it; `Refused` if unreadable.
 
     A text can call functions too: `{"name": …, "arguments": {…}}`, which is also what servers hand on when a model

@@ -109,7 +109,9 @@ def as_chat_provider(provider: object) -> ChatProvider:
         return cast("ChatProvider", provider)
     if callable(getattr(provider, "chat", None)):
         return _Threaded(cast("LLMProvider", provider))
-    raise TypeError(f"{type(provider).__name__} is not a provider: it has neither chat(messages) nor complete(messages)")
+    raise TypeError(
+        f"{type(provider).__name__} is not a provider: it has neither chat(messages) nor complete(messages)"
+    )
 
 
 def check_ready(provider: object) -> None:
