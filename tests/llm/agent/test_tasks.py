@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Callable, Iterator
 from enum import Enum
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 import pytest
 from attrs import frozen
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 from converge.core.agent import Outcome
 from converge.core.decisions import ClaimTask, FailTask, InvokeTool, ReleaseTask, ReportTask, SubmitTask
@@ -68,6 +69,15 @@ async def test_a_tool_is_called_and_its_result_shown_to_the_model() -> None:
     assert [spec.name for spec in model.tools[0]] == ["multiply"]
 
 
+@pytest.mark.parametrize("hint", [Callable[..., int], Iterator[int], type[int]])
+def test_a_tool_that_no_model_could_call_is_rejected_where_it_is_defined(hint: Any) -> None:
+    def apply(value: int) -> None: ...
+
+    apply.__annotations__["value"] = hint
+    with pytest.raises(TypeError, match="has no JSON form"):
+        tool(apply)
+
+
 async def test_a_text_that_is_json_is_the_result_as_data() -> None:
     one = agent(Model('```json\n{"total": 3}\n```'))
     assert await one.decide([], [held(one)]) == [ReportTask("t", {"total": 3})]
@@ -109,8 +119,10 @@ SCHEMA = {"type": "object", "properties": {"n": {"type": "integer"}}, "required"
         (SCHEMA, {"n": "x"}, {"n": 3}, "`$.n`"),
         (list[int], ["x"], [1, 2], "`$[0]`"),
         (int, "many", 42, "Expected `int`"),
+        (list[Annotated[int, Field(le=5)]], [6], [5], "less than or equal to 5"),
+        (list[int], [1.5], [3.0], "`$[0]`"),
     ],
-    ids=["attrs", "msgspec", "pydantic", "schema", "list", "int"],
+    ids=["attrs", "msgspec", "pydantic", "schema", "list", "int", "bounds", "whole float"],
 )
 @pytest.mark.parametrize("provider", [ScriptedProvider, Model, TextModel])
 async def test_a_result_has_its_type_or_is_corrected_once(

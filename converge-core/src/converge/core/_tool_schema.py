@@ -9,6 +9,7 @@ import contextlib
 import dataclasses
 import inspect
 import typing
+from types import UnionType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from converge.core._typed_values import add_enum_types, decode_custom, hints_of, schema_of_custom
@@ -21,7 +22,15 @@ if TYPE_CHECKING:
     from pydantic import TypeAdapter
     from pydantic.fields import FieldInfo
 
-__all__ = ["Documentation", "ToolSchema", "documentation_of", "is_simple", "schema_of"]
+__all__ = [
+    "Documentation",
+    "ToolSchema",
+    "documentation_of",
+    "is_for_pydantic",
+    "is_simple",
+    "schema_of",
+    "with_integers",
+]
 
 _SIMPLE = frozenset({str, int, float, bool, type(None), Any, object, list, dict, tuple, set})
 
@@ -53,7 +62,7 @@ class ToolSchema(NamedTuple):
             try:
                 values = msgspec.convert(params, self.model, dec_hook=decode_custom)
             except msgspec.ValidationError:  # some models write 3.0 for an integer
-                values = msgspec.convert(_with_integers(params), self.model, dec_hook=decode_custom)
+                values = msgspec.convert(with_integers(params), self.model, dec_hook=decode_custom)
         except msgspec.ValidationError as error:
             raise ToolParameterError(f"tool {self.tool!r}: {error}; see its parameters for the schema") from None
         given = {name: getattr(values, name) for name in self.model.__struct_fields__}
@@ -111,7 +120,7 @@ def schema_of(function: Callable[..., object], tool: str) -> ToolSchema:
             is_optional = not parameter.default.is_required()
             if is_optional:
                 defaults[name] = parameter.default
-        if _is_for_pydantic(hint, set()):
+        if is_for_pydantic(hint, set()):
             adapters[name], hint = _adapter(function, hint), Any
         optional = (msgspec.field(default_factory=lambda: msgspec.UNSET),) if is_optional else ()
         fields.append((name, hint, *optional))
@@ -177,7 +186,7 @@ def _is_simple(hint: Any) -> bool:  # noqa: ANN401  # as above
         return True
     if origin is None:
         return hint is ... or (hint.__hash__ is not None and hint in _SIMPLE)
-    return all(map(_is_simple, typing.get_args(hint)))
+    return origin in (*_SIMPLE, typing.Union, UnionType) and all(map(_is_simple, typing.get_args(hint)))
 
 
 def _is_of_pydantic(value: object) -> bool:
@@ -185,7 +194,7 @@ def _is_of_pydantic(value: object) -> bool:
     return type(value).__module__.partition(".")[0] in ("pydantic", "annotated_types")
 
 
-def _is_for_pydantic(hint: Any, seen: set[Any]) -> bool:  # noqa: ANN401  # as above
+def is_for_pydantic(hint: Any, seen: set[Any]) -> bool:  # noqa: ANN401  # as above
     """Whether `hint` has parts, perhaps in the fields of a class, that only pydantic understands."""
     if any(map(_is_of_pydantic, getattr(hint, "__metadata__", ()))):
         return True
@@ -196,7 +205,7 @@ def _is_for_pydantic(hint: Any, seen: set[Any]) -> bool:  # noqa: ANN401  # as a
         seen.add(hint)
         with contextlib.suppress(NameError):  # msgspec reports it
             parts = tuple(typing.get_type_hints(hint, include_extras=True).values())
-    return any(_is_for_pydantic(part, seen) for part in parts)
+    return any(is_for_pydantic(part, seen) for part in parts)
 
 
 def _adapter(function: Callable[..., object], hint: Any) -> TypeAdapter[Any]:  # noqa: ANN401  # as above
@@ -212,10 +221,10 @@ def _adapter(function: Callable[..., object], hint: Any) -> TypeAdapter[Any]:  #
     return adapter
 
 
-def _with_integers(value: object) -> object:
+def with_integers(value: object) -> object:
     """Plain data, with whole floats as integers."""
     if isinstance(value, float) and value.is_integer():
         return int(value)
     if isinstance(value, dict):
-        return {key: _with_integers(each) for key, each in value.items()}
-    return [*map(_with_integers, value)] if isinstance(value, list) else value
+        return {key: with_integers(each) for key, each in value.items()}
+    return [*map(with_integers, value)] if isinstance(value, list) else value

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, cast
 
+from converge.core._tool_schema import is_for_pydantic, with_integers
 from converge.core._typed_values import ValueType, add_enum_types, schema_of_custom
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ class ResultType:
     """
 
     def __init__(self, kind: Any) -> None:  # noqa: ANN401  # a type hint need not be a class
-        self._type = None if isinstance(kind, Mapping) else ValueType(kind)
+        self._type = None if isinstance(kind, Mapping) else ValueType(_checkable(kind))
         self.schema = dict(kind) if isinstance(kind, Mapping) else result_schema(kind)
         if self._type is None:
             import jsonschema  # takes a tenth of a second, and most agents need none
@@ -40,7 +41,11 @@ class ResultType:
     def checked(self, data: Plain) -> Plain:
         """`data` as it is stored; `TypeError` or `ValueError` says what does not fit, and where."""
         if self._type is not None:
-            return self._type.to_plain(self._type.from_plain(data))
+            try:
+                value = self._type.from_plain(data)
+            except TypeError:  # some models write 3.0 for an integer
+                value = self._type.from_plain(cast("Plain", with_integers(data)))
+            return self._type.to_plain(value)
         import jsonschema
         from referencing.exceptions import Unresolvable
 
@@ -64,7 +69,9 @@ def result_schema(kind: Any) -> dict[str, Any]:  # noqa: ANN401  # a type hint n
         nested.update(schema.pop("$defs", {}))
         return schema
 
-    (schema,), components = msgspec.json.schema_components([kind], schema_hook=custom, ref_template="#/$defs/{name}")
+    (schema,), components = msgspec.json.schema_components(
+        [_checkable(kind)], schema_hook=custom, ref_template="#/$defs/{name}"
+    )
     components |= nested
     if "$ref" in schema and schema["$ref"].count("/") == 2 and not _mentions(components, schema["$ref"]):
         schema = components.pop(schema["$ref"].rpartition("/")[2])
@@ -84,6 +91,15 @@ def any_of(*schemas: dict[str, Any]) -> dict[str, Any]:
     """The schema of what fits one of `schemas`."""
     parts, definitions = _without_definitions(schemas)
     return {"anyOf": parts} | definitions
+
+
+def _checkable(kind: Any) -> Any:  # noqa: ANN401  # type hints
+    """`kind`, as a pydantic model if it has parts that msgspec would ignore, such as the bounds of a `Field`."""
+    if hasattr(kind, "model_validate") or not is_for_pydantic(kind, set()):
+        return kind
+    from pydantic import RootModel
+
+    return RootModel[kind]
 
 
 def _without_definitions(schemas: Iterable[dict[str, Any]]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
