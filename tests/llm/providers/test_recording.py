@@ -146,9 +146,9 @@ async def test_record_begins_anew_at_the_first_call_and_not_before(tmp_path: Pat
 @pytest.mark.parametrize(
     ("content", "text"),
     [
-        (b"", "is no recording"),
+        (b"", "is not a recording"),
         (b"no json\n", "line 1"),
-        (b'{"something": 1}\n', "is no recording"),
+        (b'{"something": 1}\n', "is not a recording"),
         (b'{"converge_recording": 99}\n', "has version 99 of the format, this release reads 1"),
         (b'{"converge_recording": 1, "model": "m"}\n{"request": {}, "reply"', "line 2"),
         (b'{"converge_recording": 1, "model": "m"}\n{"request": {}}\n', "line 2"),
