@@ -257,7 +257,7 @@ class TaskRecord:
 
     def to_claim(self) -> Claim:
         """The claim of the agent that holds the task."""
-        budgets = budgets_of(self.id, self.constraints) or None
+        budgets = budgets_of(self.id, self.constraints) if self.constraints.keys() & {"budget", INHERITED} else None
         return Claim(self.id, self.assigned_to or "", self.attempt, self.lease_expires_at or 0.0, budgets)
 
     def to_first_task(self, task_id: str) -> Task:
