@@ -65,8 +65,8 @@ async def multiply(a: int, b: int) -> int:
     return a * b
 
 
-def at_once(boss: str) -> ScriptedProvider:
-    """A model that calls the tool for a message, and sends the result to `boss`."""
+def at_once() -> ScriptedProvider:
+    """A model that calls the tool for a message, and then answers."""
     numbers = itertools.count()
 
     def reply(messages: Sequence[ChatMessage]) -> Reply:
@@ -74,22 +74,21 @@ def at_once(boss: str) -> ScriptedProvider:
         if not result_of.startswith("multiply"):
             call = ToolCall(f"multiply{number}", "multiply", {"a": 6, "b": 7}, '{"a": 6, "b": 7}')
             return Reply("", (call,), finish="tool_calls")
-        answer = {"message": {"recipient": boss, "payload": {"text": "It is 42."}}}
-        return Reply("", (ToolCall(f"send{number}", "SendMessage", answer),), finish="tool_calls")
+        return Reply("It is 42.")
 
     return ScriptedProvider(reply)
 
 
-def agent(boss: str) -> LLMAgent:
+def agent() -> LLMAgent:
     budget = Budget(requests_per_minute=None, calls_in_a_row=None)
     words, memory = "You are good with numbers.", MemoryWindow(messages=2)
-    return LLMAgent(Identity.generate(), at_once(boss), words, tools=[multiply], budget=budget, memory=memory)
+    return LLMAgent(Identity.generate(), at_once(), words, tools=[multiply], budget=budget, memory=memory)
 
 
 async def alone(runs: int, clock: Callable[[], float]) -> float:
     """Microseconds a run by `clock`, without a runtime: `decide` twice, and the executor for the tool."""
     boss = Identity.generate()
-    clerk = agent(boss.fingerprint)
+    clerk = agent()
     registry = ToolRegistry()
     registry.register(multiply)
     network = AgentNetwork(LocalTransport(clerk.id, LocalTransportRegistry()))
@@ -114,7 +113,7 @@ async def alone(runs: int, clock: Callable[[], float]) -> float:
 async def in_a_runtime(runs: int, clock: Callable[[], float]) -> float:
     """Microseconds by `clock` from a signed message to the signed answer."""
     boss, registry = Identity.generate(), LocalTransportRegistry()
-    clerk = agent(boss.fingerprint)
+    clerk = agent()
     mail = LocalTransport(boss.fingerprint, registry)
     await mail.start()
     async with AgentRuntime(clerk, LocalTransport(clerk.id, registry)):
