@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 POOL = "desk"
 ROUNDS = 2
 MAX_QUESTIONS = 4
+MAX_REQUESTS = 60  # for the whole job, by all three agents
 T = TypeVar("T")
 
 
@@ -95,7 +96,7 @@ class Researcher(LLMAgent):
 
 
 class Editor(Agent):
-    """Knows no answer; knows what a good one looks like."""
+    """Hands out the tasks, checks the citations and publishes the answer."""
 
     converge_options = EditorOptions
 
@@ -134,7 +135,7 @@ class Editor(Agent):
         return f"no answer: {objection}"
 
     async def _round(self, number: int, findings: list[dict[str, Any]], objection: str) -> str:
-        """What is to be said against the answer of this round; nothing when it is published."""
+        """The objection to this round's answer; empty if the answer was published."""
         draft = await self._do(f"write-{number}", "plan", _WRITING, Draft, findings=findings, objection=objection)
         problems = [problem for one in draft.citations if (problem := self._library.problem(one))]
         if problems or not draft.citations:
@@ -157,6 +158,7 @@ class Editor(Agent):
             required_capabilities=[capability],
             constraints={"max_retries": 1},
         )
+        task.spend_from(Task(id=self._job, constraints={"budget": {"requests": MAX_REQUESTS}}))
         await self.context.run(self.context.tasks.submit, task)
         (task,) = await self.context.wait_for_tasks([task.id])
         if task.error is not None:
