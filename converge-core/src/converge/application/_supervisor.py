@@ -8,8 +8,8 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, contextmanager, suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any
 
@@ -70,6 +70,7 @@ async def run(
     has these agents, `AgentFailed` or `ProcessFailed` when agents cannot run.
     """
     check(config)
+    plugins = ConfiguredPlugins(config)
     stop = asyncio.Event() if stop is None else stop
     on_listening = _log_url if on_listening is None else on_listening
 
@@ -86,10 +87,9 @@ async def run(
         async with AsyncExitStack() as stack:
             store = None
             if on_progress is not None or config.http.token is not None:
-                tasks = await stack.enter_async_context(in_thread(_tasks_of(config)))
-                store = tasks.store
+                store = await stack.enter_async_context(in_thread(plugins.open_store))
             if on_progress is not None:
-                await stack.enter_async_context(reporting(tasks, on_progress))
+                await stack.enter_async_context(reporting(TaskManager(store), on_progress))
             options = partial(
                 ChildOptions,
                 config=str(config.file),
@@ -103,7 +103,6 @@ async def run(
             return await supervisor.run(stop)
 
     with run_lock(config.state) as lock:
-        plugins = ConfiguredPlugins(config)
         if not plugins.store_is("shared"):
             return await run_agents(lock, stop)
         return await _while_leased(LeaseThread(plugins.open_store, config, lock), partial(run_agents, lock), stop)
@@ -127,12 +126,6 @@ async def _while_leased(
     finally:
         stopped.cancel()
         await call_in_thread("converge-close", lease.release, finished=finished)
-
-
-@contextmanager
-def _tasks_of(config: Config) -> Iterator[TaskManager]:
-    with ConfiguredPlugins(config).open_store() as store:
-        yield TaskManager(store)
 
 
 def _log_url(url: str) -> None:

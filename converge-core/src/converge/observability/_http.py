@@ -1,6 +1,6 @@
 """A small HTTP server for the health checks, the metrics and the task API of a process.
 
-It has no TLS, so it listens on this machine unless it is told that the network is trusted.
+It has no TLS, so it listens on loopback unless the network is declared trusted.
 Requests are parsed by h11 (RFC 9112). A connection is closed after its answer.
 """
 
@@ -37,12 +37,12 @@ __all__ = [
 ]
 
 MAX_REQUEST_BYTES: Final = 8_192
-"""The most that the line and the headers of a request may take."""
+"""The maximum size of the request line and headers."""
 MAX_BODY_BYTES: Final = 1024 * 1024
 MAX_CONNECTIONS: Final = 64
-"""How many may be open at one time, besides those with a `Handler`; a further one is answered with 503 and closed."""
+"""The maximum number of open connections, besides those with a `Handler`; further ones get a 503 and are closed."""
 REQUEST_TIMEOUT_SEC: Final = 5.0
-"""How long a connection has to send its request, and to take the answer."""
+"""How long a client has to send its request, and to read the response."""
 
 _ANSWER_TIMEOUT_SEC = 10.0
 _ALLOWED = ("GET", "HEAD")
@@ -51,7 +51,7 @@ _log = logging.getLogger(__name__)
 
 
 class Response(NamedTuple):
-    """What a route answers."""
+    """The response of a route."""
 
     body: str
     status: int = 200
@@ -62,7 +62,7 @@ class Response(NamedTuple):
 class Request(NamedTuple):
     """What a handler gets. `path` is the decoded rest after its prefix, and header names are in lower case.
 
-    The body is not read before `read_body` is called. The server answers for what that raises.
+    The body is not read before `read_body` is called. Let its errors pass: the server turns them into responses.
     """
 
     method: str
@@ -76,7 +76,7 @@ Handler: TypeAlias = "Callable[[Request], Awaitable[Response]]"
 """Answers any method below a prefix. It has to limit how many requests it handles, and for how long."""
 
 Route: TypeAlias = "Callable[[], Awaitable[Response]]"
-"""Gives the answer for its path. One that raises is a 500 without details; the log has them."""
+"""Returns the response for its path. An exception is logged and becomes a 500 without details."""
 
 
 class Address(NamedTuple):
@@ -99,7 +99,7 @@ class Address(NamedTuple):
 
     @property
     def is_local(self) -> bool:
-        """Whether only this machine reaches it."""
+        """Whether it is reachable from this machine only."""
         try:
             return ipaddress.ip_address(self.host).is_loopback
         except ValueError:
@@ -113,8 +113,8 @@ class HttpServer:
     """Serves `routes` (path → route) and `mounts` (prefix → handler) at `address`, during an `async with` block.
 
     Unless it is `public`, it refuses a `Host` or `Origin` that is not this machine, which defeats DNS rebinding.
-    `AddressError` for an address that other machines reach, unless `public` says that they may; an `OSError` that names
-    the address when it cannot be listened on. `url` is where it is. For one event loop.
+    Raises `AddressError` for a non-loopback address unless `public` is set, and an `OSError` that names the address
+    when it cannot be bound. Use it from one event loop.
     """
 
     def __init__(
@@ -128,8 +128,8 @@ class HttpServer:
         if not address.is_local and not public:
             raise AddressError(
                 str(address),
-                "other machines reach it, and anybody who does may read what agents do; listen on 127.0.0.1, behind a "
-                "proxy that asks who it is, or say that the network is trusted (public)",
+                "other machines reach it and could read what agents do; listen on 127.0.0.1, behind an "
+                "authenticating proxy, or declare that the network is trusted (public)",
             )
         self._routes, self._address = dict(routes), address
         self._mounts, self._public = dict(mounts or {}), public
@@ -139,15 +139,15 @@ class HttpServer:
 
     @property
     def url(self) -> str:
-        """Where it listens, with the port it has; `RuntimeError` while it does not."""
+        """The URL, with the bound port; `RuntimeError` when the server is not listening."""
         if self._server is None:
-            raise RuntimeError("the server does not listen; enter its block first")
+            raise RuntimeError("the server is not listening; use it in an `async with` block")
         host, port = self._server.sockets[0].getsockname()[:2]
         return f"http://{Address(host, port)}"
 
     @property
     def descriptors(self) -> list[int]:
-        """Of the sockets on which it listens; none while it does not."""
+        """The file descriptors of the listening sockets; empty when the server is not listening."""
         return [] if self._server is None else [each.fileno() for each in self._server.sockets]
 
     async def __aenter__(self) -> Self:
@@ -178,7 +178,7 @@ class HttpServer:
         try:
             await self._answer(reader, writer)
         except (ConnectionError, TimeoutError) as error:
-            _log.debug("a connection has broken: %r", error)
+            _log.debug("connection lost: %r", error)
         except asyncio.CancelledError:
             pass  # the server ends; nobody else cancels this
         finally:
@@ -214,14 +214,14 @@ class HttpServer:
     async def _response(
         self, connection: h11.Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> tuple[Response, bool]:
-        """What to answer, and whether without its body."""
+        """The response, and whether to omit its body."""
         import h11
 
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_SEC):
                 request = await _request(connection, reader)
             if request is None:
-                raise ConnectionResetError("it was closed before it had asked")
+                raise ConnectionResetError("connection closed before a request arrived")
             return await self._dispatch(request, partial(_body, connection, reader, writer)), request.method == b"HEAD"
         except TimeoutError:
             return _error(408), False
@@ -294,7 +294,7 @@ async def _routed(path: str, route: Route) -> Response:
     try:
         async with asyncio.timeout(_ANSWER_TIMEOUT_SEC):
             return await route()
-    except Exception:  # noqa: BLE001  # who asks learns that it failed, and the log why
+    except Exception:  # noqa: BLE001  # the client gets a 500; the details go to the log
         _log.exception("answering %s failed", path)
         return _error(500)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, cast
 
+from converge.core._tool_schema import is_for_pydantic, with_integers
 from converge.core._typed_values import ValueType, add_enum_types, schema_of_custom
 
 if TYPE_CHECKING:
@@ -14,6 +15,8 @@ if TYPE_CHECKING:
 
 __all__ = ["ResultType", "any_of", "object_of", "result_schema"]
 
+_DEFINITIONS = frozenset({"$defs", "definitions"})  # the second is the name up to draft 7
+
 
 class ResultType:
     """The type of a result: a class (dataclass, attrs, msgspec, pydantic), any other type hint, or a JSON schema.
@@ -21,32 +24,41 @@ class ResultType:
     Raises `TypeError` for a type whose values cannot be stored, and `ValueError` for an invalid schema.
     """
 
-    def __init__(self, kind: Any) -> None:  # noqa: ANN401  # a type hint is no class
-        self._type = None if isinstance(kind, Mapping) else ValueType(kind)
+    def __init__(self, kind: Any) -> None:  # noqa: ANN401  # a type hint need not be a class
+        self._type = None if isinstance(kind, Mapping) else ValueType(_checkable(kind))
         self.schema = dict(kind) if isinstance(kind, Mapping) else result_schema(kind)
         if self._type is None:
             import jsonschema  # takes a tenth of a second, and most agents need none
+            import referencing
 
             kind_of_check = jsonschema.validators.validator_for(self.schema, jsonschema.Draft202012Validator)
             try:
                 kind_of_check.check_schema(self.schema)
             except jsonschema.SchemaError as error:
                 raise ValueError(f"the schema of the result is invalid at {error.json_path}: {error.message}") from None
-            self._validator = kind_of_check(self.schema)
+            self._validator = kind_of_check(self.schema, registry=referencing.Registry())  # the default fetches URLs
 
     def checked(self, data: Plain) -> Plain:
         """`data` as it is stored; `TypeError` or `ValueError` says what does not fit, and where."""
         if self._type is not None:
-            return self._type.to_plain(self._type.from_plain(data))
+            try:
+                value = self._type.from_plain(data)
+            except TypeError:  # some models write 3.0 for an integer
+                value = self._type.from_plain(cast("Plain", with_integers(data)))
+            return self._type.to_plain(value)
         import jsonschema
+        from referencing.exceptions import Unresolvable
 
-        error = jsonschema.exceptions.best_match(self._validator.iter_errors(data))
+        try:
+            error = jsonschema.exceptions.best_match(self._validator.iter_errors(data))
+        except Unresolvable as missing:
+            raise ValueError(f"the schema refers to {missing.ref!r}, which is not part of it") from None
         if error is not None:
             raise ValueError(f"{error.message:.300} - at `{error.json_path}`")
         return data
 
 
-def result_schema(kind: Any) -> dict[str, Any]:  # noqa: ANN401  # a type hint is no class
+def result_schema(kind: Any) -> dict[str, Any]:  # noqa: ANN401  # a type hint need not be a class
     """The JSON schema (draft 2020-12) of a type, for `Task(outputs=…)`; objects have exactly the fields of the type."""
     import msgspec
 
@@ -57,7 +69,9 @@ def result_schema(kind: Any) -> dict[str, Any]:  # noqa: ANN401  # a type hint i
         nested.update(schema.pop("$defs", {}))
         return schema
 
-    (schema,), components = msgspec.json.schema_components([kind], schema_hook=custom, ref_template="#/$defs/{name}")
+    (schema,), components = msgspec.json.schema_components(
+        [_checkable(kind)], schema_hook=custom, ref_template="#/$defs/{name}"
+    )
     components |= nested
     if "$ref" in schema and schema["$ref"].count("/") == 2 and not _mentions(components, schema["$ref"]):
         schema = components.pop(schema["$ref"].rpartition("/")[2])
@@ -79,14 +93,24 @@ def any_of(*schemas: dict[str, Any]) -> dict[str, Any]:
     return {"anyOf": parts} | definitions
 
 
+def _checkable(kind: Any) -> Any:  # noqa: ANN401  # type hints
+    """`kind`, as a pydantic model if it has parts that msgspec would ignore, such as the bounds of a `Field`."""
+    if hasattr(kind, "model_validate") or not is_for_pydantic(kind, set()):
+        return kind
+    from pydantic import RootModel
+
+    return RootModel[kind]
+
+
 def _without_definitions(schemas: Iterable[dict[str, Any]]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
     """`schemas` without their definitions, and these for the schema around them: references begin at the top."""
     parts: list[dict[str, Any]] = []
     definitions: dict[str, Any] = {}
     for schema in schemas:
-        definitions |= schema.get("$defs", {})
-        parts.append({key: value for key, value in schema.items() if key != "$defs"})
-    return parts, {"$defs": definitions} if definitions else {}
+        for key in schema.keys() & _DEFINITIONS:
+            definitions[key] = definitions.get(key, {}) | schema[key]
+        parts.append({key: value for key, value in schema.items() if key not in _DEFINITIONS})
+    return parts, definitions
 
 
 def _mentions(value: object, reference: str) -> bool:
