@@ -9,7 +9,9 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
 import pytest
-from websockets.exceptions import ConnectionClosed
+from websockets.asyncio.client import connect
+from websockets.exceptions import ConnectionClosed, InvalidStatus
+from websockets.typing import Origin
 
 from converge.core.identity import Identity
 from converge.core.message import Message
@@ -291,3 +293,9 @@ async def test_many_agents_connect_at_once_and_are_held(count: int) -> None:
             assert numbers == [*range(1, count), 0]
         assert all(transport.connected and not transport.counters for transport in transports)
         assert len(hub.peers) == count
+
+
+async def test_a_web_page_cannot_connect() -> None:
+    async with WebSocketHub("127.0.0.1", 0) as hub:
+        with pytest.raises(InvalidStatus, match="403"):
+            await connect(hub.uri, origin=Origin("http://evil.example"), proxy=None)

@@ -218,6 +218,7 @@ class WebSocketHub:
             self._host,
             self._port,
             ssl=self._context,
+            origins=[None],  # else any web page could join a hub on this machine
             compression=None,  # one byte could expand to thousands
             max_size=limits.max_packet_bytes,
             max_queue=MAX_QUEUED_PACKETS,
