@@ -248,11 +248,11 @@ def test_the_tasks_that_changed_last_are_shown_first(converge: Converge, tasks: 
     lines = converge("tasks", "--limit", "2").out.splitlines()
     assert [line.split()[0] for line in lines] == ["id", "0248", "0247"]
     assert r"add\x1b  cancelled" in lines[1]
-    listed = json.loads(converge("tasks", "--state", "pending", "--json").out)
+    listed = json.loads(converge("tasks", "--waiting", "--json").out)
     assert [(task["id"], task["state"]) for task in listed] == [("0249", "pending")]
     assert len(json.loads(converge("tasks", "--limit", "1000", "--json").out)) == 250
-    assert converge("tasks", "--state", "failed").err == "no failed tasks\n"
-    assert '"reason": "cancelled: not needed"' in converge("tasks", "0000").out
+    assert converge("tasks", "--failed").err == "no failed tasks\n"
+    assert '"reason": "cancelled: not needed"' in converge("task", "0000", "--json").out
 
 
 def test_a_row_says_which_call_it_is_and_who_did_it_also_when_that_agent_has_stopped(
@@ -269,7 +269,7 @@ def test_a_row_says_which_call_it_is_and_who_did_it_also_when_that_agent_has_sto
         tasks.fail_task(task_id + copy, f"lost by {agent_id}", agent_id=agent_id)
         row = converge("tasks", "--limit", "1").out.splitlines()[1]
         assert row.startswith(f"c58d623a{copy}  add(a=2, b='x')  failed")
-        assert row.split()[-4:] == [name, "lost", "by", name]
+        assert row.split()[-5:] == [name, "Failed:", "lost", "by", f"{name}."]
     assert converge("retry", "c58d623a~2").out == f"{task_id}~3\n"
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import importlib
 import sys
 
@@ -112,6 +114,11 @@ def cli(debug: bool) -> None:
 def main() -> None:
     """Run the command; an error of Converge is one line on standard error and exit code 2 (usage, config) or 1."""
     debug = "--debug" in sys.argv[1:]
+    thresholds = gc.get_threshold()
+    if sys.argv[1:] and sys.argv[1] in _COMMANDS and sys.argv[1] != "run":
+        # Searching for garbage, also at exit, is a third of the time of `converge tasks` (benchmarks/commands.py).
+        gc.set_threshold(500_000)
+        atexit.register(gc.freeze)
     try:
         cli(prog_name="converge")
     except Exception as error:
@@ -123,6 +130,8 @@ def main() -> None:
         from converge.cli._output import fail
 
         fail(str(error), code)
+    finally:
+        gc.set_threshold(*thresholds)
 
 
 def _exit_code(error: Exception) -> int | None:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 import click
 
 from converge.application._keys import agent_names
-from converge.application._store_names import NamedStore
 from converge.cli._options import chosen_store, json_option, store_option, user
 from converge.cli._output import print_json, printable, readable_json
 from converge.coordination.approvals import Approvals, ApprovalState
@@ -20,6 +19,7 @@ from converge.core.plain import to_json
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from converge.application._store_names import NamedStore
     from converge.coordination.approvals import ApprovalRecord
 
 __all__ = ["approvals"]

@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import json
-import os
-import select
 import sys
-import termios
 import time
-import tty
 from collections import Counter
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import click
@@ -26,11 +22,10 @@ from converge.core.errors import StoreError
 from converge.core.plain import to_json
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Sequence
 
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._view import Status, StoreView
-    from converge.coordination._why import Reason
     from converge.network.nodes import AgentStatus
 
 __all__ = ["agents", "pools", "task", "tasks", "top", "why"]
@@ -63,7 +58,9 @@ def tasks(pool: str | None, limit: int, as_json: bool, store: str | None, **flag
         if as_json:
             print_json([to_json(describe_task(view, each)) for each in listed])
         elif listed:
-            click.echo(table(("id", "task", "state", "changed", "why"), [_task_row(view, each) for each in listed]))
+            click.echo(
+                table(("id", "task", "state", "changed", "agent", "why"), [_task_row(view, each) for each in listed])
+            )
         else:
             which = f"{' or '.join(wanted)} tasks".lstrip()
             click.echo(f"no {which}" + ("" if pool is None else f" in the pool {pool!r}"), err=True)
@@ -75,10 +72,20 @@ def tasks(pool: str | None, limit: int, as_json: bool, store: str | None, **flag
 
 def _task_row(view: StoreView, record: TaskRecord) -> Sequence[str]:
     sentence, result = view.sentence(record), record.to_task().result
+    for agent_id in {event.agent_id for event in record.events()}:
+        if agent_id and agent_id in (record.error or ""):
+            sentence = sentence.replace(shorten_ids(agent_id), view.name(agent_id))
     if result is not None:
         sentence += f" Result: {_cut(json.dumps(to_json(result), ensure_ascii=False), _MAX_RESULT)}"
     age = duration(max(1.0, view.now - record.ended_at))
-    return shorten_ids(record.id), _call(record), view.status(record), f"{age} ago", sentence
+    return (
+        shorten_ids(record.id),
+        _call(record),
+        view.status(record),
+        f"{age} ago",
+        view.name(record.assigned_to or ""),
+        sentence,
+    )
 
 
 def _schedules(view: StoreView) -> str:
@@ -238,15 +245,15 @@ def _pool_row(pool: dict[str, Any]) -> Sequence[str]:
 @json_option
 @store_option
 def top(once: bool, as_json: bool, store: str | None) -> None:
-    """Watch what needs you, what runs and what waits. Press q to quit.
+    """Watch what needs you, what runs and what waits. Press Ctrl-C to quit.
 
-    Tasks with the same reason share a line.
+    Similar tasks with the same reason share a line.
     """
     with open_view(store) as view:
         if as_json:
-            groups = [_explained(view, group[0]) | {"count": len(group)} for group in _groups(view).values()]
+            groups = [_explained(view, group[0]) | {"count": len(group)} for group in _groups(view)]
             print_json({"counts": _counts(view), "tasks": groups, "agents": _described_agents(view)})
-        elif once or not (sys.stdin.isatty() and sys.stdout.isatty()):
+        elif once or not sys.stdout.isatty():
             click.echo(_screen(view, height=60, wrap=True))
         else:
             with suppress(KeyboardInterrupt):
@@ -258,7 +265,7 @@ def _watch(view: StoreView) -> None:
     from rich.text import Text
 
     terminal = console()
-    with terminal.screen() as screen, _keyboard() as next_key:
+    with terminal.screen() as screen:
         while True:
             try:
                 view.refresh()
@@ -266,21 +273,8 @@ def _watch(view: StoreView) -> None:
             except (StoreError, OSError) as error:
                 text = f"Cannot read the store, trying again: {printable(str(error))}"
             terminal.control(Control.home())
-            screen.update(Text.from_ansi(f"{text}\n\nPress q to quit."))
-            if next_key(_TOP_INTERVAL_SEC) in (b"q", b""):
-                return
-
-
-@contextmanager
-def _keyboard() -> Iterator[Callable[[float], bytes | None]]:
-    """A function that waits so many seconds for a key. It returns None for none, and b"" when the terminal is gone."""
-    keys = sys.stdin.fileno()
-    settings = termios.tcgetattr(keys)
-    try:
-        tty.setcbreak(keys)
-        yield lambda seconds: os.read(keys, 1) if select.select([keys], [], [], seconds)[0] else None
-    finally:
-        termios.tcsetattr(keys, termios.TCSADRAIN, settings)
+            screen.update(Text.from_ansi(f"{text}\n\nPress Ctrl-C to quit."))
+            time.sleep(_TOP_INTERVAL_SEC)
 
 
 def _screen(view: StoreView, *, height: int, wrap: bool) -> str:
@@ -289,8 +283,9 @@ def _screen(view: StoreView, *, height: int, wrap: bool) -> str:
     if counts["approvals"]:
         parts[0] += f"; {counts['approvals']:,} to approve: converge approvals list"
     sections: dict[str, list[list[TaskRecord]]] = {"needs you": [], "running": [], "waiting": []}
-    for reason, group in _groups(view).items():
-        sections["needs you" if reason.level >= Level.STUCK else view.status(group[0])].append(group)
+    for group in _groups(view):
+        sections["needs you" if view.why(group[0]).level >= Level.STUCK else view.status(group[0])].append(group)
+    older = counts["failed"] - sum(task.is_dead for group in sections["needs you"] for task in group)
     sections = {title: groups for title, groups in sections.items() if groups}
     for title, groups in sections.items():
         room = max(1, (height - 1) // len(sections) - 3)
@@ -302,7 +297,7 @@ def _screen(view: StoreView, *, height: int, wrap: bool) -> str:
             )
             for first, *others in groups[:room]
         ]
-        if left := sum(map(len, groups[room:])):
+        if left := sum(map(len, groups[room:])) + (older if title == "needs you" else 0):
             rows.append((f"{left:,} more", "", ""))
         parts.append(table((title, "task", "why"), rows, wrap=wrap))
     return "\n\n".join(parts)
@@ -313,13 +308,13 @@ def _counts(view: StoreView) -> dict[str, int]:
     return {"agents": running, "approvals": len(view.approvals()), **{str(each): counts[each] for each in _UNSETTLED}}
 
 
-def _groups(view: StoreView) -> dict[Reason, list[TaskRecord]]:
-    """The open and the failed tasks, by their reason."""
-    groups: dict[Reason, list[TaskRecord]] = {}
+def _groups(view: StoreView) -> list[list[TaskRecord]]:
+    """The open and the recently failed tasks, grouped by what they require and by their reason."""
+    groups: dict[object, list[TaskRecord]] = {}
     for record in view.tasks():
         if view.status(record) in _UNSETTLED:
-            groups.setdefault(view.why(record), []).append(record)
-    return groups
+            groups.setdefault((view.why(record), *record.required_capabilities), []).append(record)
+    return [*groups.values()]
 
 
 def _call(record: TaskRecord) -> str:

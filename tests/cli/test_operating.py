@@ -1,0 +1,181 @@
+"""The commands with which people look after a system. The first hour has a test of its own, in tests/docs."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import runpy
+import sys
+import time
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from converge.app import App
+from converge.coordination.pool_manager import PoolManager
+from converge.coordination.task_manager import TaskManager
+from converge.core.identity import Identity
+from converge.core.task import Task
+from converge.extensions.storage.sqlite import SQLiteStore
+from converge.network.nodes import AgentStatus, NodeDirectory, NodeRecord
+from tests.core.runtime.conftest import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from tests.cli.conftest import Converge
+
+ADDER = "a" * 64
+HOSTILE = "x\x1b[2J\n[red]\u202e"
+
+
+@pytest.fixture
+def tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[TaskManager]:
+    """A task of each status, named after it."""
+    monkeypatch.setenv("CONVERGE_STORE", "sqlite:run.db")
+    monkeypatch.setenv("LOGNAME", "erin")
+    with SQLiteStore(tmp_path / "run.db") as store:
+        NodeDirectory(store).write(NodeRecord("n", "host", 7, 0.0, "1", (AgentStatus(ADDER, "adder", "A", ("add",)),)))
+        pools, tasks = PoolManager(store), TaskManager(store)
+        pools.create_pool({"id": "p"})
+        pools.join_pool(ADDER, "p")
+        tasks.submit(Task("waiting", "ad", pool_id="p", required_capabilities=["ad"]))
+        tasks.claim_many(ADDER, tasks.submit_many(Task(name, "add") for name in ("running", "failed", "done")))
+        tasks.fail_task("failed", "no luck", agent_id=ADDER)
+        tasks.report(ADDER, "done", 0)
+        yield tasks
+
+
+def data(converge: Converge, *arguments: str) -> Any:
+    return json.loads(converge(*arguments, "--json").out)
+
+
+def ids(converge: Converge, *filters: str) -> list[str]:
+    return sorted(task["id"] for task in data(converge, "tasks", *filters))
+
+
+def test_tasks_are_filtered_by_status_and_pool(converge: Converge, tasks: TaskManager) -> None:
+    for status in ("running", "waiting", "failed", "done"):
+        assert ids(converge, f"--{status}") == [status]
+    assert ids(converge, "--done", "--failed") == ["done", "failed"]
+    assert ids(converge, "--pool", "p") == ["waiting"]
+    assert converge("tasks", "--done", "--pool", "p").err == "no done tasks in the pool 'p'\n"
+    assert converge("tasks", "--limit", "3").err == "there are more than these 3; raise --limit to see them\n"
+    assert "\nresult: 0\n" in converge("task", "do").out
+
+
+def test_agents_and_pools_are_listed(converge: Converge, tasks: TaskManager) -> None:
+    assert converge("agents").out.splitlines()[1].split() == ["adder", "host", "7", "add", "idle"]
+    (pool,) = data(converge, "pools")
+    assert (pool["waiting"], pool["members"]) == (1, [{"id": ADDER, "name": "adder", "online": True}])
+
+
+def test_looking_writes_nothing_and_hostile_text_stays_text(converge: Converge, tasks: TaskManager) -> None:
+    store: Any = tasks.store
+    tasks.submit(Task(HOSTILE, HOSTILE, {HOSTILE: HOSTILE}, required_capabilities=[HOSTILE], submitted_by=HOSTILE))
+    agent = AgentStatus("b", HOSTILE, "B", (HOSTILE,), last_error=HOSTILE)
+    NodeDirectory(store).write(NodeRecord("other", HOSTILE, 8, 0.0, HOSTILE, (agent,)))
+    PoolManager(store).join_pool("b", "p")
+    before = store.get_many(store.list())
+    for command in ("tasks", "task x", "why x", "top", "agents", "pools", "doctor"):
+        shown = converge(*command.split()).out
+        assert (r"x\x1b[2J" in shown, shown.replace("\n", "").isprintable()) == (True, True), command
+        assert data(converge, *command.split())
+    assert store.get_many(store.list()) == before
+
+
+def test_a_wrong_id_stops_everything_and_a_wrong_state_only_its_task(converge: Converge, tasks: TaskManager) -> None:
+    assert converge("release", "running", "nothing").code == 1
+    assert ids(converge, "--running") == ["running"]
+    done = converge("release", "done", "running")
+    assert (done.code, done.out, ids(converge, "--running")) == (1, "Released running.\n", [])
+
+
+def test_inputs_come_from_a_file_and_the_user_is_recorded(
+    converge: Converge, tasks: TaskManager, tmp_path: Path
+) -> None:
+    assert "Cannot read the inputs from in.json" in converge("submit", "add", "@in.json").err
+    (tmp_path / "in.json").write_text('{"a": 1}')
+    converge("submit", "add", "@in.json", "--id", "t")
+    converge("cancel", "t")
+    task = data(converge, "task", "t")
+    assert (task["inputs"], task["submitted_by"], task["error"]) == ({"a": 1}, "erin", "cancelled by erin")
+
+
+def test_only_what_has_ended_long_enough_ago_is_forgotten(converge: Converge, tasks: TaskManager) -> None:
+    clock: Any = SimpleNamespace(time=lambda: time.time() - 31 * 86_400, monotonic=time.monotonic)
+    earlier = TaskManager(tasks.store, clock=clock)
+    earlier.submit_many([Task("old"), Task("open")])
+    earlier.cancel_task("old")
+    for wrong in ((), ("--older-than", "30"), ("--older-than", "1m"), ("done", "--older-than", "1d")):
+        assert converge("forget", *wrong).code == 2
+    assert converge("forget", "--older-than", "30d").out == "Deleted 1 task.\n"
+    assert converge("forget", "open", "done").code == 1
+    assert ids(converge) == ["failed", "open", "running", "waiting"]
+
+
+async def test_an_agent_answers_a_message_from_the_shell(converge: Converge, tasks: TaskManager) -> None:
+    app = App(tasks.store)
+
+    @app.agent
+    async def halve(number: int) -> int:
+        return number // 2
+
+    async with app.workers():
+        await until(lambda: "halve" in str(NodeDirectory(tasks.store).nodes()))
+        answered = await asyncio.to_thread(converge, "send", "halve", '{"number": 8}', "--wait", "60")
+        failed = await asyncio.to_thread(converge, "send", "halve", "--wait", "60")
+    assert json.loads(answered.out) == {"result": 4}
+    assert (failed.code, failed.err.startswith("Error: halve answered: ")) == (1, True)
+
+
+def test_a_message_that_cannot_arrive_is_an_error(converge: Converge, tasks: TaskManager) -> None:
+    assert "Did you mean 'adder'?" in converge("send", "ader").err
+    assert '[transport] use = "store"' in converge("send", "adder").err
+
+
+def test_a_new_project_passes_its_test_and_overwrites_nothing(
+    converge: Converge, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / ".gitignore").write_text("mine")
+    assert converge("init").code == 0
+    assert (tmp_path / ".gitignore").read_text().startswith("mine\n.converge/\n")
+    assert "converge.toml already exists" in converge("init").err
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "jobs", raising=False)
+    try:
+        assert converge("doctor").code == 0
+        runpy.run_path("test_jobs.py")["test_a_worker_adds"](monkeypatch)
+    finally:
+        sys.modules.pop("jobs", None)
+    assert not (tmp_path / "converge.db").exists()
+
+
+def test_the_doctor_names_every_problem_with_its_fix(
+    converge: Converge, tasks: TaskManager, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "converge.toml").write_text('agents = [{class = "no_such_module:Clerk"}]')
+    key = tmp_path / ".converge/keys/clerk-1.pem"
+    key.parent.mkdir(parents=True)
+    Identity.generate().save(key)
+    key.chmod(0o644)
+    done = converge("doctor", "--json")
+    problems = {each["check"]: each for each in json.loads(done.out) if each["status"] == "problem"}
+    assert (done.code, [*problems]) == (1, ["keys", "config", "tasks"])
+    assert all(each["fix"] for each in problems.values())
+    assert problems["tasks"]["text"] == "1 task stuck: Nobody offers `ad` (somebody offers `add`)."
+
+
+@pytest.mark.parametrize(("typed", "completed"), [("wh", "why"), ("tasks --fa", "--failed"), ("retry fa", "failed")])
+def test_a_shell_completes_commands_options_and_harmless_ids(
+    converge: Converge, tasks: TaskManager, monkeypatch: pytest.MonkeyPatch, typed: str, completed: str
+) -> None:
+    tasks.submit(Task("fa$(reboot)"))
+    assert "_CONVERGE_COMPLETE=zsh_complete" in converge("completion", "zsh").out
+    monkeypatch.setenv("_CONVERGE_COMPLETE", "bash_complete")
+    monkeypatch.setenv("COMP_WORDS", f"converge {typed}")
+    monkeypatch.setenv("COMP_CWORD", str(len(typed.split())))
+    assert converge().out == f"plain,{completed}\n"
