@@ -1,0 +1,164 @@
+"""The first hour, typed into real terminals: each command prints exactly what the page says."""
+
+from __future__ import annotations
+
+import os
+import re
+import select
+import signal
+import subprocess
+import sys
+import termios
+import time
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from converge.coordination._view import StoreView
+from converge.extensions.storage.sqlite import SQLiteStore
+from converge.network.discovery import DiscoveryQuery, DiscoveryService
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+ROOT = Path(__file__).parents[2]
+PATIENCE_SEC = 60.0
+ERROR = "FileNotFoundError: [Errno 2] No such file or directory: 'notes.txt'"
+FAILED = f"of 2 of task words, count(path='notes.txt'), failed: {ERROR}"
+LOG = f"""
+TIME WARNING  converge.runtime.loop: count: attempt 1 {FAILED}; again in 1 s
+TIME ERROR    converge.runtime.loop: count: attempt 2 {FAILED}
+    Traceback (most recent call last):
+      File "{{project}}/jobs.py", line 19, in count
+        return len(Path(path).read_text().split())
+
+    {ERROR}"""
+
+
+def steps(page: str) -> list[tuple[str, str]]:
+    """The commands on a page, each with its output."""
+    text = "".join(re.findall(r"```console\n(.*?)```", page, re.DOTALL))
+    return [(command, seen(output)) for command, output in re.findall(r"(?m)^\$ (.*)\n((?:(?!\$ ).*\n)*)", text)]
+
+
+def seen(output: str) -> str:
+    """What is on the screen, without colours, times and the carets of tracebacks."""
+    text = re.sub(r"\x1b\[[?\d;]*[a-zA-Z]|\r|\^C", "", output.rpartition("\x1b[H")[2])
+    text = re.sub(r"\d[\d:.T-]+Z|\d\d:\d\d( on [\d-]+)?", "TIME", text)
+    return "\n".join(line.rstrip(" ^~") for line in text.splitlines()).strip()
+
+
+STEPS = steps((ROOT / "docs/first-hour.md").read_text())
+
+
+class Terminal:
+    """A command in the foreground of a pseudo-terminal."""
+
+    def __init__(self, command: str, expected: str, folder: Path) -> None:
+        self.expected, self.output = expected, b""
+        self._screen, device = os.openpty()
+        termios.tcsetwinsize(device, (24, 120))
+        environment = {"PATH": f"{Path(sys.executable).parent}:{os.defpath}", "TERM": "xterm", "PYTHONUTF8": "1"}
+        script = f": <>{os.ttyname(device)}; {command.replace('converge ', 'exec converge ')}"  # opening it takes it
+        self._process = subprocess.Popen(
+            ["/bin/sh", "-c", script],
+            cwd=folder,
+            env=environment,
+            stdin=device,
+            stdout=device,
+            stderr=device,
+            start_new_session=True,
+        )
+        os.close(device)
+
+    @property
+    def text(self) -> str:
+        return seen(self.output.decode(errors="replace"))
+
+    def read(self, until: str | None = None) -> None:
+        """Read until the screen shows exactly this, or else to the end."""
+        deadline = time.monotonic() + PATIENCE_SEC
+        with suppress(OSError):  # the command has ended
+            while self.text != until and select.select([self._screen], [], [], max(deadline - time.monotonic(), 0))[0]:
+                if not (data := os.read(self._screen, 65_536)):
+                    break
+                self.output += data
+
+    def shows(self) -> Terminal:
+        self.read(self.expected)
+        assert self.text == self.expected
+        return self
+
+    def ends(self, code: int = 0, *, then: str = "") -> None:
+        self.read()
+        assert self.text == (self.expected + then).strip()
+        assert self._process.wait(PATIENCE_SEC) == code
+
+    def press_ctrl_c(self) -> None:
+        os.write(self._screen, b"\x03")
+
+    def close(self) -> None:
+        self._process.kill()
+        self._process.wait()
+        os.close(self._screen)
+
+
+def wait_until(project: Path, is_there: Callable[[StoreView], bool]) -> None:
+    """Let the workers get there, as they do while a person types."""
+    deadline = time.monotonic() + PATIENCE_SEC
+    with SQLiteStore(project / "converge.db") as store:
+        while not is_there(StoreView(store)):
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+
+
+def have_started(view: StoreView) -> bool:
+    published = DiscoveryService(view.store).query(DiscoveryQuery(), refresh_from_store=True)
+    return len(published) == sum(len(node.agents) for node in view.nodes()) == 3
+
+
+def notes_is(code: str) -> Callable[[StoreView], bool]:
+    return lambda view: ("notes", 2, code) in [(task.id, task.attempt, view.why(task).code) for task in view.tasks()]
+
+
+def test_the_first_hour(tmp_path: Path) -> None:
+    project, left = tmp_path / "shop", [*STEPS]
+    with ExitStack() as stack:
+
+        def enter(words: str, folder: Path = project) -> Terminal:
+            command, expected = left.pop(0)
+            assert words in command
+            return stack.enter_context(closing(Terminal(command, expected, folder)))
+
+        enter("init", tmp_path).ends()
+        workers = enter("run", tmp_path).shows()
+        wait_until(project, have_started)
+        enter("submit add").ends()
+        enter("submit count").ends(1)
+        enter("submit watch").ends()
+        enter("submit ad").ends()
+        enter("why").ends()
+        top = enter("top").shows()
+        top.press_ctrl_c()
+        top.ends()
+        assert b"\x1b[?1049l" in top.output, "the screen is restored"
+
+        enter("kill -9").ends()
+        workers.ends(-signal.SIGKILL, then=LOG.format(project=project))
+        workers = enter("run").shows()
+        wait_until(project, notes_is("working"))
+        enter("why").ends()
+
+        enter("echo").ends()
+        enter("retry").ends()
+        wait_until(project, notes_is("completed"))
+        workers.press_ctrl_c()
+        workers.ends(130)
+    assert left == []
+
+
+def test_the_readme_begins_with_steps_of_the_first_hour() -> None:
+    shown = steps((ROOT / "README.md").read_text().partition("```python")[0])
+    assert shown[0][0] == "converge init shop"
+    for command, output in shown:
+        assert dict(STEPS)[command.partition("  #")[0].strip()] == output or not output
