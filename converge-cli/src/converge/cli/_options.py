@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import getpass
 import json
-import os
 import re
 import sys
 from contextlib import contextmanager, suppress
@@ -37,7 +35,6 @@ __all__ = [
     "open_store",
     "open_view",
     "store_option",
-    "user",
     "wait_option",
 ]
 
@@ -63,14 +60,6 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON f
 wait_option = click.option(
     "--wait", metavar="[SECONDS]", is_flag=False, flag_value="inf", callback=_seconds, help="Print the result."
 )
-
-
-def user() -> str:
-    """The login name, for the record."""
-    try:
-        return getpass.getuser()
-    except (KeyError, OSError):  # a container may run under an id that has no name
-        return f"user {os.getuid()}"
 
 
 def chosen_store(name: str | None) -> NamedStore:

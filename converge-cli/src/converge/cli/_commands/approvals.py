@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 import click
 
 from converge.application._keys import agent_names
-from converge.cli._options import chosen_store, json_option, store_option, user
+from converge.cli._options import chosen_store, json_option, store_option
 from converge.cli._output import print_json, printable, readable_json
 from converge.coordination.approvals import Approvals, ApprovalState
-from converge.core._task_text import shorten_ids
+from converge.core._task_text import current_user, shorten_ids
 from converge.core.plain import to_json
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ def _answer(
     by: str | None,
     reason: str | None,
 ) -> None:
-    by, named = user() if by is None else by, chosen_store(store)
+    by, named = current_user() if by is None else by, chosen_store(store)
     if not by.strip():
         raise click.UsageError("--by is empty; give your name")
     names = _names(named)

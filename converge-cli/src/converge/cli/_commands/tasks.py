@@ -17,7 +17,6 @@ from converge.cli._options import (
     json_object,
     open_store,
     store_option,
-    user,
     wait_option,
 )
 from converge.cli._output import EXIT_INTERRUPTED, EXIT_TIMED_OUT, console, counted, fail, print_json, printable
@@ -25,7 +24,7 @@ from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS
 from converge.coordination.errors import InvalidTransition, TaskError
 from converge.coordination.task_manager import TaskManager
 from converge.core._did_you_mean import did_you_mean
-from converge.core._task_text import shorten_ids
+from converge.core._task_text import current_user, shorten_ids
 from converge.core.plain import to_json
 from converge.core.task import Task, TaskState
 from converge.network.discovery import DiscoveryService
@@ -96,7 +95,7 @@ def submit(
                 priority=priority,
                 constraints=constraints,
                 idempotency_key=key,
-                submitted_by=user(),
+                submitted_by=current_user(),
             )
             submit_call(manager, DiscoveryService(manager.store), task)
         except (TypeError, ValueError) as error:
@@ -115,7 +114,9 @@ def retry(task_ids: tuple[str, ...], wait: float | None, store: str | None) -> N
     """
     if wait is not None and len(task_ids) > 1:
         raise click.UsageError("--wait takes one task; retry them one by one, or leave it out")
-    _for_each(task_ids, store, lambda manager, task_id: _report(manager, manager.requeue(task_id, by=user()), wait))
+    _for_each(
+        task_ids, store, lambda manager, task_id: _report(manager, manager.requeue(task_id, by=current_user()), wait)
+    )
 
 
 @click.command()
@@ -129,7 +130,7 @@ def cancel(task_ids: tuple[str, ...], reason: str | None, store: str | None) -> 
     """
 
     def act(manager: TaskManager, task_id: str) -> None:
-        if not manager.cancel_task(task_id, reason, agent_id=user()):
+        if not manager.cancel_task(task_id, reason, agent_id=current_user()):
             ended = manager.get_task(task_id)
             raise InvalidTransition(f"task {task_id} is {ended.state.value if ended else 'gone'} already", task_id)
         click.echo(f"Cancelled {printable(shorten_ids(task_id))}.")
@@ -147,7 +148,7 @@ def release(task_ids: tuple[str, ...], store: str | None) -> None:
     """
 
     def act(manager: TaskManager, task_id: str) -> None:
-        manager.revoke_claim(task_id, by=user())
+        manager.revoke_claim(task_id, by=current_user())
         click.echo(f"Released {printable(shorten_ids(task_id))}.")
 
     _for_each(task_ids, store, act)
