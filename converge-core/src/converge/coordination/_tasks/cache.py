@@ -15,7 +15,7 @@ import weakref
 import zlib
 from bisect import bisect_right
 from collections import Counter, deque
-from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from heapq import heappop, heappush, merge
@@ -690,7 +690,7 @@ class TaskCache:
             if record is None:
                 self._index.forget_deleted(task_id)
             elif self._counted.get(task_id) != version:
-                self._apply(record, version)
+                self._apply(record, version, self.state_of)
         self._counted.clear()
         self.cursor = newer
         return bool(changes)
@@ -705,24 +705,26 @@ class TaskCache:
         hinted = self._tasks.open_ids()
         was_open = {*self._index.open_ids()}
         wanted = {*hinted, *was_open, *self.mirror.ids(), *self.claims.task_ids()}
-        found = self._tasks.read_many(wanted).values()
+        found = self._tasks.read_many(sorted(wanted)).values()
+        needed = {name for record, _ in found if record.is_pending for name in record.depends_on}
+        states = {record.id: record.state for record, _ in (*found, *self._tasks.read_many(needed - wanted).values())}
         self._index.clear_open()
         self._counted.clear()
         for record, version in sorted(found, key=lambda entry: entry[1]):
             if record.is_open:
-                self._apply(record, version)
+                self._apply(record, version, states.get)
                 continue
             self._tasks.note_ended(record)
             if record.id in was_open:
-                self._apply(record, version)
+                self._apply(record, version, states.get)
                 self._counted[record.id] = version
             else:
                 self.note(record, version)
         self.cursor = cursor
         return True
 
-    def _apply(self, record: TaskRecord, version: int) -> None:
-        needs = {name: self.state_of(name) for name in record.depends_on} if record.is_pending else {}
+    def _apply(self, record: TaskRecord, version: int, state_of: Callable[[str], str | None]) -> None:
+        needs = {name: state_of(name) for name in record.depends_on} if record.is_pending else {}
         self._index.apply(record, version, self._limits(record), needs)
         self.note(record, version)
 
