@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import sys
 from typing import TYPE_CHECKING
@@ -85,6 +86,7 @@ def converge(
 ) -> Converge:
     """Calls the command in this process, in `tmp_path`."""
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(gc, "set_threshold", lambda _: None)  # this process lives on
     monkeypatch.delenv("CONVERGE_DISABLE_PLUGINS", raising=False)
 
     def converge(*arguments: str) -> Done:

@@ -114,7 +114,6 @@ def cli(debug: bool) -> None:
 def main() -> None:
     """Run the command; an error of Converge is one line on standard error and exit code 2 (usage, config) or 1."""
     debug = "--debug" in sys.argv[1:]
-    thresholds = gc.get_threshold()
     if sys.argv[1:] and sys.argv[1] in _COMMANDS and sys.argv[1] != "run":
         # Searching for garbage, also at exit, is a third of the time of `converge tasks` (benchmarks/commands.py).
         gc.set_threshold(500_000)
@@ -130,8 +129,6 @@ def main() -> None:
         from converge.cli._output import fail
 
         fail(str(error), code)
-    finally:
-        gc.set_threshold(*thresholds)
 
 
 def _exit_code(error: Exception) -> int | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 import time
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Final, cast
@@ -19,7 +20,7 @@ from converge.cli._options import (
     store_option,
     wait_option,
 )
-from converge.cli._output import EXIT_INTERRUPTED, EXIT_TIMED_OUT, console, counted, fail, print_json, printable
+from converge.cli._output import EXIT_INTERRUPTED, EXIT_TIMED_OUT, counted, fail, print_json, printable
 from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS
 from converge.coordination.errors import InvalidTransition, TaskError
 from converge.coordination.task_manager import TaskManager
@@ -178,7 +179,9 @@ def forget(task_ids: tuple[str, ...], older_than: float | None, store: str | Non
     if older_than is None:
         _for_each(task_ids, store, act)
         return
-    with _manager(store) as manager, console(stderr=True).status("deleting"):
+    with _manager(store) as manager:
+        if sys.stderr.isatty():
+            click.echo("Deleting; it is safe to interrupt this and to run it again.", err=True)
         total = manager.forget_ended(older_than)
     click.echo(f"Deleted {counted(total, 'task')}.")
 
