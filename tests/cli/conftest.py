@@ -11,6 +11,7 @@ import pytest
 from attrs import frozen
 
 from converge.cli.main import main
+from converge.core._task_text import current_user
 from tests.core.plugins.conftest import Site
 
 if TYPE_CHECKING:
@@ -91,12 +92,15 @@ def converge(
 
     def converge(*arguments: str) -> Done:
         monkeypatch.setattr(sys, "argv", ["converge", *arguments])
+        current_user.cache_clear()
         capfdbinary.readouterr()
         try:
             main()
             code: object = 0
         except SystemExit as end:
             code = end.code or 0
+        finally:
+            current_user.cache_clear()
         assert isinstance(code, int)
         out, err = capfdbinary.readouterr()
         return Done(code, out.decode(), err.decode(), out)

@@ -61,6 +61,7 @@ def test_who_answers_late_or_about_nothing_is_told_in_one_line(converge: Converg
     unknown = converge("approvals", "approve", "nothing", *STORE)
     assert (unknown.code, "there is no approval 'nothing'" in unknown.err) == (1, True)
     assert converge("approvals", "show", "nothing", *STORE).code == 1
+    assert "at most 1024" in converge("approvals", "deny", asked, "--reason", "x" * 2_000, *STORE).err
 
 
 @pytest.mark.parametrize("command", ["approve", "deny", "show"])

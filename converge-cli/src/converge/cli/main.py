@@ -10,6 +10,8 @@ import sys
 import click
 from click.shell_completion import CompletionItem
 
+from converge.core._did_you_mean import did_you_mean
+
 __all__ = ["cli", "main"]
 
 _COMMANDS = {
@@ -52,7 +54,10 @@ class _LazyGroup(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in _COMMANDS:
-            return _plugin_command(cmd_name)
+            found = _plugin_command(cmd_name)
+            if found is None and not ctx.resilient_parsing:
+                ctx.fail(f"No such command {cmd_name!r}.{did_you_mean(cmd_name, self.list_commands(ctx))}")
+            return found
         module = importlib.import_module(f"converge.cli._commands.{_MODULES.get(cmd_name, cmd_name)}")
         command = getattr(module, cmd_name)
         assert isinstance(command, click.Command)  # our own modules

@@ -38,8 +38,8 @@ def current_user() -> str:
     """The name under which this process submits, cancels and approves when no agent does."""
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # a container may run under an id that has no account
-        return f"uid {os.getuid()}"
+    except (ImportError, KeyError, OSError):  # a container may run under an id that has no account
+        return f"uid {os.getuid()}" if hasattr(os, "getuid") else "unknown"
 
 
 def shorten_ids(text: str) -> str:

@@ -112,17 +112,22 @@ def _answer(
 
 
 def _full_id(approvals: Approvals, start: str) -> str:
-    """The only id that begins with `start`; `start` itself when there are several or none."""
+    """The only id that begins with `start`; `start` itself when there is none."""
     if not start:  # an unset shell variable must not approve the only decision
         raise click.ClickException("the approval id is empty; `converge approvals list` shows the ids")
     found = [record.id for record in approvals.all() if record.id.startswith(start)]
-    return found[0] if len(found) == 1 else start
+    if len(found) > 1:
+        raise click.ClickException(f"{len(found)} approvals begin with {printable(start)}; write more of the id")
+    return found[0] if found else start
 
 
 @contextmanager
 def _opened(named: NamedStore) -> Iterator[Approvals]:
     with named.open(create=False) as opened:
-        yield Approvals(opened)
+        try:
+            yield Approvals(opened)
+        except ValueError as error:  # such as a reason that is too long
+            raise click.ClickException(printable(str(error))) from error
 
 
 def _names(named: NamedStore) -> dict[str, str]:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from enum import Enum
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from attrs import asdict, evolve, field, fields, frozen, has, validators
 
@@ -111,7 +111,7 @@ class ApprovalRecord:
     def text(self) -> str:
         """The whole decision in one line, however long."""
         given = self.readable
-        kind = given.pop("type", "")
+        kind = str(given.pop("type", ""))
         return f"{kind}({', '.join(f'{name}={value!r}' for name, value in given.items() if value is not None)})"
 
     @property
@@ -279,7 +279,7 @@ def _readable(value: Plain) -> Plain:
                 message = Message.from_bytes(frame)
             except ValueError:
                 return value
-            return {name: each for name, each in message.to_dict().items() if each}
+            return {name: cast("Plain", each) for name, each in message.to_dict().items() if each}
         case {"$": "task" | "plain", "value": inner}:
             return inner
     return value
