@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import sys
 from typing import TYPE_CHECKING
@@ -10,6 +11,7 @@ import pytest
 from attrs import frozen
 
 from converge.cli.main import main
+from converge.core._task_text import current_user
 from tests.core.plugins.conftest import Site
 
 if TYPE_CHECKING:
@@ -85,16 +87,20 @@ def converge(
 ) -> Converge:
     """Calls the command in this process, in `tmp_path`."""
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(gc, "set_threshold", lambda _: None)  # this process lives on
     monkeypatch.delenv("CONVERGE_DISABLE_PLUGINS", raising=False)
 
     def converge(*arguments: str) -> Done:
         monkeypatch.setattr(sys, "argv", ["converge", *arguments])
+        current_user.cache_clear()
         capfdbinary.readouterr()
         try:
             main()
             code: object = 0
         except SystemExit as end:
             code = end.code or 0
+        finally:
+            current_user.cache_clear()
         assert isinstance(code, int)
         out, err = capfdbinary.readouterr()
         return Done(code, out.decode(), err.decode(), out)

@@ -2,24 +2,43 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import importlib
 import sys
 
 import click
+from click.shell_completion import CompletionItem
+
+from converge.core._did_you_mean import did_you_mean
 
 __all__ = ["cli", "main"]
 
 _COMMANDS = {
+    "agents": "List the agents that are running.",
     "approvals": "List, approve and deny decisions that need approval.",
     "cancel": "Cancel tasks.",
+    "completion": "Print the completion script for a shell.",
+    "doctor": "Find what is wrong with this installation.",
+    "forget": "Delete tasks that have ended.",
+    "init": "Create a project to start from.",
     "plugins": "List and check the plugins that are installed.",
+    "pools": "List the pools and their members.",
+    "release": "Take running tasks from their agents.",
     "retry": "Submit failed tasks again.",
     "run": "Run the agents of a config file.",
+    "send": "Send a message to an agent.",
     "store": "Show, check and copy the contents of a store.",
     "submit": "Submit a task, and print its result if asked to.",
-    "tasks": "Show the tasks that changed last.",
+    "task": "Show all about one task.",
+    "tasks": "List the tasks that changed last.",
+    "top": "Watch what needs you, what runs and what waits.",
+    "why": "Say why a task is where it is.",
 }
-_MODULES = {"cancel": "tasks", "retry": "tasks", "submit": "tasks"}
+_MODULES = {
+    **dict.fromkeys(("cancel", "forget", "release", "retry", "submit"), "tasks"),
+    **dict.fromkeys(("agents", "pools", "task", "tasks", "top", "why"), "status"),
+}
 """Where a command is, if not in the module of its name."""
 
 
@@ -35,11 +54,19 @@ class _LazyGroup(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in _COMMANDS:
-            return _plugin_command(cmd_name)
+            found = _plugin_command(cmd_name)
+            if found is None and not ctx.resilient_parsing:
+                ctx.fail(f"No such command {cmd_name!r}.{did_you_mean(cmd_name, self.list_commands(ctx))}")
+            return found
         module = importlib.import_module(f"converge.cli._commands.{_MODULES.get(cmd_name, cmd_name)}")
         command = getattr(module, cmd_name)
         assert isinstance(command, click.Command)  # our own modules
         return command
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        commands = sorted((_from_plugins() | _COMMANDS).items())
+        found = [CompletionItem(name, help=text) for name, text in commands if name.startswith(incomplete)]
+        return found + click.Command.shell_complete(self, ctx, incomplete)  # a Group would import every command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
@@ -92,6 +119,10 @@ def cli(debug: bool) -> None:
 def main() -> None:
     """Run the command; an error of Converge is one line on standard error and exit code 2 (usage, config) or 1."""
     debug = "--debug" in sys.argv[1:]
+    if sys.argv[1:] and sys.argv[1] in _COMMANDS and sys.argv[1] != "run":
+        # Searching for garbage, also at exit, is a third of the time of `converge tasks` (benchmarks/commands.py).
+        gc.set_threshold(500_000)
+        atexit.register(gc.freeze)
     try:
         cli(prog_name="converge")
     except Exception as error:
@@ -100,10 +131,9 @@ def main() -> None:
         code = _exit_code(error)
         if code is None:
             raise
-        from converge.cli._output import printable
+        from converge.cli._output import fail
 
-        click.echo(f"Error: {printable(str(error), lines=True)}", err=True)
-        sys.exit(code)
+        fail(str(error), code)
 
 
 def _exit_code(error: Exception) -> int | None:

@@ -20,13 +20,12 @@ from typing import TYPE_CHECKING, NamedTuple
 from uuid import uuid4
 
 import attrs
-import msgspec
 
 from converge.application._keys import members
 from converge.application._plugins import ConfiguredPlugins
 from converge.core._store.records import Follower
 from converge.core.clock import Clock, SystemClock
-from converge.core.errors import StoreError
+from converge.core.errors import StoreError, StoreReplaced
 from converge.core.store import DELETED, versioned
 from converge.runtime.errors import AlreadyRunning
 
@@ -47,7 +46,8 @@ _PREFIX, _END = "run:", ":end"
 _log = logging.getLogger(__name__)
 
 
-class _Record(msgspec.Struct):
+@attrs.define
+class _Record:
     host: str
     process_id: int
     lock: str  # equal for two runs that exclude each other by the lock of their state folder
@@ -140,9 +140,11 @@ class RunLease:
         self._renewed = self._clock.monotonic()
 
     def _stamped(self) -> Plain:
-        return msgspec.structs.asdict(self._record) | {"renewed_at": self._clock.time()}
+        return attrs.asdict(self._record) | {"renewed_at": self._clock.time()}
 
     def _read(self) -> None:
+        import msgspec  # a run on a store in memory does not need it
+
         is_complete, changes = self._follower.poll()
         if is_complete:
             self._seen.clear()
@@ -235,6 +237,8 @@ class LeaseThread:
                 if not lease.keep() and not self.ended.done():
                     self.ended.set_result(None)
                 is_failing = False
+            except StoreReplaced:
+                raise  # no retry can help, so the run ends
             except (StoreError, OSError) as error:
                 if not is_failing:
                     _log.warning("cannot renew the lease of this run, trying again: %s", error)

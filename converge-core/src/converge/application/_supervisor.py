@@ -8,8 +8,8 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, contextmanager, suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any
 
@@ -70,6 +70,7 @@ async def run(
     has these agents, `AgentFailed` or `ProcessFailed` when agents cannot run.
     """
     check(config)
+    plugins = ConfiguredPlugins(config)
     stop = asyncio.Event() if stop is None else stop
     on_listening = _log_url if on_listening is None else on_listening
 
@@ -77,14 +78,18 @@ async def run(
         if on_start is not None:
             on_start()
         if config.run.processes == 1:
-            application = Application(config, watch=lambda monitor: serve_health(config, monitor.report, on_listening))
+            application = Application(
+                config, watch=lambda monitor: serve_health(config, monitor.report, on_listening, monitor.store)
+            )
             with watch_loop():
                 return await application.run(on_progress, stop)
         members(config)  # creates the keys, so that the children only read them
         async with AsyncExitStack() as stack:
+            store = None
+            if on_progress is not None or config.http.token is not None:
+                store = await stack.enter_async_context(in_thread(plugins.open_store))
             if on_progress is not None:
-                tasks = await stack.enter_async_context(in_thread(_tasks_of(config)))
-                await stack.enter_async_context(reporting(tasks, on_progress))
+                await stack.enter_async_context(reporting(TaskManager(store), on_progress))
             options = partial(
                 ChildOptions,
                 config=str(config.file),
@@ -94,11 +99,10 @@ async def run(
             )
             processes = [_Process(number, on_output or _print_line) for number in range(config.run.processes)]
             supervisor = _Supervisor(config, options, processes)
-            await stack.enter_async_context(serve_health(config, supervisor.report, on_listening))
+            await stack.enter_async_context(serve_health(config, supervisor.report, on_listening, store))
             return await supervisor.run(stop)
 
     with run_lock(config.state) as lock:
-        plugins = ConfiguredPlugins(config)
         if not plugins.store_is("shared"):
             return await run_agents(lock, stop)
         return await _while_leased(LeaseThread(plugins.open_store, config, lock), partial(run_agents, lock), stop)
@@ -122,12 +126,6 @@ async def _while_leased(
     finally:
         stopped.cancel()
         await call_in_thread("converge-close", lease.release, finished=finished)
-
-
-@contextmanager
-def _tasks_of(config: Config) -> Iterator[TaskManager]:
-    with ConfiguredPlugins(config).open_store() as store:
-        yield TaskManager(store)
 
 
 def _log_url(url: str) -> None:

@@ -5,7 +5,7 @@
     ├── PluginBroken        (RuntimeError)  it is installed, and importing it fails
     ├── PluginAmbiguous     (ValueError)    two distributions offer this kind and name
     ├── PluginIncompatible  (RuntimeError)  it was written for another plugin API
-    └── PluginOptionsError  (ValueError)    its options are not what it takes
+    └── PluginOptionsError  (ValueError)    its options are invalid
 
 The text of an error is made from its attributes when it is shown, so a caller that knows the place may set `where`.
 """
@@ -20,6 +20,7 @@ from converge.core.errors import ConvergeError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+_UNIX_MODULES: Final = ("fcntl", "grp", "pwd", "resource", "termios")
 _OURS: Final = {
     ("store", "postgres"): "converge-storage-postgres",
     ("store", "sqlite"): "converge-storage-sqlite",
@@ -44,7 +45,7 @@ _OURS: Final = {
 
 
 class PluginError(ConvergeError):
-    """Base of what goes wrong with a plugin.
+    """Base class of plugin errors.
 
     Attributes: `kind`, `name`, `distribution`, `version` and `target` (`module:attribute`) of the plugin, each empty
     when it is not known; `where` is the place in the configuration that asked for it. The subclasses take the same
@@ -122,6 +123,9 @@ class PluginBroken(PluginError, RuntimeError):
         self.reason = reason
 
     def _text(self) -> str:
+        if isinstance(self.__cause__, ModuleNotFoundError) and self.__cause__.name in _UNIX_MODULES:
+            other = "the memory store" if self.kind == "store" else "another plugin"
+            return f"the {self.kind} plugin {self.name!r} needs Linux or macOS; on Windows, use {other}, or WSL"
         owner = self.distribution
         check = f"reinstall or update {owner}, or run `converge plugins check --kind {self.kind}`"
         return f"{self._subject()} cannot be loaded: {self.reason}; {check if owner else 'its author has to fix it'}"

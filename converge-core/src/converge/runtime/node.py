@@ -21,10 +21,11 @@ from converge.coordination.task_manager import TaskBatcher
 from converge.core._store.notices import POLL_INTERVAL_SEC, Pace, as_of_now
 from converge.core._user_code import FailureStreak, as_exception, backoff, call_directly, describe
 from converge.network.nodes import AgentStatus, NodeRecord
+from converge.observability.logging import logged_agent
 from converge.runtime._main_guard import check_main_guard
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Coroutine
 
     from converge.coordination.approvals import Approvals
     from converge.coordination.task_manager import TaskChanges, TaskManager
@@ -40,6 +41,7 @@ HEARTBEAT_TTL_SEC = 60.0
 
 _HEARTBEATS_PER_TTL = 3  # so that a record outlives one or two that fail
 _MIN_HEARTBEAT_PAUSE_SEC = 1.0
+_REMOVE_TIMEOUT_SEC = 3.0
 _CLAIM_CHECK_SEC = 30.0  # for claims that an agent made by itself, in a `decide` that goes on
 _MAX_PAUSE_SEC = 1.0  # between tries while the task store is away
 _APPROVAL_INTERVAL_SEC = 0.25  # how often the store is asked whether somebody has answered
@@ -195,7 +197,7 @@ class Node:
             self._discoveries.remove(discovery)  # so that the next start tries it again
             raise
         if self._heartbeat is None:
-            self._heartbeat = asyncio.create_task(self._beat(), name="converge-heartbeat")
+            self._heartbeat = _start_job(self._beat(), name="converge-heartbeat")
 
     def add(self, agent_id: str, agent: _HasStatus) -> None:
         """List an agent in the record until `remove`."""
@@ -249,7 +251,8 @@ class Node:
     async def _remove_record(self, discovery: DiscoveryService) -> None:
         assert discovery.nodes is not None  # else it was not announced there
         try:
-            await self.run(discovery.nodes.remove, self.id)
+            async with asyncio.timeout(_REMOVE_TIMEOUT_SEC):
+                await self.run(discovery.nodes.remove, self.id)
         except Exception:  # noqa: BLE001  # the record expires by itself
             _log.exception("the record of node %s could not be removed", self.id)
 
@@ -289,9 +292,9 @@ class TaskService:
         """Begin."""
         self._remove_listener = self._tasks.add_listener(self._changed)
         self._jobs = [
-            asyncio.create_task(self._follow(self._pace), name="converge-follow-tasks"),
-            asyncio.create_task(self._renew(), name="converge-renew-claims"),
-            asyncio.create_task(self._sweep(), name="converge-retention"),
+            _start_job(self._follow(self._pace), name="converge-follow-tasks"),
+            _start_job(self._renew(), name="converge-renew-claims"),
+            _start_job(self._sweep(), name="converge-retention"),
         ]
 
     async def watch(self) -> None:
@@ -438,6 +441,13 @@ class TaskService:
         self._due[agent_id] = min(when, self._due.get(agent_id, when))
 
 
+def _start_job(work: Coroutine[None, None, None], name: str) -> asyncio.Task[None]:
+    """Start a job that serves all agents: its log lines do not name the agent that happened to need it first."""
+    context = contextvars.copy_context()
+    context.run(logged_agent.set, None)
+    return asyncio.create_task(work, name=name, context=context)
+
+
 async def _wait(event: asyncio.Event, seconds: float) -> None:
     """Wait until `event` is set, at most that long, and clear it."""
     with suppress(TimeoutError):
@@ -456,7 +466,7 @@ class ApprovalService:
 
     def open(self) -> None:
         """Begin."""
-        self._job = asyncio.create_task(self._follow(), name="converge-approvals")
+        self._job = _start_job(self._follow(), name="converge-approvals")
 
     async def close(self) -> None:
         """End, and wait for the end."""

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from converge.cli._output import is_in_foreground
+from converge.cli._output import EXIT_INTERRUPTED, is_in_foreground
 from converge.core._did_you_mean import did_you_mean
 
 if TYPE_CHECKING:
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 __all__ = ["run"]
 
 _CONFIG = "converge.toml"
-_EXIT_INTERRUPTED = 130
 _STOP_TIMEOUT_SEC = 20.0  # a stop takes 10 s at most; processes that take 15 are killed before
 _LISTENING = "/health, /ready and /metrics at {}"
 _MAX_NAMES = 5
@@ -101,7 +100,7 @@ def run(
             progress = loaded.run.until is not None and sys.stderr.isatty()
         with _dashboard(loaded, settings) if loaded.run.dashboard else nullcontext():
             if not asyncio.run(_run(loaded, settings, progress, debug, request)):
-                raise SystemExit(_EXIT_INTERRUPTED)
+                raise SystemExit(EXIT_INTERRUPTED)
 
 
 @contextmanager

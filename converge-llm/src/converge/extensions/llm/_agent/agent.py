@@ -5,13 +5,25 @@ from __future__ import annotations
 import logging
 import sys
 from collections import Counter
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 from attrs import evolve, field, fields, frozen
 
+from converge.core._budgets import budgets_of, check_budget, inherit_budgets
+from converge.core._task_text import shorten_ids
 from converge.core.agent import Agent
 from converge.core.clock import Clock, SystemClock
-from converge.core.decisions import ClaimTask, Decision, FailTask, InvokeTool, ReleaseTask, ReportTask, SendMessage
+from converge.core.decisions import (
+    ClaimTask,
+    Decision,
+    FailTask,
+    InvokeTool,
+    ReleaseTask,
+    ReportTask,
+    SendMessage,
+    SubmitTask,
+)
 from converge.extensions.llm._agent.budget import CALLS_IN_A_ROW, Budget, Exhausted, Ledger, Spent
 from converge.extensions.llm._agent.call import CallFailed, call, estimated_usage
 from converge.extensions.llm._agent.decisions import DECISIONS, MAX_DECISIONS, DecisionRules, Refused, read_decision
@@ -24,12 +36,14 @@ from converge.extensions.llm._agent.prompt import (
     message_form,
     message_text,
     pending_text,
+    printable,
     task_form,
     task_text,
     to_json,
 )
 from converge.extensions.llm._agent.reply import calls_in, json_in, remembered
 from converge.extensions.llm._agent.result import ResultType
+from converge.extensions.llm._agent.task_budget import BudgetBusy, OverBudget, Reservation
 from converge.extensions.llm._providers.base import Request, as_chat_provider, check_ready, takes_schema
 from converge.extensions.llm.chat import Usage
 from converge.plugins import plugin_field
@@ -54,6 +68,8 @@ _MAX_FAILURES: Final = 5
 _MAX_PAUSE_SEC: Final = 60.0
 _MAX_RETRY_AFTER_SEC: Final = 3_600.0
 _STORE_PAUSE_SEC: Final = 1.0
+_BUDGET_PAUSE_SEC: Final = 0.25
+_DEFAULT_OUTPUT_TOKENS: Final = 4096
 _MAX_ANSWER_CHARS: Final = 16_000
 _NEED_PEERS: Final = frozenset({"Delegate", "SendMessage"})
 _ENDINGS: Final = (ReportTask, FailTask, ReleaseTask)
@@ -73,7 +89,7 @@ class LLMAgentOptions:
     budget: Budget = field(factory=Budget)
     memory: MemoryWindow = field(factory=MemoryWindow)
     timeout_sec: float = 120.0
-    max_output_tokens: int | None = 4096
+    max_output_tokens: int | None = _DEFAULT_OUTPUT_TOKENS
     temperature: float | None = None
     max_prompt_bytes: int = _DEFAULT_PROMPT_BYTES
     native_calls: bool = True
@@ -114,7 +130,7 @@ class LLMAgent(Agent):
     It claims the tasks that fit its pools and capabilities, one at a time, and asks the model to do them: the request
     is the objective of the task, its inputs as data, and the agent's tools. The model ends the task by its result, or
     by saying why it cannot do it. `result` is the type of the results (a class, any type hint, or a JSON schema); a
-    task can bring a JSON schema of its own in `outputs`. A reply that is of no use is corrected at most `corrections`
+    task can bring a JSON schema of its own in `outputs`. An unusable reply is corrected at most `corrections`
     times, and then the task fails with the reason. Other decisions are offered to the model if `rules` list them.
 
     `provider` is any object with `chat(messages) -> str`, or with `complete`, for the vendor's function calling;
@@ -138,12 +154,12 @@ class LLMAgent(Agent):
         system_prompt: str | None = None,
         *,
         tools: Sequence[Tool] = (),
-        result: Any = None,  # noqa: ANN401  # a type hint is no class
+        result: Any = None,  # noqa: ANN401  # a type hint need not be a class
         rules: DecisionRules | None = None,
         budget: Budget | None = None,
         memory: MemoryWindow | None = None,
         timeout_sec: float = 120.0,
-        max_output_tokens: int | None = 4096,
+        max_output_tokens: int | None = _DEFAULT_OUTPUT_TOKENS,
         temperature: float | None = None,
         max_prompt_bytes: int = _DEFAULT_PROMPT_BYTES,
         native_calls: bool = True,
@@ -215,13 +231,13 @@ class LLMAgent(Agent):
         return any(decision is asked for asked in self._to_ask)
 
     def on_start(self) -> None:
-        """Raise what the provider is known to lack, such as a key."""
+        """Raise if the provider is not ready, for example without a key."""
         check_ready(self.provider)
 
     # -- deciding
 
     async def decide(self, messages: list[Message], tasks: list[Task]) -> Sequence[Decision]:
-        """Go on with the tasks that the agent holds, answer `messages`, and claim the next task."""
+        """Continue the tasks that the agent holds, answer `messages`, and claim the next task."""
         try:
             return await self._decide(messages, tasks)
         except Exception as error:  # noqa: BLE001  # no input may stop the agent
@@ -265,7 +281,7 @@ class LLMAgent(Agent):
             self._decisions += self._claim(pending)
 
     def _take_outcomes(self) -> None:
-        """Note what came of the model's calls."""
+        """Record the outcomes of the model's calls."""
         talks = (*self._work.values(), *self._mail)
         room = self._room // (2 * max(len(self.outcomes), 1))
         for outcome in self.outcomes:
@@ -285,7 +301,9 @@ class LLMAgent(Agent):
         """A conversation about a task that the agent has claimed."""
         if self._is_from_outside(task):
             self._ledger.in_a_row = 0
-        talk = Talk(task_text(task, self._room // 2), task, self._result)
+        talk = Talk(task_text(task, self._room // 2), task, self._result, budgets=budgets_of(task.id, task.constraints))
+        for budget in talk.budgets.values():
+            check_budget(budget)
         if task.outputs is not None:
             talk.result = ResultType(task.outputs)
         return talk
@@ -324,17 +342,23 @@ class LLMAgent(Agent):
         return []
 
     def _is_from_outside(self, task: Task) -> bool:
-        """Whether it is not the agent itself that goes on and on."""
+        """Whether somebody else submitted the task."""
         return task.submitted_by != self.id
 
     # -- one turn of the model
 
     async def _turn(self, talk: Talk) -> list[Decision]:
-        """What the model decides next; it is told why a reply is of no use, and asked again."""
+        """What the model decides next; it is told why a reply is unusable, and asked again."""
         while not self._must_wait():
             talk.take_results()
             try:
                 reply = await self._ask(talk)
+            except BudgetBusy:
+                self._call_again(_BUDGET_PAUSE_SEC)
+                return []
+            except OverBudget as over:
+                self.counts.add("budget_stops", budget="task")
+                return self._give_up(talk, str(over), retry=False)
             except CallFailed as failed:
                 if self._has_failed(talk, failed):
                     return self._give_up(talk, str(failed), for_now=failed.is_transient)
@@ -348,7 +372,7 @@ class LLMAgent(Agent):
                 self.counts.add("bad_replies", reason=refused.reason)
                 talk.useless += 1
                 if talk.useless > self._corrections:
-                    return self._give_up(talk, f"the replies of the model were of no use: {refused}")
+                    return self._give_up(talk, f"the model gave no usable reply: {refused}")
                 continue
             talk.useless = 0
             self.counts.add("decisions", len(decisions))
@@ -356,20 +380,54 @@ class LLMAgent(Agent):
         return self._put_back(talk)
 
     async def _ask(self, talk: Talk) -> Reply:
-        """The reply of the model. Raises `CallFailed`."""
+        """The reply of the model. Raises `CallFailed`, `OverBudget` or `BudgetBusy`."""
         form = self._form(talk)
         system = "\n\n".join(filter(None, (self._words.strip(), form.text)))
         known = await self._known_agents()
         messages = talk.prompt(system, self._memory, self._prompt_bytes - form.size - len(known.encode()))
         messages[-1] = evolve(messages[-1], content=messages[-1].content + known)
         request = Request(tuple(messages), form.specs, self._output_limit(), self._temperature, form.schema)
-        estimated = estimated_usage(request.messages)
+        return await (self._call_on_task_budget(talk, request) if talk.budgets else self._call(talk, request))
+
+    async def _call_on_task_budget(self, talk: Talk, request: Request) -> Reply:
+        """Call the model, and charge the call to the budgets of the task."""
+        context = self._context
+        if context is None or context.tasks is None:
+            raise OverBudget("a task with a budget needs a runtime with a task manager")
+        reservation = Reservation(context.tasks.store, talk.budgets, self._ledger.budget, self._clock)
+        estimated = estimated_usage(request)
+        most = Usage(estimated.input_tokens, request.max_output_tokens or _DEFAULT_OUTPUT_TOKENS)
+        used: Usage | None = None
+        try:
+            try:
+                allowed = await context.run(reservation.reserve, most, self._timeout)
+            except (BudgetBusy, OverBudget):
+                raise
+            except Exception as error:  # a store may raise anything
+                raise CallFailed("store", f"the task's budget could not be updated: {error}", spent=False) from error
+            used = estimated  # also if this is cancelled
+            reply = await self._call(talk, evolve(request, max_output_tokens=allowed))
+            used = reply.usage
+        except CallFailed as failed:
+            used = used if failed.spent else None
+            raise
+        finally:
+            try:
+                await context.run(reservation.settle, used)
+            except Exception:  # noqa: BLE001  # the reply is paid for, so it is used
+                _log.exception("%s: the cost of a call could not be stored; its reservation counts as spent", self.name)
+        return reply
+
+    async def _call(self, talk: Talk, request: Request) -> Reply:
+        """Call the model, and charge the call to the budget of the agent."""
+        estimated = estimated_usage(request)
         self._ledger.begin(Usage(estimated.input_tokens, request.max_output_tokens or 0))
         if self._ledger.budget.has_totals and not await self._save():  # or a restart would forget this call
             self._ledger.cancel()
-            raise CallFailed("store", "the store cannot take what the call spends", spent=False)
+            raise CallFailed("store", "the agent's spending could not be stored", spent=False)
         self.counts.add("requests")
-        self._print(talk, "<", messages[-1].content)
+        news = [*takewhile(lambda message: message.role in ("user", "tool"), reversed(request.messages))]
+        self._print(talk, "<", *(message.content for message in reversed(news)))
         used = estimated  # also if this is cancelled
         try:
             reply = await call(self.provider, request, agent_id=self.id, timeout_sec=self._timeout)
@@ -453,7 +511,7 @@ class LLMAgent(Agent):
             if reply.finish == "length" and talk.task is not None:
                 raise Refused("cut_off", "your reply was too long, and was cut off; be brief")
             names = {*offer.tools, *DECISIONS, REPORT}
-            calls = calls_in(reply, message, names, native=self._native)
+            calls = calls_in(reply, message, names, native=self._native, may_be_result=talk.task is not None)
             return await self._take_calls(talk, calls, offer) if calls else self._take_text(talk, reply)
         except Refused as refused:
             if not talk.calls:
@@ -500,6 +558,11 @@ class LLMAgent(Agent):
             raise Refused("repeated", f"the same call has failed before, with {failure}; do something else")
         if isinstance(decision, SendMessage) and (asked := talk.message) and decision.message.recipient == asked.sender:
             decision = SendMessage(decision.message.evolve(headers={"in_reply_to": asked.id}))
+        if isinstance(decision, SubmitTask) and talk.task is not None:
+            inherit_budgets(decision.task, talk.budgets)
+            if not talk.budgets and (most := self._ledger.budget.calls_in_a_row) is not None:
+                # otherwise two agents could submit tasks to each other forever
+                inherit_budgets(decision.task, {talk.task.id: {"requests": int(most)}})
         return self._allowed(decision, known, offer)
 
     def _about(self, talk: Talk, task_id: str, name: str, fields: dict[str, Any]) -> dict[str, Any]:
@@ -516,7 +579,7 @@ class LLMAgent(Agent):
         return fields
 
     def _take_text(self, talk: Talk, reply: Reply) -> list[Decision]:
-        """What a text decides: it is the result of the task, or the answer to a message."""
+        """Take a text reply as the result of the task, or the answer to a message."""
         decisions: list[Decision] = []
         if talk.task is not None:
             decisions = [self._ending(talk, talk.task.id, reply)]
@@ -529,27 +592,30 @@ class LLMAgent(Agent):
         return decisions
 
     def _ending(self, talk: Talk, task_id: str, reply: Reply) -> Decision:
-        """The end of a task by a text: its result, or why there is none."""
+        """The decision that ends a task after a text reply: a report, or a failure with the reason."""
         text = reply.text.strip()
         reason = text if reply.finish == "refused" or talk.has_no_result else None
-        if reason is None and text in ("", "[]"):
+        if reason is None and (not text or (text == "[]" and talk.result is None)):
             raise Refused("empty", "your reply was empty; do the task")
         value = json_in(text, whole=talk.result is None)
         reason = _reason_in(value) if reason is None else reason
         if reason is not None:
             return FailTask(task_id, f"the model cannot do it: {reason:.1000}", retry=False)
-        fields = {"task_id": task_id, "result": self._checked_result(talk, value, text)}
+        candidates = (value, text) if _unwrapped(value) is value else (value,)  # the wrapper must not pass for a str
+        fields = {"task_id": task_id, "result": self._checked_result(talk, *candidates)}
         return self._allowed(read_decision("ReportTask", fields, self.id), (), self._offer(talk))
 
     def _checked_result(self, talk: Talk, *candidates: Any) -> Any:  # noqa: ANN401  # JSON
         """The first of `candidates` that fits the type of the result; `Refused` says what is wrong with the first."""
         if talk.result is None:
             return candidates[0]
-        is_wrapped = "result" not in talk.result.schema.get("properties", {})
+        values = [_unwrapped(value) for value in candidates]
+        if "result" in talk.result.schema.get("properties", {}):  # what looks like the wrapper may be the result
+            values += candidates
         problem: Exception | None = None
-        for value in candidates:
+        for value in values:
             try:
-                return talk.result.checked(_unwrapped(value) if is_wrapped else value)
+                return talk.result.checked(value)
             except (TypeError, ValueError) as error:
                 problem = problem or error
         if candidates[0] == {"result": None}:
@@ -582,7 +648,7 @@ class LLMAgent(Agent):
         exhausted = self._ledger.exhausted()
         if exhausted is not None:
             if self.exhausted is None or self.exhausted.budget != exhausted.budget:
-                _log.warning("%s does not ask its model: %s", self.name, exhausted)
+                _log.warning("%s has stopped calling its model: %s", self.name, exhausted)
             self.counts.add("budget_stops", budget=exhausted.budget.replace(" ", "_"))
             if exhausted.again_in_sec is not None:
                 self._call_again(exhausted.again_in_sec)
@@ -614,22 +680,22 @@ class LLMAgent(Agent):
         pause = min(2.0 ** min(self._failures - 1, 10), _MAX_PAUSE_SEC)
         pause = max(pause, min(failed.retry_after or 0.0, _MAX_RETRY_AFTER_SEC))
         self._not_before = self._clock.monotonic() + pause
-        _log.warning("%s: the call of the model failed, next try in %.0f s: %s", self.name, pause, failed)
+        _log.warning("%s: the model call failed, retrying in %.0f s: %s", self.name, pause, failed)
         return talk.failures >= _MAX_FAILURES and not (failed.is_transient and talk.task is None)
 
-    def _give_up(self, talk: Talk, why: str, *, for_now: bool = False) -> list[Decision]:
+    def _give_up(self, talk: Talk, why: str, *, for_now: bool = False, retry: bool = True) -> list[Decision]:
         """Fail the task that `talk` is about, or put it back; a message is dropped."""
         talk.has_ended = True
         if talk.task is None:
             self.counts.add("messages_given_up")
-            _log.error("%s gives up a message: %s", self.name, why)
+            _log.error("%s gives up on a message: %s", self.name, why)
             return []
         if for_now:
             _log.warning("%s puts task %s back: %s", self.name, talk.task.id, why)
             return [ReleaseTask(talk.task.id)]
         self.counts.add("tasks_given_up")
-        _log.warning("%s gives up task %s: %s", self.name, talk.task.id, why)
-        return [FailTask(talk.task.id, why)]
+        _log.warning("%s gives up on task %s: %s", self.name, talk.task.id, why)
+        return [FailTask(talk.task.id, why, retry=retry)]
 
     # -- what is spent and remembered
 
@@ -648,14 +714,15 @@ class LLMAgent(Agent):
         context = self._context
         if context is None or context.store is None or context is self._loaded_from:
             return True
-        if self._clock.monotonic() < self._not_before:
+        if (pause := self._not_before - self._clock.monotonic()) > 0:
+            self._call_again(pause)
             return False
         try:
             stored = await context.run(context.store.get, self._key)
         except Exception:  # noqa: BLE001  # a store may raise anything; it is asked again
             self._not_before = self._clock.monotonic() + _STORE_PAUSE_SEC
             self._call_again(_STORE_PAUSE_SEC)
-            _log.exception("%s: what it has spent cannot be read; it does not ask its model before", self.name)
+            _log.exception("%s: could not read its spending; no model calls until it can", self.name)
             return False
         if stored is not None and self._loaded_from is None:
             self._restore(stored)
@@ -673,7 +740,7 @@ class LLMAgent(Agent):
             self._ledger.restore(record.get("spent"))
         except ValueError:
             self.counts.add("memory_lost")
-            _log.exception("%s: what it has spent, in %r, is damaged", self.name, self._key)
+            _log.exception("%s: its spending record in %r is damaged", self.name, self._key)
 
     async def _save(self) -> bool:
         """Store what was said and spent; False if that failed."""
@@ -685,7 +752,7 @@ class LLMAgent(Agent):
             await context.run(context.store.put, self._key, record)
         except Exception:  # noqa: BLE001  # only a restart would miss the record
             self.counts.add("memory_failures")
-            _log.exception("%s: what was said and spent cannot be stored", self.name)
+            _log.exception("%s: could not store its memory and spending", self.name)
             return False
         return True
 
@@ -699,9 +766,9 @@ class LLMAgent(Agent):
     def _print(self, talk: Talk, mark: str, *texts: str) -> None:
         """Show a person what was said, if `verbose`."""
         if self.verbose:
-            about = "message" if talk.task is None else f"task {talk.task.id}"
+            about = "message" if talk.task is None else f"task {shorten_ids(talk.task.id)}"
             text = "\n  ".join(line for text in texts for line in text.splitlines())
-            sys.stderr.write(f"{self.name} {mark} {about}\n  {text}\n")
+            sys.stderr.write(printable(f"{self.name} {mark} {about}\n  {text}\n"))
 
 
 def _unwrapped(value: Any) -> Any:  # noqa: ANN401  # JSON

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -9,6 +10,7 @@ from attrs import define, evolve, field, frozen
 
 from converge.core.decisions import Decision, InvokeTool
 from converge.core.message import Message
+from converge.core.plain import Plain
 from converge.core.task import Task
 from converge.extensions.llm._agent.result import ResultType
 from converge.extensions.llm._providers.context import fit_messages, size_of
@@ -16,11 +18,10 @@ from converge.extensions.llm.chat import ChatMessage
 
 if TYPE_CHECKING:
     from converge.core.agent import Outcome
-    from converge.core.plain import Plain
 
 __all__ = ["Call", "Memory", "MemoryWindow", "Talk", "key_of"]
 
-_UNKNOWN: Final = '"the result was lost; look before you repeat this"'
+_UNKNOWN: Final = '"the result was lost; check whether the call took effect before you repeat it"'
 
 
 @frozen(kw_only=True)
@@ -81,7 +82,7 @@ class Memory:
         try:
             pairs = msgspec.convert(data, list[tuple[str, str]])
         except msgspec.ValidationError as error:
-            raise ValueError(f"this is no memory of a conversation: {error}") from None
+            raise ValueError(f"invalid conversation memory: {error}") from None
         self._pairs = pairs
         self._pairs = self._last(self.window.bytes)
 
@@ -113,11 +114,13 @@ class Talk:
     task: Task | None = None
     result: ResultType | None = None
     message: Message | None = None
+    budgets: dict[str, Plain] = field(factory=dict)
+    """The budgets that the task spends from."""
     messages: list[ChatMessage] = field(init=False)
     calls: dict[str, Call] = field(factory=dict)
     """The calls of the last reply, by id."""
     failed_calls: dict[str, str] = field(factory=dict)
-    """The results of tools that have failed, by what was called."""
+    """The results of tool calls that failed or were refused, by what was called."""
     useless: int = 0
     """Replies in a row that led to nothing."""
     failures: int = 0
@@ -147,7 +150,7 @@ class Talk:
         return not self.has_ended and any(one.result is None and not one.waits for one in self.calls.values())
 
     def take_outcome(self, outcome: Outcome, result: str) -> bool:
-        """Note what came of a call, and what the model is told of it; False if it is no call of the last reply."""
+        """Record a call's outcome and the result for the model; False if the last reply made no such call."""
         calls = (one for one in self.calls.values() if one.result is None and one.decision == outcome.decision)
         one = next(calls, None)
         if one is None:
@@ -156,7 +159,7 @@ class Talk:
         if not one.waits:
             one.result = result
             one.is_news = isinstance(outcome.decision, InvokeTool) or outcome.status != "done"
-        if outcome.status == "failed" and isinstance(outcome.decision, InvokeTool):
+        if outcome.status in ("failed", "refused") and isinstance(outcome.decision, InvokeTool):
             self.failed_calls[key_of(outcome.decision)] = result
         return True
 
@@ -196,5 +199,5 @@ class Talk:
 
 
 def key_of(call: InvokeTool) -> str:
-    """What tells whether two calls of tools are the same."""
-    return f"{call.tool_name} {sorted(call.params.items(), key=str)}"
+    """A key that is equal for identical tool calls."""
+    return f"{call.tool_name} {json.dumps(call.params, sort_keys=True, default=repr)}"
