@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import runpy
 import sys
 from typing import TYPE_CHECKING
 
 import pytest
 
+from converge.app import App
 from converge.app._programs import agents_of
 from converge.application._plugins import ConfiguredPlugins
 from converge.application.config import load_config
@@ -77,3 +79,18 @@ def test_what_cannot_run_is_refused_with_what_to_do(tmp_path: Path, name: str, t
     with pytest.raises(ConfigError) as raised:
         agents_of(tmp_path / name)
     assert error.replace("{folder}", os.path.relpath(tmp_path)) in str(raised.value)
+
+
+def test_an_app_follows_the_retention_beside_it_and_refuses_rules_that_it_cannot_enforce(tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text("from converge.app import App\napp = App()")
+    (tmp_path / "converge.toml").write_text("retention.completed_tasks_sec = 5")
+    app: App = runpy.run_path(str(tmp_path / "shop.py"))["app"]
+
+    @app.agent
+    async def kept_sec() -> float:
+        return app._client.speaker().context.node._retention.completed_tasks_sec
+
+    assert app.run(kept_sec.ask()) == 5
+    (tmp_path / "converge.toml").write_text('approvals.needed_for = ["SubmitTask"]')
+    with pytest.raises(ConfigError, match=r"\[approvals\]: only `converge run`"):
+        app.run(kept_sec.ask())

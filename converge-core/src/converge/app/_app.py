@@ -69,7 +69,8 @@ class App:
 
     def __init__(self, store: Store | str | None = None) -> None:
         file = sys._getframe(1).f_globals.get("__file__")  # of the module that makes this app
-        self._client = Client(partial(_open_store, store, Path(file).parent if file else Path()))
+        self._config = (Path(file).parent if file else Path()) / "converge.toml"
+        self._client = Client(partial(_open_store, store, self._config))
         self.agents: dict[str, AppFunction[Any, Any] | AppAgent] = {}
         """What runs with this app, by name."""
         self._opened, self._is_open = AsyncExitStack(), False
@@ -241,7 +242,7 @@ class App:
                 agent = made.agent(Identity.generate())
                 agent.name = name
                 agents.append(agent)
-            async with running(agents, client):
+            async with running(agents, client, self._config):
                 client.agent = own
                 try:
                     yield self
@@ -262,14 +263,14 @@ async def _ended(wanted: Awaitable[R]) -> tuple[R] | SystemExit | KeyboardInterr
         return end
 
 
-def _open_store(store: Store | str | None, folder: Path) -> Store:
+def _open_store(store: Store | str | None, config: Path) -> Store:
     if isinstance(store, Store):
         return store
     name = os.environ.get("CONVERGE_STORE") if store is None else store
     if not name:
-        if not (folder / "converge.toml").exists():
+        if not config.exists():
             return MemoryStore()
-        name = str(folder / "converge.toml")
+        name = str(config)
     from converge.application._store_names import named_store  # not needed for a store in memory
 
     return named_store(name).open(create=True)

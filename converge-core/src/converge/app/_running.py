@@ -8,13 +8,16 @@ from typing import TYPE_CHECKING
 from converge.network.discovery import DiscoveryService
 from converge.network.transport.local import LocalTransport
 from converge.network.transport.store import StoreMailboxes, StoreTransport
+from converge.runtime.errors import ConfigError
 from converge.runtime.loop import AgentRuntime
 from converge.runtime.node import Node
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
+    from pathlib import Path
 
     from converge.app._client import Client
+    from converge.coordination.retention import Retention
     from converge.core.agent import Agent
 
 __all__ = ["running"]
@@ -23,9 +26,9 @@ _RELEASE_INTERVAL_SEC = 1.0
 
 
 @asynccontextmanager
-async def running(agents: Sequence[Agent], client: Client) -> AsyncIterator[None]:
+async def running(agents: Sequence[Agent], client: Client, config: Path) -> AsyncIterator[None]:
     """Run `agents` on the store of `client` while the block runs. The first one releases all claims that expire."""
-    async with Node() as node, AsyncExitStack() as stack:
+    async with Node(retention=_retention(config, works=len(agents) > 1)) as node, AsyncExitStack() as stack:
         store, tasks = client.store, client.tasks
         discovery, mailboxes = DiscoveryService(store), StoreMailboxes(store)
         for agent in agents:
@@ -40,3 +43,16 @@ async def running(agents: Sequence[Agent], client: Client) -> AsyncIterator[None
             )
             await stack.enter_async_context(runtime)
         yield
+
+
+def _retention(file: Path, *, works: bool) -> Retention | None:
+    """The retention in `file`, if it exists. `ConfigError` if it has rules that the agents here would not follow."""
+    if not file.exists():
+        return None
+    from converge.application.config import Config, load_config  # most apps have no configuration
+
+    config = load_config(file)
+    for table, is_set in (("[approvals]", config.approvals.needed_for), ("[limits]", config.limits != Config().limits)):
+        if works and is_set:
+            raise ConfigError(config.place(table), "only `converge run` enforces this; start the program with it")
+    return config.retention
