@@ -10,10 +10,11 @@ import pytest
 
 from converge.cli._copying import Copied, copy
 from converge.cli._errors import DestinationNotEmpty, SourceTooBusy
-from converge.core.errors import StoreCorruption
+from converge.core.errors import StoreCorruption, StoreError
 from converge.core.plain import Plain, pack
 from converge.core.store import Change, versioned
 from converge.extensions.storage.memory import MemoryStore
+from converge.network.nodes import NodeDirectory, NodeRecord
 from tests.cli.stores import content, damaged, made, opened, space
 
 if TYPE_CHECKING:
@@ -245,3 +246,13 @@ def test_progress_is_told_after_each_batch() -> None:
 def test_the_errors_survive_pickling(error: Exception) -> None:
     again = pickle.loads(pickle.dumps(error))
     assert (type(again), str(again), vars(again)) == (type(error), str(error), vars(error))
+
+
+def test_a_store_on_which_agents_run_can_be_copied_but_not_overwritten() -> None:
+    live, backup = MemoryStore(), MemoryStore()
+    NodeDirectory(live).write(NodeRecord("n", "north", 7, 0.0, "1"))
+    live.put("k", 1)
+    copy(live, backup)
+    assert backup.list() == ["k"]
+    with pytest.raises(StoreError, match="process 7 on north"):
+        copy(backup, live, overwrite=True)

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from attrs import frozen
 
 from converge.cli._errors import DestinationNotEmpty, SourceTooBusy
-from converge.core.errors import CursorExpired, StoreCorruption
+from converge.core.errors import CursorExpired, StoreCorruption, StoreError
 from converge.core.plain import pack
 from converge.core.store import DELETED
+from converge.network.nodes import NodeDirectory
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -28,6 +29,7 @@ OnProgress: TypeAlias = "Callable[[int, int], None]"
 
 _BATCH_KEYS: Final = 500
 _BATCH_BYTES: Final = 4_000_000
+_HEARTBEATS: Final = ("node:", "run:")  # of the processes that use the source; they do not use the copy
 _PASSES: Final = 5
 _READINGS: Final = 10_000
 
@@ -67,6 +69,11 @@ def copy(
     """
     if not overwrite and (present := destination.list(prefix)):
         raise DestinationNotEmpty(len(present), prefix)
+    if destination.list("node:") and (nodes := NodeDirectory(destination).nodes()):
+        raise StoreError(
+            f"agents are running on the destination (process {nodes[0].process_id} on {nodes[0].host}); "
+            "stop them first, or wait a minute if they were killed"
+        )
     job = _Copying(source, destination, prefix, skip_damaged=skip_damaged, on_progress=on_progress)
     for _ in range(_PASSES):
         try:
@@ -139,6 +146,7 @@ class _Copying:
         self._cursor, _ = self._source.changes()
         # A feed from cursor 0 has the latest value of every key, so no key needs to be read before.
         keys = self._source.list(self._prefix) if self._cursor else []
+        keys = [key for key in keys if not key.startswith(_HEARTBEATS)]
         self._expected, self._damaged = set(keys), {}
         for number, key in enumerate(keys, 1):
             self._read(key)
@@ -190,7 +198,7 @@ class _Copying:
             if not self._skip_damaged:
                 raise
             raise _ChangesLost from error
-        return changes
+        return [change for change in changes if not change.key.startswith(_HEARTBEATS)]
 
     def _apply(self, changes: list[Change]) -> None:
         for key, value, _ in changes:

@@ -64,7 +64,7 @@ def store() -> None:
                           overrides, as `converge run` uses it
 
     Without STORE it is that of CONVERGE_STORE, or of converge.toml in this folder. A value is read as TOML ("a,b" in
-    quotes, numbers, true), or else as text. Only copy creates a store.
+    quotes, numbers, true), or else as text. Only copy creates a file or folder.
     """  # noqa: D301  # click reads the control character as "leave these lines as they are"
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
