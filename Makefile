@@ -34,7 +34,7 @@ docs: $(VENV)/developing  ## build the documentation into docs/_build
 
 bench: $(VENV)/developing  ## run the benchmarks
 	$(BIN)/python -m pip install --quiet --group bench
-	for script in benchmarks/[a-z]*.py; do $(BIN)/python $$script || exit 1; done
+	missed=0; for script in benchmarks/[a-z]*.py; do $(BIN)/python $$script || missed=1; done; exit $$missed
 
 build: $(VENV)/developing  ## build every distribution into dist/
 	for name in $(DISTRIBUTIONS); do $(BIN)/python -m build --outdir dist $$name || exit 1; done
