@@ -11,9 +11,12 @@ import psycopg
 import pytest
 from local_postgres import LocalPostgres
 
+from converge.coordination.task_manager import TaskManager
 from converge.core.errors import CursorExpired, OutcomeUnknown, StoreCorruption, StoreError, StoreUnavailable
 from converge.core.store import Write
+from converge.core.task import Task
 from converge.extensions.storage.postgres import PostgresStore
+from tests.core.coordination.conftest import ManualClock
 from tests.storage_postgres.conftest import execute
 from tests.storage_postgres.proxy import Proxy
 
@@ -68,8 +71,10 @@ def test_a_request_that_arrives_after_its_sender_gave_up_overwrites_no_later_wri
             return True
 
         proxy.on_request.append(arrives.wait)
+        proxy.refuses = True
         with pytest.raises(OutcomeUnknown, match="may or may not be stored"):
             store.put("k", "old")
+        proxy.refuses = False
         store.put("k", "new")
         proxy.on_answer.append(note_answer)
         arrives.set()
@@ -87,6 +92,17 @@ def test_without_a_server_nothing_is_written_and_the_store_works_again_when_it_i
             store.put("k", 1)
         proxy.refuses = False
         assert store.put_if_absent("k", 2)
+
+
+def test_holders_get_time_to_renew_after_an_outage_that_no_caller_has_seen(url: str, proxy: Proxy) -> None:
+    with PostgresStore(proxy.through(url)) as store:
+        tasks = TaskManager(store, clock=(clock := ManualClock()))
+        tasks.claim("anna", tasks.submit(Task("t", constraints={"claim_ttl_sec": 4})))
+        clock.advance(5)
+        proxy.on_request.append(lambda: False)
+        assert tasks.release_expired_claims() == []
+        clock.advance(2)
+        assert tasks.release_expired_claims() == ["t"]
 
 
 def test_a_crash_keeps_what_was_accepted_and_reuses_no_version(server: LocalPostgres, url: str, schema: str) -> None:

@@ -47,6 +47,8 @@ def test_a_server_on_another_machine_is_verified_unless_told_otherwise(
         "postgresql://anna:hunter2/x@127.0.0.1:1/agents",
         "postgresql://anna:hunter2%zz@127.0.0.1:1/agents",
         "postgres://127.0.0.1:1/agents?password=hunter2&colour=red",
+        "postgresq://db:1/agents?password=x@hunter2",
+        'postgres:password="x hunter2"',
         "postgresq://anna:hunter2@db/agents",
         "postgresql+psycopg://anna:hunter2@db/agents",
         "postgresql:/anna:hunter2@db/agents",

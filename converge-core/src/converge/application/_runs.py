@@ -14,6 +14,7 @@ import math
 import os
 import platform
 import threading
+import time
 from concurrent.futures import Future
 from importlib.metadata import version
 from typing import TYPE_CHECKING, NamedTuple
@@ -181,11 +182,12 @@ class RunLease:
 
 
 def _digests(config: Config) -> dict[str, str]:
+    agents = (*config.agents, *config.agents_elsewhere)
     parts: dict[str, object] = {
         "[transport]": ConfiguredPlugins(config).transport_table()["use"],  # the address of a hub may differ
         **{f"[{name}]": attrs.asdict(getattr(config, name)) for name in ("limits", "approvals", "retention")},
         **{f"pool {pool.id}": attrs.asdict(pool) for pool in config.pools},
-        **{f"agent {agent.name}": attrs.asdict(attrs.evolve(agent, count=1, place="")) for agent in config.agents},
+        **{f"agent {agent.name}": attrs.asdict(attrs.evolve(agent, count=1, place="")) for agent in agents},
     }
     return {
         part: hashlib.sha256(json.dumps(value, sort_keys=True, default=str).encode()).hexdigest()[:8]
@@ -212,7 +214,7 @@ class LeaseThread:
         """As `RunLease.release`, once the agents have stopped. Blocks; after a signal only briefly."""
         self._finished = finished
         self._stop.set()
-        self._thread.join(3 * LEASE_SEC if finished else 4 * _POLL_SEC)
+        self._thread.join(None if finished else 4 * _POLL_SEC)
 
     def _run(self, open_store: Callable[[], Store], config: Config, lock: str) -> None:
         try:
@@ -245,7 +247,11 @@ class LeaseThread:
                 is_failing = True
 
     def _release(self, lease: RunLease) -> None:
-        try:
-            lease.release(finished=self._finished)
-        except (StoreError, OSError) as error:
-            _log.warning("cannot tell other hosts that this run has ended: %s", error)
+        deadline = time.monotonic() + (3 * LEASE_SEC if self._finished else 0.0)  # the others wait to hear of the end
+        while True:
+            try:
+                return lease.release(finished=self._finished)
+            except (StoreError, OSError) as error:
+                if not isinstance(error, ConnectionError) or time.monotonic() >= deadline:
+                    return _log.warning("cannot tell other hosts that this run has ended: %s", error)
+            time.sleep(_POLL_SEC)

@@ -21,7 +21,7 @@ from converge.runtime.errors import ConfigError
 
 __all__ = ["NamedStore", "named_store", "same_data", "without_password"]
 
-_PLUGIN: Final = re.compile(r"([A-Za-z0-9_][A-Za-z0-9_.-]*):(.*)", re.DOTALL)
+_PLUGIN: Final = re.compile(r"([A-Za-z0-9_][A-Za-z0-9_.+-]*):(.*)", re.DOTALL)
 _OPTIONS: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
 _OPTION: Final = re.compile(
     r"""([A-Za-z_][A-Za-z0-9_]*)=("(?:[^"\\]|\\.)*"|'[^']*'|[^,]*)(,(?=.)|$)""",
@@ -37,7 +37,7 @@ class NamedStore:
     """
 
     text: str
-    table: dict[str, object]
+    table: dict[str, object] = attrs.field(repr=False)
     config: Config | None = None
 
     @property
@@ -112,7 +112,8 @@ def named_store(text: str) -> NamedStore:
 
 def without_password(text: str) -> str:
     """The name of a store as it may be shown and logged."""
-    return re.sub(r"(password\s*=\s*)('[^']*'|[^&\s]+)", r"\1***", re.sub(r"(:/+[^:/]*):.*@", r"\1:***@", text))
+    masked = re.sub(r"(password\s*=).*", r"\1***", text, flags=re.DOTALL)  # where it ends depends on the syntax
+    return re.sub(r"(:/+[^:/]*):.*@", r"\1:***@", masked)
 
 
 def same_data(one: NamedStore, other: NamedStore) -> bool:

@@ -141,6 +141,8 @@ class TaskTrust:
                 cursor, changes = self._store.changes(self._cursor, _TASK)
             except CursorExpired:
                 cursor, changes = self._store.changes(0, _TASK)
+                changes = [change for change in changes if change.version > self._cursor]  # the others are counted
+                self._since = _REMEMBER_EVERY  # so that the next start does not read them all again
             counted = sum(self._count(record) for record in _records(changes))
             self._cursor = cursor
             self._since += counted

@@ -268,6 +268,11 @@ class VersionedStore(Store):
         """
         return True
 
+    @property
+    def reconnects(self) -> int:
+        """How often this object has lost its server. After that, holders of tasks get time to renew. Never waits."""
+        return 0
+
     def notices(self) -> Notices | None:
         """A new object that signals each write by any process that shares the store; the caller closes it.
 

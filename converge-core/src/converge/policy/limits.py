@@ -333,7 +333,7 @@ class SharedLimiter(Limiter):
             taken.update({name: self._take_from(record, name, count, now) for name, count in wanted.items()})
             return record if record != (value or {}) else value
 
-        update(self._store, f"limits:{self.owner}", reserve)
+        update(self._store, f"limits:{self.owner}", reserve, is_counter=True)
         with _lock:
             for name, (count, wait_sec) in taken.items():
                 self._reserved[name].left += count

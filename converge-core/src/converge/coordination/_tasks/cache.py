@@ -51,6 +51,7 @@ _K = TypeVar("_K")
 _V = TypeVar("_V")
 _FAILED = frozenset({TaskState.FAILED.value, TaskState.CANCELLED.value})
 _DEADLINE_GRACE_SEC = 300.0
+_OUTAGE_GRACE_SEC = 30.0
 _LONG_OVER_SEC = 2 * 86_400.0
 _OUTDATED = 100  # entries that a list may keep before it is cleaned, however short it is
 _CHANGES_AT_A_PLACE = 64
@@ -634,7 +635,7 @@ class TaskCache:
         self.generation = 0  # grows with each sync that found a change
         self._counted: dict[str, int] = {}  # ended tasks that the feed may return once more, with their versions
         self._looked_at = -math.inf  # the monotonic time up to which all changes are known
-        self._was_unreachable, self._back_at = False, -math.inf  # the store, and when it answered again
+        self._reconnects, self._back_at = 0, -math.inf  # of the store, and when it last came back
         self.unconfirmed: dict[str, TaskRecord] = {}
         """Claims whose write has an unknown outcome, by task."""
 
@@ -654,10 +655,10 @@ class TaskCache:
             try:
                 changed = self._reload_or_follow()
             except StoreUnavailable:
-                self._was_unreachable = True
+                self._reconnects = -1  # also for a store that does not count them
                 raise
-            if self._was_unreachable:
-                self._was_unreachable, self._back_at = False, self._clock.monotonic()
+            if self._reconnects != (reconnects := self._tasks.store.reconnects):
+                self._reconnects, self._back_at = reconnects, self._clock.monotonic()
             self._looked_at, self._tasks.last_read.began_at = now, began_at
             changed |= self._index.release_delayed(now)
             self.generation += changed
@@ -722,7 +723,7 @@ class TaskCache:
         return True
 
     def _apply(self, record: TaskRecord, version: int) -> None:
-        needs = {name: self.state_of(name) for name in record.depends_on} if record.is_pending else {}
+        needs = self._states_of(record.depends_on) if record.depends_on and record.is_pending else {}
         self._index.apply(record, version, self._limits(record), needs)
         self.note(record, version)
 
@@ -760,16 +761,14 @@ class TaskCache:
             return index.is_due(record, now) and self.could_renew(record, now)
 
     def could_renew(self, record: TaskRecord, now: float) -> bool:
-        """Whether the holder of a task has had half a lease to renew it since the last outage of the store."""
-        return not record.is_assigned or now >= self._back_at + record.lease_sec / 2
+        """Whether the holder of a task has had time to renew it since the last outage of the store."""
+        return not record.is_assigned or now >= self._back_at + min(record.lease_sec / 2, _OUTAGE_GRACE_SEC)
 
-    def state_of(self, task_id: str) -> str | None:
-        """The state of a dependency; None when there is no such task any more."""
-        open_state = self._index.state_of(task_id)
-        if open_state is not None:
-            return open_state
-        found = self._tasks.read_valid(task_id)
-        return None if found is None else found[0].state
+    def _states_of(self, task_ids: Iterable[str]) -> dict[str, str | None]:
+        """The state of each dependency; None when there is no such task any more."""
+        states = {task_id: self._index.state_of(task_id) for task_id in task_ids}
+        found = self._tasks.read_many(task_id for task_id, state in states.items() if state is None)
+        return states | {task_id: record.state for task_id, (record, _) in found.items()}
 
     def note_stored(self, record: TaskRecord, version: int) -> None:
         """Update claims and submitted objects after this manager has stored a record."""

@@ -18,12 +18,13 @@ if TYPE_CHECKING:
 __all__ = ["Follower", "Record", "Records", "decoded", "resolve", "update"]
 
 
-def update(store: VersionedStore, key: str, change: Callable[[Plain], Plain]) -> Plain:
+def update(store: VersionedStore, key: str, change: Callable[[Plain], Plain], *, is_counter: bool = False) -> Plain:
     """Store what `change` returns for the value of `key`, None when the key is absent; the stored value.
 
     This is the one compare-and-set loop: when another write came first, `change` is called again with the newer value.
     When it returns the value it got, nothing is written; what it raises leaves the store unchanged. A stored None is a
-    `ForeignRecord`. The change is never made twice: `OutcomeUnknown` is raised when `resolve` cannot confirm it.
+    `ForeignRecord`. The change is never made twice: `OutcomeUnknown` is raised when `resolve` cannot confirm it,
+    as for a value that `is_counter`, which two writers would change in the same way.
     """
     while True:
         value, version = store.get_versioned(key) or (None, 0)
@@ -37,7 +38,7 @@ def update(store: VersionedStore, key: str, change: Callable[[Plain], Plain]) ->
         except VersionConflict:
             continue
         except OutcomeUnknown as unknown:
-            if resolve(store, [Write(key, changed, version)], unknown) == [None]:
+            if is_counter or resolve(store, [Write(key, changed, version)], unknown) == [None]:
                 raise
         return changed
 

@@ -108,7 +108,7 @@ class Reservation:
 
         key = _PREFIX + task_id
         try:
-            update(self._store, key, changed)
+            update(self._store, key, changed, is_counter=True)
         except (msgspec.ValidationError, ForeignRecord) as error:
             raise OverBudget(f"the record {key!r} is damaged ({error}); delete it to reset the budget") from None
 

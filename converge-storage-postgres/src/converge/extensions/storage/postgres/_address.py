@@ -6,6 +6,7 @@ import os
 import re
 import ssl
 from ipaddress import ip_address
+from itertools import cycle
 from pathlib import Path
 from typing import NamedTuple
 
@@ -36,7 +37,8 @@ class Address(NamedTuple):
     def __repr__(self) -> str:
         user, host, port, database = (self.parameters.get(name, "") for name in ("user", "host", "port", "dbname"))
         query = "" if self.schema == _SCHEMA else f"?schema={self.schema}"
-        return f"postgresql://{user and user + '@'}{host}{port and ':' + port}/{database}{query}"
+        hosts = ",".join(":".join(filter(None, each)) for each in zip(host.split(","), cycle(port.split(","))))
+        return f"postgresql://{user and user + '@'}{hosts}/{database}{query}"
 
 
 def parse(url: str, password: str | None, schema: str | None) -> Address:
@@ -44,7 +46,7 @@ def parse(url: str, password: str | None, schema: str | None) -> Address:
     if schema is None:
         schema = found[1] if (found := _SCHEMA_IN_URL.search(url)) else _SCHEMA
     if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", schema):
-        raise ValueError(f"the schema {schema!r} must be up to 63 lower-case letters, digits and underscores")
+        raise ValueError("the schema must be up to 63 lower-case letters, digits and underscores")
     try:
         given = {name: str(value) for name, value in conninfo_to_dict(_SCHEMA_IN_URL.sub("", url)).items()}
     except psycopg.ProgrammingError:

@@ -81,6 +81,7 @@ class Server:
         self._address, self._timeout_sec = address, timeout_sec
         self._process, self._closed = os.getpid(), threading.Event()
         self._lock = threading.Lock()
+        self.reconnects = 0
         self._notifier = Notifier()
         self._stop_listener: socket.socket | None = None
         self._listening = threading.Event()
@@ -102,7 +103,6 @@ class Server:
         One that `writes` gets two more values, the session's id and a number, by which the server recognises a repeat.
         """
         self.require_usable()
-        deadline = time.monotonic() + self._timeout_sec
         try:
             session = self._idle.get(timeout=self._timeout_sec)
         except queue.Empty:
@@ -110,7 +110,7 @@ class Server:
         try:
             if writes:
                 values = (*values, session.id, next(session.numbers))
-            return self._retry(session, query, values, deadline, writes=writes)
+            return self._retry(session, query, values, writes=writes)
         except BaseException:
             session.disconnect()  # after a Ctrl-C, it may be in the middle of the statement
             raise
@@ -119,10 +119,8 @@ class Server:
             if self._closed.is_set():
                 self.close()
 
-    def _retry(
-        self, session: _Session, query: bytes, values: Sequence[object], deadline: float, *, writes: bool
-    ) -> list[_Row]:
-        pauses, may_be_stored = _pauses(), False
+    def _retry(self, session: _Session, query: bytes, values: Sequence[object], *, writes: bool) -> list[_Row]:
+        pauses, may_be_stored, deadline = _pauses(), False, None
         while True:
             try:
                 if session.connection is None:
@@ -131,6 +129,8 @@ class Server:
             except psycopg.Error as error:
                 may_be_stored |= writes and session.connection is not None and not _was_rolled_back(error)
                 session.disconnect()
+                self.reconnects += _is_outage(error)
+                deadline = deadline or time.monotonic() + self._timeout_sec
                 if _is_outage(error) and time.monotonic() < deadline and not self._closed.wait(next(pauses)):
                     _log.debug("%s: reconnecting after: %s", self._address, error)
                     continue

@@ -39,7 +39,8 @@ _STATEMENTS = {
         LEFT JOIN {{schema}}.entries ON key >= %b AND key < %b AND value IS NOT NULL""",  # noqa: S608  # constants
     # The prefix is no range here, so that the planner takes the index of versions.
     "since": f"""SELECT floor, newest, key, value, version FROM ({_FEED}) AS feed
-        LEFT JOIN {{schema}}.entries ON version > %b::bigint AND position(%b IN key) = 1""",  # noqa: S608  # constants
+        LEFT JOIN {{schema}}.entries
+        ON version > %b::bigint AND floor <= %b::bigint AND position(%b IN key) = 1""",  # noqa: S608  # constants
     "write": "CALL {schema}.write(%b, %b, %b::bigint[], %b, %b, %b, NULL)",
     "size": "SELECT pg_total_relation_size('{schema}.entries')",
     "vacuum": "VACUUM {schema}.entries",
@@ -121,7 +122,7 @@ class PostgresStore(VersionedStore):
             return self._server.execute(self._sql["bounds"])[0][1], []
         start, end = _range(prefix)
         if check_cursor(cursor, 0, MAX_INT):
-            rows = self._server.execute(self._sql["since"], (cursor, start))
+            rows = self._server.execute(self._sql["since"], (cursor, cursor, start))
         else:
             rows = self._server.execute(self._sql["present"], (start, end))
         floor, newest = rows[0][:2]
@@ -132,6 +133,10 @@ class PostgresStore(VersionedStore):
             if key is not None
         ]
         return newest, sorted(found, key=lambda change: change.version)
+
+    @property
+    def reconnects(self) -> int:
+        return self._server.reconnects
 
     def notices(self) -> Notices:
         return self._server.notices()
