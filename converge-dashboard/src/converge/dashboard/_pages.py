@@ -136,7 +136,7 @@ class Pages:
         return {"found": tasks, "counts": counts, "start": start, "query": query, "history": _HISTORY}
 
     def _searchable(self, task: TaskRecord) -> str:
-        return f"{task.id} {task.objective} {task.inputs} {self._view.sentence(task)}".casefold()
+        return f"{task.id} {task.objective!r} {task.inputs} {self._view.sentence(task)}".casefold()
 
     def _task(self, query: Mapping[str, str]) -> _Context:
         task = self._view.task(query.get("id", ""))
