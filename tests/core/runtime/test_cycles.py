@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from converge.coordination.task_manager import TaskManager
+from converge.core.decisions import ClaimTask, Decision, ReportTask
+from converge.core.message import Message
+from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry
 from converge.network.transport.store import StoreTransport
 from converge.runtime import loop
+from tests.core.runtime.conftest import Scripted
 from tests.core.runtime.cycling import Setup, cycles
 
 if TYPE_CHECKING:
@@ -48,3 +54,25 @@ async def test_cycles_under_traffic_leave_nothing_and_handle_nothing_twice(setup
 @pytest.mark.parametrize("anew", [False, True], ids=["same runtimes", "new runtimes"])
 async def test_many_cycles_under_traffic_leave_nothing_and_handle_nothing_twice(setup: Setup, anew: bool) -> None:
     await cycles(setup, 400, anew=anew)
+
+
+@pytest.mark.parametrize("steps", range(6))
+async def test_a_decide_that_returns_during_the_stop_has_its_decisions_executed(steps: int) -> None:
+    returned = []
+
+    class Finishing(Scripted):
+        async def decide(self, messages: list[Message], tasks: list[Task]) -> list[Decision]:
+            if tasks[0].assigned_to is None:
+                return [ClaimTask("t")]
+            runtime.begin_stop()
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            returned.append(True)
+            return [ReportTask("t", 1)]
+
+    agent, manager = Finishing(), TaskManager()
+    manager.submit(task := Task("t"))
+    runtime = loop.AgentRuntime(agent, LocalTransport(agent.id), task_manager=manager)
+    async with runtime:
+        await runtime.wait_stopped()
+    assert task.result == (1 if returned else None)

@@ -9,7 +9,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from attrs import evolve
 
@@ -225,7 +225,7 @@ class AgentRuntime:
         self._registered: AgentDescriptor | None = None  # what discovery says of it
         self._view = TaskView(self.agent.id)
         self._held: list[Task] = []
-        self._working: tuple[set[tuple[str, int]], asyncio.Future[None]] | None = None  # what `decide` works on now
+        self._working: _Work | None = None
         self._worked_at: dict[str, float] = {}  # when the agent has last shown that it works on each task it holds
         self._active_at = 0.0  # when it has last asked to be called, which is such a sign for all of them
         self._pool_ids: Sequence[str] = ()
@@ -469,7 +469,9 @@ class AgentRuntime:
 
     async def _end_jobs(self) -> None:
         """End the loop, after a moment for what is being executed, and what runs beside it."""
-        if self._is_executing:
+        if self._working is not None:
+            self._working.call.cancel()  # if it has just returned, its decisions are executed
+        if self._is_executing or self._working is not None:
             await asyncio.wait(self._jobs[:1], timeout=_FINISH_SEC)
         await cancel_all(self._jobs, _LOOP_END_SEC)
         self._jobs = []
@@ -700,7 +702,7 @@ class AgentRuntime:
         if not claims or not (claims := claims & self._claims()):
             return await answer
         call, lost = asyncio.ensure_future(answer), _future()
-        self._working = claims, lost
+        self._working = _Work(call, claims, lost)
         try:
             await asyncio.wait({call, lost}, return_when=asyncio.FIRST_COMPLETED)
             is_lost = not call.done()
@@ -721,7 +723,7 @@ class AgentRuntime:
         """Wake the agent, and end its present work if it has lost the task. Called on the event loop."""
         self._scheduler.notify()
         if self._working is not None:
-            claims, lost = self._working
+            _, claims, lost = self._working
             if not lost.done() and not claims <= self._claims():
                 lost.set_result(None)
 
@@ -1091,6 +1093,14 @@ class AgentRuntime:
         except (Exception, SystemExit):  # noqa: BLE001  # user code; an unknown state is not a healthy one
             _log.exception("%s: its health or ready check failed", self.agent.name)
             return False
+
+
+class _Work(NamedTuple):
+    """A `call` of `decide` that works on `claims`; `lost` is done when the agent loses one of them."""
+
+    call: asyncio.Future[Any]
+    claims: set[tuple[str, int]]
+    lost: asyncio.Future[None]
 
 
 class _WorkLost(Exception):
