@@ -141,7 +141,7 @@ class StoreView:
 
     def why(self, task: TaskRecord) -> Reason:
         """Why the task is where it is."""
-        if task.depends_on:
+        if not self._prefetched.issuperset(task.depends_on):
             self._prefetch([task])
         return why(task, self._facts)
 

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Pages"]
 
-_HISTORY = 2_000  # tasks of each final state
+_HISTORY = 1_000  # tasks of each final state
 _ROWS = 50
 _MIN_AGE_SEC = 0.2  # all browsers share one reading of the store for this long
 _MAX_AGE_SEC = 5.0  # leases and pauses end without a write

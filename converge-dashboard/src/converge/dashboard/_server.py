@@ -6,7 +6,6 @@ import asyncio
 import json
 import logging
 import secrets
-import time
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
@@ -125,7 +124,6 @@ class Dashboard:
         """The whole page, now and whenever it differs. So a browser that reconnects has missed nothing."""
         sent = None
         while not self._server.should_exit:
-            began = time.monotonic()
             try:
                 event = {"html": await asyncio.to_thread(self._pages.render, page, query)}
             except (StoreError, OSError) as error:
@@ -133,7 +131,7 @@ class Dashboard:
             if event != sent:
                 sent = event
                 yield f"data: {json.dumps(event)}\n\n"
-            await asyncio.sleep(max(_POLL_SEC, time.monotonic() - began))  # a slow store is asked less often
+            await asyncio.sleep(_POLL_SEC)
 
     async def _act(self, request: Request) -> Response:
         try:
