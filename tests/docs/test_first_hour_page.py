@@ -43,7 +43,8 @@ def steps(page: str) -> list[tuple[str, str]]:
 
 def seen(output: str) -> str:
     """What is on the screen, without colours, times and the carets of tracebacks."""
-    text = re.sub(r"\x1b\[[?\d;]*[a-zA-Z]|\r|\^C", "", output.rpartition("\x1b[H")[2])
+    output = re.split(r"\x1b\[H|\x1b\[\?1049l", output)[-1]  # a new frame, or the end of the alternate screen
+    text = re.sub(r"\x1b\[[?\d;]*[a-zA-Z]|\r|\^C", "", output)
     text = re.sub(r"\d[\d:.T-]+Z|\d\d:\d\d( on [\d-]+)?", "TIME", text)
     return "\n".join(line.rstrip(" ^~") for line in text.splitlines()).strip()
 
@@ -59,7 +60,8 @@ class Terminal:
         self._screen, device = os.openpty()
         termios.tcsetwinsize(device, (24, 120))
         environment = {"PATH": f"{Path(sys.executable).parent}:{os.defpath}", "TERM": "xterm", "PYTHONUTF8": "1"}
-        script = f": <>{os.ttyname(device)}; {command.replace('converge ', 'exec converge ')}"  # opening it takes it
+        # Opening the device makes it the controlling terminal. With noflsh, Ctrl-C discards no output.
+        script = f": <>{os.ttyname(device)}; stty noflsh; {command.replace('converge ', 'exec converge ')}"
         self._process = subprocess.Popen(
             ["/bin/sh", "-c", script],
             cwd=folder,
@@ -140,8 +142,8 @@ def test_the_first_hour(tmp_path: Path) -> None:
         enter("why").ends()
         top = enter("top").shows()
         top.press_ctrl_c()
+        top.expected = ""  # it restores the screen
         top.ends()
-        assert b"\x1b[?1049l" in top.output, "the screen is restored"
 
         enter("kill -9").ends()
         workers.ends(-signal.SIGKILL, then=LOG.format(project=project))
