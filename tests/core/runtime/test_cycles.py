@@ -58,7 +58,7 @@ async def test_many_cycles_under_traffic_leave_nothing_and_handle_nothing_twice(
 
 @pytest.mark.parametrize("steps", range(6))
 async def test_a_decide_that_returns_during_the_stop_has_its_decisions_executed(steps: int) -> None:
-    returned = []
+    returned: list[bool] = []
 
     class Finishing(Scripted):
         async def decide(self, messages: list[Message], tasks: list[Task]) -> list[Decision]:
