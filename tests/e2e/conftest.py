@@ -118,7 +118,7 @@ class Audit:
             def in_the_middle() -> bool:
                 now = tasks.progress()  # it counts what is done from now on only
                 done = len(store.list("task:")) - now.pending - now.claimed
-                return done >= wanted and now.claimed > 0 and now.pending > 0
+                return done >= wanted and now.done > 0 and now.claimed > 0 and now.pending > 0
 
             wait_for(in_the_middle, f"{wanted} tasks done and some claimed")
 
