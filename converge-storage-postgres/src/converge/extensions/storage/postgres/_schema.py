@@ -86,8 +86,11 @@ BEGIN
         results := array_append(results, CASE WHEN FOUND THEN newest END);
     END LOOP;
 
-    INSERT INTO {schema}.receipts VALUES (session_id, write_number, results, now())
-        ON CONFLICT (session) DO UPDATE SET number = write_number, versions = results, written_at = now();
+    UPDATE {schema}.receipts SET number = write_number, versions = results, written_at = now()
+        WHERE session = session_id;
+    IF NOT FOUND THEN
+        INSERT INTO {schema}.receipts VALUES (session_id, write_number, results, now());
+    END IF;
 
     IF newest / 1000 > before / 1000 THEN
         DELETE FROM {schema}.receipts WHERE written_at < now() - interval '1 day';

@@ -12,6 +12,7 @@ import selectors
 import socket
 import threading
 import time
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import psycopg
@@ -56,6 +57,11 @@ class _Connection(psycopg.Connection[_Row]):
     """A connection that gives up on a silent server. TCP does not notice one that hangs, or a proxy before it."""
 
     timeout_sec: float | None = None
+
+    @cached_property
+    def writer(self) -> psycopg.Cursor[_Row]:
+        """The cursor of all writes: it keeps the adapters of their arrays, which are costly to set up."""
+        return self.cursor()
 
     def wait(self, gen: PQGen[_T], interval: float = 0.1, timeout: float | None = None) -> _T:
         return super().wait(gen, interval, self.timeout_sec if timeout is None else timeout)
@@ -125,7 +131,8 @@ class Server:
             try:
                 if session.connection is None:
                     session.connection = self._connect()
-                return session.connection.execute(query, values, prepare=True, binary=True).fetchall()
+                cursor = session.connection.writer if writes else session.connection.cursor()
+                return cursor.execute(query, values, prepare=True, binary=True).fetchall()
             except psycopg.Error as error:
                 may_be_stored |= writes and session.connection is not None and not _was_rolled_back(error)
                 session.disconnect()
