@@ -130,6 +130,7 @@ class CancelMove(NamedTuple):
 
 
 Move: TypeAlias = SubmitMove | ClaimMove | ReportMove | FailMove | ReleaseMove | CancelMove
+"""A change to a task that `TaskManager.carry_out` can batch with others."""
 MoveResult: TypeAlias = str | Claim | FailedAttempt | bool | Exception | None
 """What the method of `TaskManager` for a move returns, or the exception that it raises."""
 

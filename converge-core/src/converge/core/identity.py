@@ -44,7 +44,9 @@ ED25519_BACKEND = "pynacl" if _has_pynacl else "cryptography"
 """Whose arithmetic is used."""
 
 KEY_BYTES = 32
+"""The length of an Ed25519 key."""
 SIGNATURE_BYTES = 64
+"""The length of an Ed25519 signature."""
 
 _P = 2**255 - 19
 _Y_BITS = 2**255 - 1

@@ -48,6 +48,7 @@ Json: TypeAlias = Union[bool, int, float, str, "list[Json]", "dict[str, Json]", 
 """What `json.dumps` accepts."""
 
 MAX_DEPTH = 64
+"""How deeply lists and dicts may be nested."""
 MAX_INT = 2**63 - 1
 """The largest int of plain data."""
 

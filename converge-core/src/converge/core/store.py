@@ -41,6 +41,7 @@ __all__ = [
 ]
 
 MAX_KEY_BYTES = 1024
+"""The maximum length of a key, in UTF-8."""
 
 
 class Deleted(Enum):

@@ -48,6 +48,7 @@ Isolation: TypeAlias = Literal["auto", "inline", "thread", "process"]
 """Where a tool runs: on the event loop, in a thread of its own, in a process that can be killed, or as fits it best."""
 
 ISOLATIONS: Final[tuple[Isolation, ...]] = ("auto", "inline", "thread", "process")
+"""The valid values of `isolation`."""
 
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)

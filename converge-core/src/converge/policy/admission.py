@@ -115,7 +115,7 @@ class WhitelistAdmission(AdmissionPolicy):
 
 @frozen
 class TokenOptions:
-    """Options of `TokenAdmission`: the token, by environment reference, or the verifier from `to_options()`."""
+    """Options of `TokenAdmission`: the `token`, by environment reference, or the `verifier` from `to_options()`."""
 
     token: Secret | None = None
     verifier: str | None = None

@@ -138,7 +138,7 @@ class DemocraticGovernance(GovernanceModel):
 
 @frozen
 class DictatorialOptions:
-    """Options of `DictatorialGovernance`: the agent that decides."""
+    """Options of `DictatorialGovernance`: `leader_id` is the agent that decides."""
 
     leader_id: str
 
@@ -200,7 +200,7 @@ class BicameralGovernance(GovernanceModel):
 
 @frozen
 class VetoOptions:
-    """Options of `VetoGovernance`: the agent that may veto."""
+    """Options of `VetoGovernance`: `veto_agent_id` is the agent that may veto."""
 
     veto_agent_id: str
 

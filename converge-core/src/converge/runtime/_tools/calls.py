@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 __all__ = ["DEFAULT_TOOL_TIMEOUT_SEC", "ToolCalls"]
 
 DEFAULT_TOOL_TIMEOUT_SEC = 60.0
+"""How long a tool call may take, unless the tool or its executor sets a timeout."""
 _MAX_COUNTED = 1_000
 _log = logging.getLogger(__name__)
 

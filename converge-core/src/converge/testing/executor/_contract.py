@@ -40,6 +40,7 @@ from converge.testing._toolbox import add, toolbox
 __all__ = ["ExecutorContract", "MakeExecutor"]
 
 MakeExecutor: TypeAlias = Callable[..., Executor]
+"""Builds the executor under test."""
 
 
 @frozen

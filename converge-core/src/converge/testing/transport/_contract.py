@@ -42,6 +42,7 @@ class Medium:
 
 
 OpenMedium: TypeAlias = Callable[[], AbstractAsyncContextManager[Medium]]
+"""Opens what the transports of one test connect through."""
 
 
 class Party:
@@ -52,6 +53,7 @@ class Party:
 
     @property
     def id(self) -> str:
+        """The agent's id."""
         return self.identity.fingerprint
 
     def message(
@@ -63,21 +65,27 @@ class Party:
         return Message(recipient=recipient, topics=[*topics], payload=payload).sign(self.identity)
 
     async def start(self) -> None:
+        """Start the transport."""
         await self.within(self.transport.start())
 
     async def stop(self) -> None:
+        """Stop the transport."""
         await self.within(self.transport.stop())
 
     async def subscribe(self, topic: Topic) -> None:
+        """Subscribe to a topic."""
         await self.within(self.transport.subscribe(topic))
 
     async def unsubscribe(self, topic: Topic) -> None:
+        """Unsubscribe from a topic."""
         await self.within(self.transport.unsubscribe(topic))
 
     async def send(self, number: int, to: Party | None = None, topics: Iterable[Topic] = ()) -> None:
+        """Send a signed message with `number` as its content."""
         await self.post(self.message(number, to, topics))
 
     async def post(self, message: Message) -> None:
+        """Send a message unchanged."""
         await self.within(self.transport.send(message))
 
     async def take(self) -> Message:
@@ -115,6 +123,7 @@ class Party:
                 numbers.append(message.payload["n"])
 
     async def within(self, work: Awaitable[_T]) -> _T:
+        """Await a call for at most `patience` seconds."""
         async with asyncio.timeout(self._patience):
             return await work
 

@@ -1,5 +1,6 @@
 """The errors of providers.
 
+```text
 ConvergeError
 └── ProviderError
     ├── RateLimited      too many requests: wait, then retry
@@ -12,6 +13,7 @@ ConvergeError
     ├── KeyMissing       there is no API key
     ├── SDKMissing       the vendor's library is not installed
     └── ScriptExhausted  a scripted provider has no reply left
+```
 """
 
 from __future__ import annotations

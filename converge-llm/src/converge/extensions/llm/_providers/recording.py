@@ -50,7 +50,7 @@ _log = logging.getLogger(__name__)
 
 @frozen
 class RecordingOptions:
-    """The options of `use = "recording"`. A replay needs no `provider`."""
+    """The options of `use = "recording"`: `mode` is "record", "replay" or "auto". A replay needs no `provider`."""
 
     path: Path
     provider: object = plugin_field("llm_provider", default=None)

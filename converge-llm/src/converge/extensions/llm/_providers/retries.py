@@ -41,7 +41,7 @@ _log = logging.getLogger(__name__)
 
 @frozen
 class RetryingOptions:
-    """The options of `use = "retrying"`."""
+    """The options of `use = "retrying"`: up to `attempts` calls, with pauses of at most `most_wait_sec` in total."""
 
     provider: object = plugin_field("llm_provider")
     attempts: int = field(default=4, validator=validators.ge(1))
@@ -174,7 +174,7 @@ class _Pauses:
 
 @frozen
 class FallbackOptions:
-    """The options of `use = "fallback"`: the providers, the preferred one first."""
+    """The options of `use = "fallback"`: the `providers`, the preferred one first."""
 
     providers: list[object] = plugin_field("llm_provider")  # noqa: RUF009  # makes an attrs field
 

@@ -47,7 +47,7 @@ class ScriptedReply:
 
 @frozen
 class ScriptedOptions:
-    """The options of `use = "scripted"`: the replies in order, each a text or a table."""
+    """The options of `use = "scripted"`: the `replies` in order, each a text or a table."""
 
     replies: list[str | ScriptedReply]
     model: str = "scripted"

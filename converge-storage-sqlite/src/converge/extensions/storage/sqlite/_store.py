@@ -39,7 +39,7 @@ _SINCE = "SELECT key, version, crc, value FROM kv WHERE version > ? AND +key >= 
 
 @frozen
 class SQLiteOptions:
-    """The options of a SQLite store in a config table."""
+    """The `path` of the file, and its `durability`: whether writes survive a power cut or only a process crash."""
 
     path: Path = field(converter=Path)
     durability: Literal["power", "process"] = field(default="power", validator=validators.in_(["power", "process"]))
