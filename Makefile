@@ -43,7 +43,7 @@ build: $(VENV)/developing  ## build every distribution into dist/
 	for name in $(DISTRIBUTIONS); do $(BIN)/python -m build --outdir dist $$name || exit 1; done
 
 clean:  ## remove what the targets made
-	rm -rf $(VENV) dist docs/_build examples/*/.converge
+	rm -rf $(VENV) dist docs/_build docs/reference/generated examples/*/.converge
 
 $(VENV)/installed: $(MANIFESTS)
 	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("Converge needs Python 3.11 or newer; this is %s. Try: make PYTHON=python3.12" % sys.version.split()[0])'

@@ -1,0 +1,202 @@
+"""A Sphinx extension that writes the reference from the code, into `reference/generated`."""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import inspect
+import json
+import re
+import textwrap
+from collections import defaultdict
+from functools import cache
+from itertools import pairwise
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import attrs
+
+from converge.application import config
+from converge.application._task_api import _openapi
+from converge.coordination.retention import Retention
+from converge.plugins import default_manager
+from converge.policy.limits import Limit, Limits
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+ROOT = Path(__file__).parents[1]
+SOURCES = {
+    ".".join(file.relative_to(source).with_suffix("").parts).removesuffix(".__init__"): file
+    for source in ROOT.glob("converge-*/src")
+    for file in source.rglob("*.py")
+}
+MODULES = sorted(name for name in SOURCES if "._" not in name)
+TABLES: dict[str, type] = {
+    "[run]": config.RunConfig,
+    "[plugins]": config.PluginsConfig,
+    "[http]": config.HttpConfig,
+    "[log]": config.LogConfig,
+    "[retention]": Retention,
+    "[approvals]": config.ApprovalsConfig,
+    "[limits]": Limits,
+    "[limits.NAME]": Limit,
+    "[[pools]]": config.PoolConfig,
+    "[[agents]]": config.AgentConfig,
+}
+
+
+def exports(module: str) -> dict[str, Any]:
+    """The public names of a module, with their values."""
+    imported = importlib.import_module(module)
+    return {name: getattr(imported, name) for name in getattr(imported, "__all__", ())}
+
+
+def is_definition(value: object) -> bool:
+    """Whether this is one of our classes or functions, rather than a constant or a type alias."""
+    return (inspect.isclass(value) or inspect.isroutine(value)) and value.__module__ in SOURCES
+
+
+@cache
+def _parse(module: str) -> ast.Module:
+    return ast.parse(SOURCES[module].read_text())
+
+
+def constant_docstring(module: str, name: str) -> str:
+    """The string below the assignment of a constant, following imports; empty if there is none."""
+    for pair in pairwise(_parse(module).body):
+        match pair:
+            case (
+                ast.Assign([ast.Name(found)]) | ast.AnnAssign(ast.Name(found)),
+                ast.Expr(ast.Constant(str(text))),
+            ) if found == name:
+                return inspect.cleandoc(text)
+    for node in ast.walk(_parse(module)):
+        match node:
+            case ast.ImportFrom(str(origin), aliases) if origin in SOURCES and name in [each.name for each in aliases]:
+                return constant_docstring(origin, name)
+            case ast.FunctionDef(found) if found == name:  # a decorator has turned it into an object
+                return ast.get_docstring(node) or ""
+    return ""
+
+
+def option_classes() -> dict[str, type]:
+    """The classes behind the tables of a config file and the options of our plugins, by heading."""
+    found, plugins = dict(TABLES), default_manager()
+    for plugin in plugins.list():
+        if plugin.target.startswith("converge."):
+            options = getattr(plugins.find(plugin.kind, plugin.name), "converge_options", None)
+            if options is not None and attrs.fields(options):
+                found[f'{plugin.kind} "{plugin.name}"'] = options
+    return found
+
+
+def keys(options: type) -> list[attrs.Attribute[object]]:
+    """The fields that a user can write in a config file."""
+    derived = ("driver", "kind", "name", "place") if options is config.AgentConfig else ()
+    return [field for field in attrs.fields(options) if field.init and field.name not in derived]
+
+
+def _heading(text: str, line: str = "-") -> str:
+    return f"{text}\n{line * len(text)}"
+
+
+def _table(header: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
+    body = "\n".join("   * - " + "\n     - ".join(row) for row in [header, *rows])
+    return f".. list-table::\n   :header-rows: 1\n\n{body}"
+
+
+def _default(value: object) -> str:
+    if value is attrs.NOTHING:
+        return "required"
+    value = getattr(value, "factory", lambda: value)()
+    if value is None:
+        return "not set"
+    return f"``{json.dumps(value, default=lambda v: attrs.asdict(v) if attrs.has(type(v)) else str(v))}``"
+
+
+def _options() -> Iterator[str]:
+    for title, options in option_classes().items():
+        yield _heading(f"``{title}``")
+        yield inspect.getdoc(options) or ""
+        rows = []
+        for field in keys(options):
+            hint = field.type.__name__ if inspect.isclass(field.type) else str(field.type)
+            hint = re.sub(r"\b([a-z_]+\.)+", "", hint)  # without module names
+            rows.append((f"`{field.name}`", f"`{hint}`", _default(field.default)))
+        yield _table(("key", "type", "default"), rows)
+
+
+def _http() -> Iterator[str]:
+    api = _openapi()
+    for path, methods in api["paths"].items():
+        for method, operation in methods.items():
+            yield _heading(f"``{method.upper()} {path}``")
+            yield f"{operation['summary']}."
+            rows = [(f"`{each['name']}`", each["in"], each["description"]) for each in operation["parameters"]]
+            if body := operation.get("requestBody"):
+                rows.append(("a JSON object", "body", body["description"]))
+            yield _table(("parameter", "in", "meaning"), rows)
+            responses = sorted((status, each["description"]) for status, each in operation["responses"].items())
+            yield _table(("status", "meaning"), responses)
+    for name, schema in api["components"]["schemas"].items():
+        yield _heading(f"The {name} object")
+        rows = []
+        for key, field in schema["properties"].items():
+            kind = field.get("enum") or field.get("type", "any")
+            rows.append((f"`{key}`", kind if isinstance(kind, str) else ", ".join(kind), field.get("description", "")))
+        yield _table(("field", "type", "notes"), rows)
+
+
+def _module(module: str, exporters: dict[int, list[str]]) -> Iterator[str]:
+    yield _heading(module, "=")
+    yield f".. automodule:: {module}"
+    elsewhere = []
+    for name, value in exports(module).items():
+        if not is_definition(value):
+            shown = f"\n   :value: {value!r}" if isinstance(value, int | float | str) else ""
+            yield f".. py:data:: {name}{shown}"
+            yield textwrap.indent(constant_docstring(module, name), "   ")
+            continue
+        # A name that several modules export is described once, and linked from the others.
+        home = value.__module__ if value.__module__ in exporters[id(value)] else exporters[id(value)][0]
+        if home != module:
+            elsewhere.append(f":py:obj:`~{home}.{name}`")
+        elif inspect.isclass(value):
+            bases = "" if value.__bases__ == (object,) else "\n   :show-inheritance:"
+            yield f".. autoclass:: {name}\n   :members:{bases}"
+        else:
+            yield f".. autofunction:: {name}"
+    if elsewhere:
+        yield f"Also exports {', '.join(elsewhere)}."
+
+
+def _convert_examples(_app: object, _what: str, _name: str, _obj: object, _options: object, lines: list[str]) -> None:
+    """Turn fenced blocks and example classes in a docstring into reStructuredText."""
+
+    def convert(match: re.Match[str]) -> str:
+        return f".. code-block:: {match[1] or 'python'}\n\n{textwrap.indent(match[2] or match[0], '   ')}\n"
+
+    example = r"(?m)^```(\w*)\n((?:.*\n)*?)```|^ *class \w+\(.*\):.*\n(?:(?: .*)?\n)*"
+    lines[:] = re.sub(example, convert, "\n".join(lines) + "\n").splitlines()
+
+
+def setup(app: Any) -> dict[str, bool]:  # noqa: ANN401  # only `make docs` installs Sphinx
+    """Write the pages. Unchanged ones keep their timestamp, so Sphinx does not read them again."""
+    app.connect("autodoc-process-docstring", _convert_examples)
+    exporters = defaultdict(list)
+    for module in MODULES:
+        for value in exports(module).values():
+            exporters[id(value)].append(module)
+    pages = {f"{module}.rst": _module(module, exporters) for module in MODULES}
+    pages |= {"options.inc": _options(), "http.inc": _http()}
+    folder = ROOT / "docs/reference/generated"
+    folder.mkdir(exist_ok=True)
+    for file in folder.iterdir():
+        if file.name not in pages:
+            file.unlink()
+    for name, paragraphs in pages.items():
+        file, text = folder / name, "\n\n".join(paragraphs) + "\n"
+        if not file.exists() or file.read_text() != text:
+            file.write_text(text)
+    return {"parallel_read_safe": True}
