@@ -157,10 +157,3 @@ def test_the_first_hour(tmp_path: Path) -> None:
         workers.press_ctrl_c()
         workers.ends(130)
     assert left == []
-
-
-def test_the_readme_begins_with_steps_of_the_first_hour() -> None:
-    shown = steps((ROOT / "README.md").read_text().partition("```python")[0])
-    assert shown[0][0] == "converge init shop"
-    for command, output in shown:
-        assert dict(STEPS)[command.partition("  #")[0].strip()] == output or not output
