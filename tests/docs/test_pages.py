@@ -3,32 +3,47 @@
 from __future__ import annotations
 
 import re
-import textwrap
 import tomllib
 from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.docs.reader import PAGES, ROOT, blocks_of
+
 DOCS = ROOT / "docs"
-PAGES = sorted([*DOCS.rglob("*.md"), *ROOT.glob("*.md"), *ROOT.glob("converge-*/README.md")])
 LINK = re.compile(r"(?<!!)\[[^\]]*\]\(([^)#\s]+)(#[^)]*)?\)")
-BLOCK = re.compile(r"^( *)```(\w+)\n(.*?)^\1```", re.MULTILINE | re.DOTALL)
 
 
 def blocks(language: str) -> list[tuple[str, str]]:
-    return [
-        (str(page.relative_to(ROOT)), textwrap.dedent(text))
-        for page in PAGES
-        for _, found, text in BLOCK.findall(page.read_text())
-        if found == language
-    ]
+    return [(block.place, block.text) for page in PAGES for block in blocks_of(page) if block.language == language]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_every_link_leads_somewhere(page: Path) -> None:
     targets = [target for target, _ in LINK.findall(page.read_text()) if "://" not in target]
     assert [target for target in targets if not (page.parent / target).exists()] == []
+
+
+def test_every_image_and_every_linked_heading_exists() -> None:
+    broken = []
+    for page in PAGES:
+        text = page.read_text()
+        broken += [image for image in re.findall(r"!\[.*?\]\((.*?)\)", text) if not (page.parent / image).exists()]
+        for target, anchor in re.findall(r"\]\(([\w./-]*)#([^)]+)\)", text):
+            headings = re.findall(r"(?m)^#+ (.*)", (page.parent / (target or page.name)).read_text())
+            if anchor not in [re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings]:
+                broken.append(f"{page.name}: {target}#{anchor}")
+    assert broken == []
+
+
+def test_every_test_that_a_page_names_exists() -> None:
+    named = {path for page in PAGES for path in re.findall(r"\btests/\w+/[\w/]+\.py", page.read_text())}
+    assert [path for path in named if not (ROOT / path).exists()] == []
+
+
+def test_every_guarantee_names_its_tests() -> None:
+    _header, *rows = re.findall(r"(?m)^\| .*", (DOCS / "guarantees.md").read_text())
+    assert [row for row in rows if not re.search(r"`tests/|Contract`", row.split("|")[-2])] == []
 
 
 def test_every_page_is_listed_in_the_index() -> None:

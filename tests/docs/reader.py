@@ -1,0 +1,154 @@
+"""Follows a page as a reader would: saves its files, runs its code, and types its commands into one shell.
+
+CONTRIBUTING.md describes the conventions, under "Docs".
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+import textwrap
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import count
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+PAGES = sorted([*ROOT.glob("docs/**/*.md"), *ROOT.glob("*.md"), *ROOT.glob("converge-*/README.md")])
+BLOCK = re.compile(r"^(?: *<!-- ([^\n]*) -->\n)?( *)```([^\n]*)\n(.*?)^\2```", re.MULTILINE | re.DOTALL)
+QUERIES = ("converge why", "converge agents", "curl ")
+"""Commands that are repeated until they match, because a test types faster than workers work."""
+NO_WORKER_YET = re.compile(r"\AWarning: no agent .*\n")
+PATIENCE_SEC = 60
+
+
+@dataclass(frozen=True)
+class Block:
+    place: str
+    note: str
+    language: str
+    text: str
+
+    @property
+    def is_code(self) -> bool:
+        return self.language not in ("", "text") and not self.language.startswith("{")
+
+    @property
+    def is_excused(self) -> bool:
+        return self.note.startswith(("not run: ", "tested by "))
+
+
+def blocks_of(page: Path) -> list[Block]:
+    text, found = page.read_text(), []
+    for match in BLOCK.finditer(text):
+        line = text.count("\n", 0, match.start(4))
+        found.append(
+            Block(f"{os.path.relpath(page, ROOT)}:{line}", match[1] or "", match[3], textwrap.dedent(match[4]))
+        )
+    return found
+
+
+def free_port() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return str(server.getsockname()[1])
+
+
+def environment(home: Path) -> dict[str, str]:
+    return {"PATH": f"{Path(sys.executable).parent}:{os.defpath}", "HOME": str(home), "PYTHONUTF8": "1"}
+
+
+def eventually(is_true: Callable[[], object]) -> bool:
+    deadline = time.monotonic() + PATIENCE_SEC
+    while not is_true():
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(0.05)
+    return True
+
+
+def matches(shown: str, printed: str) -> bool:
+    """Whether the output is what the page shows, if it shows any. An ellipsis stands for any text."""
+    pattern = ".*".join(re.escape(part) for part in (shown.strip() or "…").split("…"))
+    return any(re.fullmatch(pattern, text.strip(), re.DOTALL) for text in (printed, NO_WORKER_YET.sub("", printed)))
+
+
+class Reader:
+    """Works in a new folder below `home`. `replacements` swap the addresses on a page for those of the test."""
+
+    def __init__(self, home: Path, replacements: dict[str, str]) -> None:
+        self._home, self._folder, self._replacements = home, home / "project", replacements
+        self._folder.mkdir()
+        self._numbers = count()
+        self._program = ""
+        self._shell = subprocess.Popen(
+            ["bash", "-o", "pipefail"],
+            stdin=subprocess.PIPE,
+            text=True,
+            cwd=self._folder,
+            env=environment(home),
+            start_new_session=True,
+        )
+
+    def follow(self, blocks: list[Block]) -> None:
+        commands = "".join(block.text for block in blocks if block.language in ("console", "sh"))
+        for block in blocks:
+            text = block.text
+            for shown, real in self._replacements.items():
+                text = text.replace(shown, real)
+            if block.note.startswith("setup: "):
+                self._enter(block.note.removeprefix("setup: "), "", block)
+            if named := re.match(r"# (\w+\.\w+)\n", text):
+                (self._folder / named[1]).write_text(text)
+            if block.language == "toml":
+                (self._folder / "page.toml").write_text(text)
+            if block.is_excused:
+                continue
+            if block.language == "python" and not named:
+                self._program += text
+                (self._folder / "page.py").write_text(self._program)
+                self._enter("python page.py", "", block)
+                if "__main__" in text:  # a whole program, which the next block does not continue
+                    self._program = ""
+            elif block.language == "python" and named and named[1] not in commands:
+                self._enter(f"python {named[1]}", "", block)
+            elif block.language == "sh":
+                for command in filter(None, text.splitlines()):
+                    self._enter(command, "", block)
+            elif block.language == "console":
+                assert text.startswith("$ "), f"{block.place}: start with a command, or make it a text block"
+                for command, shown in re.findall(r"(?m)^\$ (.*)\n((?:(?!\$ ).*\n)*)", text):
+                    self._enter(command, shown, block)
+
+    def _enter(self, command: str, shown: str, block: Block) -> None:
+        command = command.partition("  #")[0].strip()
+        if command.startswith("pip install"):  # the tests have everything installed
+            return
+        if command.startswith(QUERIES):
+            eventually(lambda: matches(shown, self._run(command)[1].read_text()))
+        status, output = self._run(command)
+        if command.endswith("&"):
+            shown = f"{shown.strip() or '…: running '}…"
+            eventually(lambda: matches(shown, output.read_text()))
+        problem = f"{block.place}: `{command}` exited with {status} and printed:\n{output.read_text()}"
+        assert matches(shown, output.read_text()), problem
+        assert (status != 0) == ("Error: " in shown), problem
+
+    def _run(self, command: str) -> tuple[int, Path]:
+        output = self._home / f"{next(self._numbers)}.out"
+        status = output.with_suffix(".status")
+        line = f"{{ {command}\n}} </dev/null >{shlex.quote(str(output))} 2>&1; echo $? >{shlex.quote(str(status))}"
+        print(line, file=self._shell.stdin, flush=True)
+        assert eventually(lambda: status.exists() and status.read_text()), f"`{command}` timed out"
+        return int(status.read_text()), output
+
+    def close(self) -> None:
+        with suppress(ProcessLookupError):
+            os.killpg(self._shell.pid, signal.SIGKILL)
+        self._shell.communicate()

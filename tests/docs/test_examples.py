@@ -1,0 +1,88 @@
+"""Every code block runs here, names the test that runs it, or says why it cannot run."""
+
+from __future__ import annotations
+
+import json
+import re
+import tomllib
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+from local_postgres import LocalPostgres
+
+from converge.application.config import load_config
+from converge.plugins import default_manager
+from tests.docs.reader import PAGES, ROOT, Block, Reader, blocks_of, free_port
+
+OWN_TESTS = {
+    "docs/first-hour.md": "tests/docs/test_first_hour_page.py",
+    "docs/plugins.md": "tests/core/plugins/test_document.py",
+    "docs/write-a-store.md": "tests/core/testing/test_write_a_store_page.py",
+    "docs/write-a-transport.md": "tests/core/testing/test_write_a_transport_page.py",
+}
+"""Pages that take more than a folder and a shell to follow."""
+TUTORIAL = [f"docs/tutorial/{step}.md" for step in ("workers", "agents", "model", "second-machine", "dashboard")]
+BLOCKS = {name: blocks_of(page) for page in PAGES if (name := str(page.relative_to(ROOT))) not in OWN_TESTS}
+BLOCKS["tutorial"] = [block for step in TUTORIAL for block in BLOCKS.pop(step)]
+CODE = [block for blocks in BLOCKS.values() for block in blocks if block.is_code and not block.is_excused]
+RUNNABLE = ("python", "console", "sh")
+DATABASE = "postgresql://converge@db/agents"
+
+
+def follow(blocks: list[Block], home: Path) -> None:
+    text = "".join(block.text for block in blocks if not block.is_excused)
+    replacements = {port: free_port() for port in re.findall(r"127\.0\.0\.1:(\d{4})", text)}
+    replacements["converge dashboard &"] = f"converge dashboard --listen 127.0.0.1:{replacements.get('7400')} &"
+    replacements["converge hub &"] = f"converge hub --port {replacements.get('8765')} &"
+    with ExitStack() as stack:
+        if DATABASE in text:
+            replacements[DATABASE] = stack.enter_context(LocalPostgres()).url
+        stack.enter_context(closing(Reader(home, replacements))).follow(blocks)
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        pytest.param(page, marks=() if page == "README.md" else pytest.mark.soak)
+        for page, blocks in BLOCKS.items()
+        if any(block.language in RUNNABLE and not block.is_excused for block in blocks)
+    ],
+)
+def test_a_reader_gets_what_the_page_shows(page: str, tmp_path: Path) -> None:
+    follow(BLOCKS[page], tmp_path)
+
+
+@pytest.mark.soak
+def test_the_tutorial_works_without_postgresql(tmp_path: Path) -> None:
+    (command,) = re.findall(r"Run `(export .*)` instead", (ROOT / TUTORIAL[3]).read_text())
+    instead = Block(TUTORIAL[3], "", "sh", command)
+    follow([instead if DATABASE in block.text else block for block in BLOCKS["tutorial"]], tmp_path)
+
+
+@pytest.mark.parametrize(("language", "text"), [("console", "$ echo 4\n5\n"), ("sh", "false | cat"), ("python", "1/0")])
+def test_a_wrong_example_is_caught(language: str, text: str, tmp_path: Path) -> None:
+    with pytest.raises(AssertionError, match=r"page\.md:1"):
+        follow([Block("page.md:1", "", language, text)], tmp_path)
+
+
+def test_a_block_that_cannot_run_here_says_why() -> None:
+    assert [block.place for block in CODE if block.language not in (*RUNNABLE, "toml", "json")] == []
+    assert [test for test in OWN_TESTS.values() if not (ROOT / test).exists()] == []
+
+
+def test_every_json_block_is_json() -> None:
+    assert all(json.loads(block.text) for block in CODE if block.language == "json")
+
+
+@pytest.mark.parametrize("block", [block for block in CODE if block.language == "toml"], ids=lambda block: block.place)
+def test_every_configuration_is_valid(block: Block, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in re.findall(r'env = "(\w+)"', block.text):
+        monkeypatch.setenv(name, "a secret of some length")
+    tables, plugins = tomllib.loads(block.text), default_manager()
+    kinds = {"store": "store", "transport": "transport", "admission": "admission", "provider": "llm_provider"}
+    for key in kinds.keys() & tables.keys():
+        plugins.check_options(kinds[key], tables[key])
+    if tables.keys() - kinds.keys():
+        (tmp_path / "converge.toml").write_text(block.text)
+        plugins.check_options("executor", load_config(tmp_path / "converge.toml", environment={}).run.executor)
