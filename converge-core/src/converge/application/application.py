@@ -18,7 +18,7 @@ from importlib.util import find_spec
 from itertools import groupby
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from converge.application._health import ProcessMonitor, check_address
+from converge.application._health import ProcessMonitor, check_http
 from converge.application._keys import Member, members
 from converge.application._plugins import ConfiguredPlugins, ToolSources
 from converge.coordination.approvals import Approvals
@@ -87,7 +87,7 @@ def check(config: Config, plugins: PluginManager | None = None) -> None:
     if config.run.processes > 1 and find_spec("fcntl") is None:
         raise ConfigError(config.place("[run] processes"), "several processes need Linux or macOS; use one, or WSL")
     ConfiguredPlugins(config, plugins).check()
-    check_address(config)
+    check_http(config)
     pools = {pool.id for pool in config.pools}
     for agent in config.agents:
         for name in agent.pools:
@@ -154,7 +154,7 @@ class Application:
             runtimes: dict[str, AgentRuntime] = {}
             mailboxes = StoreMailboxes(shared.store)
             for member in self._members:
-                transports.append(self._plugins.transport(member, shared.store, mailboxes))
+                transports.append(self._plugins.transport(member.identity, shared.store, mailboxes))
                 inboxes.append(Inbox())
                 runtimes[member.name] = self._runtime(member, shared, transports[-1], inboxes[-1])
             stack.push_async_callback(_stop, runtimes.values())
@@ -296,11 +296,14 @@ class Application:
 
     async def _start(self, runtimes: dict[str, AgentRuntime], shared: _Shared) -> None:
         await shared.tool_sources.open()
+        tools = {member.config.name: runtimes[member.name].tool_names() for member in self._members}
+        await self._plugins.check_approval_tools(tools)
         for group in _start_groups(self._members):
             for member in group:
                 if member.config.pools:
                     await shared.node.caller(shared.pools)(self._join_pools, shared.pools, member)
-            await _start_together([runtimes[member.name] for member in group])
+            with self._plugins.approval_errors(group[0].config):
+                await _start_together([runtimes[member.name] for member in group])
 
     def _join_pools(self, pools: PoolManager, member: Member) -> None:
         for pool in member.config.pools:

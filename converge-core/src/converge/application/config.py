@@ -53,11 +53,13 @@ class RunConfig:
     released every `release_interval_sec` seconds. Keys and the lock of the run are in `state`, a folder relative to the
     config file. `executor` is the name of a plugin or a `use` table, and so is each of `handlers`, which execute custom
     decisions. `only` names the `[[agents]]` entries that run on this host; without it, all do.
+    With `dashboard`, which is true or `HOST:PORT`, `converge run` also serves the dashboard.
     """
 
     processes: int = field(default=1, validator=[validators.ge(1), validators.le(256)])
     until: str | None = None
     only: list[str] = field(factory=list)
+    dashboard: bool | str = False
     release_interval_sec: float = field(default=1.0, validator=validators.gt(0))
     state: Path = Path(".converge")
     executor: str | dict[str, object] = "standard"
@@ -79,11 +81,13 @@ class PluginsConfig:
 class HttpConfig:
     """`[http]`: serve `/health`, `/ready` and `/metrics` at `listen`, which is `HOST:PORT`.
 
-    `public` allows an address that other machines can reach.
+    `public` allows an address that other machines can reach. `token = { env = "NAME" }` turns the task API on; only a
+    run reads the variable.
     """
 
     listen: str | None = None
     public: bool = False
+    token: str | dict[str, object] | None = field(default=None, repr=False)
 
 
 @frozen(kw_only=True)
@@ -100,11 +104,13 @@ class ApprovalsConfig:
     """`[approvals]`: the decisions that need approval by a person, and how long they wait for it, in seconds.
 
     An entry of `needed_for` is the name of a decision's class, or `"InvokeTool:NAME"`. The `approvals` of an
-    `[[agents]]` entry replace these.
+    `[[agents]]` entry replace these. See `ApprovalPolicy`.
     """
 
     needed_for: list[str] = field(factory=list)
     timeout_sec: float = 86_400.0
+    needs: int = 1
+    optional_tools: list[str] = field(factory=list)
 
 
 @frozen(kw_only=True)

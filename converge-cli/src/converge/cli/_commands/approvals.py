@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import getpass
+import time
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
@@ -10,27 +10,20 @@ from typing import TYPE_CHECKING
 import click
 
 from converge.application._keys import agent_names
-from converge.application._store_names import NamedStore, named_store
+from converge.cli._options import chosen_store, json_option, store_option
 from converge.cli._output import print_json, printable, readable_json
-from converge.coordination.approvals import Approvals
+from converge.coordination.approvals import Approvals, ApprovalState
+from converge.core._task_text import current_user, shorten_ids
 from converge.core.plain import to_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from converge.application._store_names import NamedStore
     from converge.coordination.approvals import ApprovalRecord
 
 __all__ = ["approvals"]
 
-_store = click.option(
-    "--store",
-    "store",
-    metavar="STORE",
-    envvar="CONVERGE_STORE",
-    default="converge.toml",
-    help="Named as for `converge store`.  [env: CONVERGE_STORE]",
-)
-_as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON for scripts.")
 _by = click.option("--by", metavar="NAME", default=None, help="Your name.  [default: your login name]")
 _reason = click.option("--reason", metavar="TEXT", default=None, help="The reason, for the agent and the record.")
 
@@ -45,12 +38,12 @@ def approvals() -> None:
 
 
 @approvals.command("list")
-@_store
+@store_option
 @click.option("--all", "everything", is_flag=True, help="Include those that are answered or have expired.")
-@_as_json
-def _list(store: str, everything: bool, as_json: bool) -> None:
-    """Print the decisions that wait for approval, the oldest first."""
-    named = named_store(store)
+@json_option
+def _list(store: str | None, everything: bool, as_json: bool) -> None:
+    """Print the decisions that wait for approval, each in full, the oldest first."""
+    named = chosen_store(store)
     with _opened(named) as approvals:
         records = approvals.all() if everything else approvals.waiting()
     if as_json:
@@ -65,11 +58,11 @@ def _list(store: str, everything: bool, as_json: bool) -> None:
 
 @approvals.command("show")
 @click.argument("approval_id", metavar="ID")
-@_store
-@_as_json
-def _show(approval_id: str, store: str, as_json: bool) -> None:
+@store_option
+@json_option
+def _show(approval_id: str, store: str | None, as_json: bool) -> None:
     """Print the whole decision. The exit code is 1 when there is no approval with this ID."""
-    named = named_store(store)
+    named = chosen_store(store)
     with _opened(named) as approvals:
         record = approvals.get(_full_id(approvals, approval_id))
     if record is None:
@@ -78,15 +71,15 @@ def _show(approval_id: str, store: str, as_json: bool) -> None:
         print_json(_plain(record))
         return
     click.echo(_line(record, _names(named)))
-    click.echo(readable_json(record.decision))
+    click.echo(readable_json(record.readable))
 
 
 @approvals.command("approve")
 @click.argument("approval_ids", metavar="ID...", nargs=-1, required=True)
 @_by
 @_reason
-@_store
-def _approve(approval_ids: tuple[str, ...], by: str | None, reason: str | None, store: str) -> None:
+@store_option
+def _approve(approval_ids: tuple[str, ...], by: str | None, reason: str | None, store: str | None) -> None:
     """Approve the decisions with these IDs."""
     _answer(store, Approvals.approve, approval_ids, by, reason)
 
@@ -95,20 +88,22 @@ def _approve(approval_ids: tuple[str, ...], by: str | None, reason: str | None, 
 @click.argument("approval_ids", metavar="ID...", nargs=-1, required=True)
 @_by
 @_reason
-@_store
-def _deny(approval_ids: tuple[str, ...], by: str | None, reason: str | None, store: str) -> None:
+@store_option
+def _deny(approval_ids: tuple[str, ...], by: str | None, reason: str | None, store: str | None) -> None:
     """Deny the decisions with these IDs."""
     _answer(store, Approvals.deny, approval_ids, by, reason)
 
 
 def _answer(
-    store: str,
+    store: str | None,
     answer: Callable[..., ApprovalRecord],
     approval_ids: tuple[str, ...],
     by: str | None,
     reason: str | None,
 ) -> None:
-    by, named = getpass.getuser() if by is None else by, named_store(store)
+    by, named = current_user() if by is None else by, chosen_store(store)
+    if not by.strip():
+        raise click.UsageError("--by is empty; give your name")
     names = _names(named)
     with _opened(named) as approvals:
         for approval_id in approval_ids:
@@ -117,17 +112,22 @@ def _answer(
 
 
 def _full_id(approvals: Approvals, start: str) -> str:
-    """The only id that begins with `start`; `start` itself when there are several or none."""
+    """The only id that begins with `start`; `start` itself when there is none."""
     if not start:  # an unset shell variable must not approve the only decision
         raise click.ClickException("the approval id is empty; `converge approvals list` shows the ids")
     found = [record.id for record in approvals.all() if record.id.startswith(start)]
-    return found[0] if len(found) == 1 else start
+    if len(found) > 1:
+        raise click.ClickException(f"{len(found)} approvals begin with {printable(start)}; write more of the id")
+    return found[0] if found else start
 
 
 @contextmanager
 def _opened(named: NamedStore) -> Iterator[Approvals]:
     with named.open(create=False) as opened:
-        yield Approvals(opened)
+        try:
+            yield Approvals(opened)
+        except ValueError as error:  # such as a reason that is too long
+            raise click.ClickException(printable(str(error))) from error
 
 
 def _names(named: NamedStore) -> dict[str, str]:
@@ -136,14 +136,30 @@ def _names(named: NamedStore) -> dict[str, str]:
 
 
 def _line(record: ApprovalRecord, names: dict[str, str]) -> str:
-    asked = datetime.fromtimestamp(record.asked_at, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
-    answered = "" if record.decided_by is None else f" by {printable(record.decided_by)}"
-    why = "" if not record.reason else f" ({printable(record.reason)})"
-    outcome = "" if record.outcome is None else f": {record.outcome}"
-    about = printable(record.about)
-    agent = names.get(record.agent_id, record.agent_id[:12])
-    return f"{record.id}  {asked}  {record.state}{answered}{why}{outcome}  agent {agent}  {about}"
+    record = record.expired(time.time())  # its agent, which would store that, may be away
+    state = record.state
+    if record.standing is ApprovalState.EXPIRED:
+        state += f" ({record.error})"
+    elif record.standing is ApprovalState.WAITING:
+        if record.needs > 1:
+            state += f" for {record.needs - len(record.approved_by)} of {record.needs} people"
+        if record.approved_by:
+            state += f" (approved by {', '.join(record.approved_by)})"
+    else:
+        people = [] if record.standing is ApprovalState.DENIED else record.approved_by
+        state += f" by {', '.join(people) or record.decided_by}" + (f" ({record.reason})" if record.reason else "")
+    parts = [record.id, _time(record.asked_at), state + (f": {record.outcome}" if record.outcome else "")]
+    parts.append(f"agent {names.get(record.agent_id, record.agent_id[:12])}")
+    if record.task_id is not None:
+        parts.append(f"task {shorten_ids(record.task_id)}" + (f", attempt {record.attempt}" if record.attempt else ""))
+    if record.is_open:
+        parts.append(f"expires {_time(record.expires_at)}")
+    return f"{printable('  '.join(parts))}\n    {printable(record.text)}"
+
+
+def _time(at: float) -> str:
+    return datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
 
 
 def _plain(record: ApprovalRecord) -> object:
-    return to_json(record.to_plain())
+    return to_json(record.expired(time.time()).to_plain() | {"decision": record.readable})

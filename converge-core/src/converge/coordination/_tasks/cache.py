@@ -706,24 +706,29 @@ class TaskCache:
         hinted = self._tasks.open_ids()
         was_open = {*self._index.open_ids()}
         wanted = {*hinted, *was_open, *self.mirror.ids(), *self.claims.task_ids()}
-        found = self._tasks.read_many(wanted).values()
+        found = self._tasks.read_many(sorted(wanted)).values()
+        needed = {name for record, _ in found if record.is_pending for name in record.depends_on}
+        states = {record.id: record.state for record, _ in (*found, *self._tasks.read_many(needed - wanted).values())}
         self._index.clear_open()
         self._counted.clear()
         for record, version in sorted(found, key=lambda entry: entry[1]):
             if record.is_open:
-                self._apply(record, version)
+                self._apply(record, version, states)
                 continue
             self._tasks.note_ended(record)
             if record.id in was_open:
-                self._apply(record, version)
+                self._apply(record, version, states)
                 self._counted[record.id] = version
             else:
                 self.note(record, version)
         self.cursor = cursor
         return True
 
-    def _apply(self, record: TaskRecord, version: int) -> None:
-        needs = self._states_of(record.depends_on) if record.depends_on and record.is_pending else {}
+    def _apply(self, record: TaskRecord, version: int, states: Mapping[str, str] | None = None) -> None:
+        """Put a record into the index. `states` are those of its dependencies, if they were read already."""
+        needs: dict[str, str | None] = {}
+        if record.is_pending and (names := record.depends_on):
+            needs = self._states_of(names) if states is None else {name: states.get(name) for name in names}
         self._index.apply(record, version, self._limits(record), needs)
         self.note(record, version)
 
