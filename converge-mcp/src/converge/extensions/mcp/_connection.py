@@ -7,14 +7,15 @@ import logging
 import time
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any
+from urllib.parse import parse_qsl, urlsplit
 
 from attrs import Factory, define
 
 from converge.extensions.mcp._errors import MCPServerUnavailable, MCPToolError
-from converge.plugins import Secret
+from converge.plugins._last_words import LastWords, revealed
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Awaitable, Callable
     from contextlib import AbstractAsyncContextManager
 
     import mcp_types
@@ -31,6 +32,7 @@ _FIRST_BACKOFF_SEC = 0.5
 _CLOSE_SEC = 8.0
 """How long a server may take to end: longer than the timeouts of `_transports` together."""
 
+_LAST_WORDS_SEC = 1.0
 _SESSION_LOST = "Session terminated"
 _log = logging.getLogger(__name__)
 
@@ -40,6 +42,7 @@ class _Session:
     """One session with the server, held open by its own task, as the SDK requires."""
 
     ready: "asyncio.Future[Client]"
+    last_words: LastWords
     ended: asyncio.Event = Factory(asyncio.Event)
     task: asyncio.Task[None] | None = None
 
@@ -73,7 +76,7 @@ class Connection:
                     answer = await request(client)
                 except MCPError as error:
                     if self._is_loss(error, run):
-                        raise self._lost(run, error) from error
+                        raise await self._lost(run, error) from error
                     self._failures = 0
                     raise MCPToolError(f"{self._options.label}: {error}"[:4_000]) from None
                 except (ValidationError, RuntimeError) as error:  # from the SDK, which validates answers
@@ -81,7 +84,7 @@ class Connection:
                     said = " ".join(str(error).split())[:500]
                     raise MCPToolError(f"{self._options.label}: invalid answer: {said}") from None
                 except (OSError, EOFError) as error:
-                    raise self._lost(run, error) from error
+                    raise await self._lost(run, error) from error
         except TimeoutError:
             raise TimeoutError(f"{self._options.label} timed out after {timeout} s") from None
         self._failures = 0
@@ -115,10 +118,11 @@ class Connection:
         if run is None or run.ended.is_set():
             wait = self._not_before - self._monotonic()
             if wait > 0:
-                raise MCPServerUnavailable(
-                    f"{self._options.label} was lost {self._failures} times in a row; next attempt in {wait:.1f} s"
-                )
-            run = self._run = _Session(asyncio.get_running_loop().create_future())
+                text = f"{self._options.label} was lost {self._failures} times in a row; next attempt in {wait:.1f} s"
+                raise MCPServerUnavailable(text if run is None else run.last_words.after(text))
+            query = dict(parse_qsl(urlsplit(self._options.url or "").query))
+            last_words = LastWords({**self._options.env, **self._options.headers, **query})
+            run = self._run = _Session(asyncio.get_running_loop().create_future(), last_words)
             run.ready.add_done_callback(_ignore_exception)
             run.task = asyncio.create_task(self._hold_open(run), name="converge-mcp")
             self._tasks.add(run.task)
@@ -153,7 +157,7 @@ class Connection:
         if not run.ended.is_set() or not run.ready.done():
             self._count_loss(run)
         if not run.ready.done():
-            text = f"{self._options.label} cannot be used: {_reason(problem)}"
+            text = f"{self._options.label} cannot be used: {run.last_words.after(_reason(problem))}"
             run.ready.set_exception(MCPServerUnavailable(text))
         elif problem is not None and not self._closed:
             _log.warning("%s: its connection broke: %s", self._options.label, _reason(problem))
@@ -164,9 +168,12 @@ class Connection:
         session_lost = self._options.url is not None and error.message == _SESSION_LOST
         return run.ended.is_set() or error.code == CONNECTION_CLOSED or session_lost
 
-    def _lost(self, run: _Session, error: BaseException) -> MCPServerUnavailable:
+    async def _lost(self, run: _Session, error: BaseException) -> MCPServerUnavailable:
         self._count_loss(run)
-        return MCPServerUnavailable(f"{self._options.label} was lost during the call: {_reason(error)}")
+        if run.task is not None and self._options.command is not None:
+            await asyncio.wait([run.task], timeout=_LAST_WORDS_SEC)
+        reason = run.last_words.after(_reason(error))
+        return MCPServerUnavailable(f"{self._options.label} was lost during the call: {reason}")
 
     def _count_loss(self, run: _Session) -> None:
         if run.ended.is_set() and run.ready.done():
@@ -189,7 +196,8 @@ class Connection:
 
             return endpoint(
                 options.url,
-                _revealed(options.headers),
+                revealed(options.headers),
+                last_words=run.last_words,
                 timeout_sec=options.timeout_sec,
                 max_message_bytes=options.max_message_bytes,
             )
@@ -199,16 +207,13 @@ class Connection:
         return program(
             options.command,
             options.args,
-            _revealed(options.env),
+            revealed(options.env),
             options.cwd,
             max_message_bytes=options.max_message_bytes,
             label=options.label,
+            last_words=run.last_words,
             on_end=lambda: self._count_loss(run) if run.ready.done() else None,
         )
-
-
-def _revealed(values: Mapping[str, str | Secret]) -> dict[str, str]:
-    return {name: value.reveal() if isinstance(value, Secret) else value for name, value in values.items()}
 
 
 def _reason(error: BaseException | None) -> str:

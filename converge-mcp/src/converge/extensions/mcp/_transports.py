@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import anyio
 import httpx2
+import mcp_types
 from mcp.client.stdio import get_default_environment
 from mcp.client.streamable_http import streamable_http_client
 from mcp.shared.message import SessionMessage
@@ -23,12 +24,17 @@ if TYPE_CHECKING:
 
     from mcp.client._transport import TransportStreams
 
+    from converge.plugins._last_words import LastWords
+
 
 EXIT_GRACE_SEC = 2.0
 """How long a server may take to end after its standard input is closed, as MCP specifies."""
 
 TERM_GRACE_SEC = 2.0
 _KILL_GRACE_SEC = 2.0
+_STDERR_SEC = 0.2
+_ERROR_BODY_SEC = 2.0
+_MAX_ERROR_BYTES = 65_536
 _POLL_SEC = 0.01
 _log = logging.getLogger(__name__)
 _stderr_log = logging.getLogger("converge.extensions.mcp.stderr")
@@ -43,6 +49,7 @@ async def program(
     *,
     max_message_bytes: int,
     label: str,
+    last_words: LastWords,
     on_end: Callable[[], object],
 ) -> AsyncGenerator[TransportStreams, None]:
     """Run a program, and yield the streams of messages from and to it. `OSError` when it cannot be started.
@@ -71,14 +78,15 @@ async def program(
     jobs = [
         asyncio.create_task(read_messages(process.stdout, incoming, label)),
         asyncio.create_task(write_messages(process.stdin, outgoing)),
-        asyncio.create_task(_log_lines(process.stderr, label)),
+        asyncio.create_task(_log_lines(process.stderr, label, last_words)),
     ]
     jobs[0].add_done_callback(lambda _: on_end())
     try:
         yield read, write
     finally:
         try:
-            await _end(process)
+            last_words.exit_code = await _end(process)
+            await asyncio.wait(jobs[-1:], timeout=_STDERR_SEC)
         finally:
             for job in jobs:
                 job.cancel()
@@ -88,17 +96,20 @@ async def program(
             _close_pipes(process)
 
 
-async def _end(process: asyncio.subprocess.Process) -> None:
+async def _end(process: asyncio.subprocess.Process) -> int | None:
+    """End the program; its exit code, unless that took a signal."""
     assert process.stdin is not None
     process.stdin.close()
     try:
-        if not await _ended(process, EXIT_GRACE_SEC):
+        await _ended(process, EXIT_GRACE_SEC)
+        if (exit_code := process.returncode) is None:
             _signal_group(process, signal.SIGTERM)
             await _ended(process, TERM_GRACE_SEC)
     finally:
         _signal_group(process, signal.SIGKILL)  # also when the server has ended: its children may still run
     if not await _ended(process, _KILL_GRACE_SEC):
         _log.error("the process %d of an MCP server is still running after SIGKILL", process.pid)
+    return exit_code
 
 
 def _signal_group(process: asyncio.subprocess.Process, number: signal.Signals) -> None:
@@ -120,11 +131,12 @@ def _close_pipes(process: asyncio.subprocess.Process) -> None:
     process._transport.close()  # type: ignore[attr-defined]
 
 
-async def _log_lines(reader: asyncio.StreamReader, label: str) -> None:
+async def _log_lines(reader: asyncio.StreamReader, label: str, last_words: LastWords) -> None:
     """Log the standard error of the server; lines above 64 KiB in parts."""
     while chunk := await reader.read(65_536):
         while not chunk.endswith(b"\n") and len(chunk) < 65_536 and (more := await reader.read(65_536 - len(chunk))):
             chunk += more
+        last_words.add(chunk)
         for line in chunk.splitlines():
             if line.strip():
                 _stderr_log.info("%s: %s", label, printable(line))
@@ -136,7 +148,7 @@ _IDLE_SEC = 60.0
 
 @asynccontextmanager
 async def endpoint(
-    url: str, headers: Mapping[str, str], *, timeout_sec: float, max_message_bytes: int
+    url: str, headers: Mapping[str, str], *, timeout_sec: float, max_message_bytes: int, last_words: LastWords
 ) -> AsyncGenerator[TransportStreams, None]:
     """Yield the streams of messages from and to the server at `url`.
 
@@ -144,7 +156,7 @@ async def endpoint(
     passwords of the environment.
     """
     timeout = httpx2.Timeout(min(timeout_sec, 30.0), read=timeout_sec + _IDLE_SEC)
-    transport = _LimitedTransport(httpx2.AsyncHTTPTransport(), max_message_bytes)
+    transport = _LimitedTransport(httpx2.AsyncHTTPTransport(), max_message_bytes, last_words)
     async with (
         httpx2.AsyncClient(headers=dict(headers), timeout=timeout, transport=transport, trust_env=False) as client,
         streamable_http_client(url, http_client=client, max_sse_event_size=max_message_bytes) as streams,
@@ -155,11 +167,14 @@ async def endpoint(
 class _LimitedTransport(httpx2.AsyncBaseTransport):
     """Ends responses above `limit` bytes with an error; for event streams the SDK limits each event."""
 
-    def __init__(self, inner: httpx2.AsyncBaseTransport, limit: int) -> None:
-        self._inner, self._limit = inner, limit
+    def __init__(self, inner: httpx2.AsyncBaseTransport, limit: int, last_words: LastWords) -> None:
+        self._inner, self._limit, self._last_words = inner, limit, last_words
 
     async def handle_async_request(self, request: httpx2.Request) -> httpx2.Response:
         response = await self._inner.handle_async_request(request)
+        is_session_lost = response.status_code == 404 and "mcp-session-id" in request.headers
+        if response.is_error and request.method == "POST" and not is_session_lost:
+            return await _with_status(response, self._last_words)
         if "text/event-stream" not in response.headers.get("content-type", ""):
             assert isinstance(response.stream, httpx2.AsyncByteStream)
             response.stream = _LimitedStream(response.stream, self._limit)
@@ -167,6 +182,28 @@ class _LimitedTransport(httpx2.AsyncBaseTransport):
 
     async def aclose(self) -> None:
         await self._inner.aclose()
+
+
+async def _with_status(response: httpx2.Response, last_words: LastWords) -> httpx2.Response:
+    """An error response as a JSON-RPC error that names its status and its text, which the SDK would drop."""
+    status, body = response.status_code, b""
+    try:
+        with suppress(httpx2.HTTPError, TimeoutError):  # the status is worth reporting without a body
+            async with asyncio.timeout(_ERROR_BODY_SEC):
+                async for chunk in response.aiter_bytes():
+                    body += chunk
+                    if len(body) > _MAX_ERROR_BYTES:
+                        break
+    finally:
+        await response.aclose()
+    try:
+        error = mcp_types.JSONRPCError.model_validate_json(body).error
+    except ValueError:
+        code = mcp_types.METHOD_NOT_FOUND if status == 404 else mcp_types.INTERNAL_ERROR
+        error = mcp_types.ErrorData(code=code, message=body.decode(errors="replace"))
+    said = last_words.clean(f"HTTP {status} {response.reason_phrase}: {error.message}")
+    error.message = said[:500].removesuffix(":")
+    return httpx2.Response(status, json={"jsonrpc": "2.0", "id": None, "error": error.model_dump(mode="json")})
 
 
 class _LimitedStream(httpx2.AsyncByteStream):
