@@ -14,6 +14,7 @@ from urllib.parse import quote
 from converge.coordination._view import StoreView
 from converge.coordination.errors import TaskConflict, UnknownTask
 from converge.coordination.task_manager import TaskManager
+from converge.core._footprint import has_too_many_values
 from converge.core._user_code import call_in_thread
 from converge.core.errors import StoreError
 from converge.core.plain import from_json, to_json
@@ -33,6 +34,7 @@ MAX_WAIT_SEC: Final = 300
 MAX_REQUESTS: Final = 100
 """How many requests may be in progress, including those that wait for a result."""
 
+_MAX_VALUES: Final = 50_000
 _STORE_TIMEOUT_SEC: Final = 30.0
 _OF_FUNCTIONS: Final = ("max_retries", "max_attempts", "retry_backoff_sec", "timeout_sec", "claim_ttl_sec")
 _PARAMETERS: Final = {"GET": ("wait",), "POST": ("wait", "pool", "priority")}
@@ -93,6 +95,8 @@ class TaskApi:
             return await self._answer(request, await request.read_body())
 
     async def _answer(self, request: Request, body: bytes) -> Response:
+        if has_too_many_values(body, _MAX_VALUES):
+            return _error(413, f"the body has more than {_MAX_VALUES} values; put them into a file, and pass its name")
         try:
             wait = _wait_of(request)
             async with asyncio.timeout(wait + _STORE_TIMEOUT_SEC):
@@ -212,7 +216,7 @@ def _openapi() -> dict[str, Any]:
         "responses": {
             **responses,
             "409": response("The key was used for a different task."),
-            "413": {"description": "The body is larger than 1 MiB."},
+            "413": {"description": "The body is larger than 1 MiB, or has more than 50,000 values."},
         },
     }
     get = {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import os
 import signal
 import tomllib
@@ -55,11 +56,14 @@ def mcp() -> None:
 @click.option(
     "--tool", "tools", multiple=True, metavar="NAME", help='Serve this plugin, or { use = "NAME", … }, too; repeat it.'
 )
-@click.option("--max-open", type=click.IntRange(1), default=100, show_default=True, help="Tasks open at a time.")
+@click.option("--max-open", type=click.IntRange(1), default=100, show_default=True, help="Open tasks of each client.")
+@click.option("--client", metavar="NAME", help="Keep the tasks of this client apart from those of other names.")
 @click.option(
     "--http", metavar="HOST:PORT", help="Serve over HTTP, at /mcp, instead of stdio; port 0 takes a free one."
 )
-@click.option("--token-env", metavar="NAME", help="Clients of --http need the bearer token in this variable.")
+@click.option(
+    "--token-env", multiple=True, metavar="NAME", help="The variable with the bearer token of one client; repeat it."
+)
 @click.option("--http-public", is_flag=True, help="Allow an address that other machines can reach.")
 @click.option("--cert", type=_file, help="PEM file with the certificate, for https.")
 @click.option("--key", type=_file, help="PEM file with its key, unless that is in the file of --cert.")
@@ -71,8 +75,9 @@ def serve(
     pools: tuple[str, ...],
     tools: tuple[str, ...],
     max_open: int,
+    client: str | None,
     http: str | None,
-    token_env: str | None,
+    token_env: tuple[str, ...],
     http_public: bool,
     cert: Path | None,
     key: Path | None,
@@ -92,20 +97,36 @@ def serve(
         raise _UsageError(
             "--http-public needs --token-env, and --cert (or --insecure), because others can reach that address"
         )
-    token = None if token_env is None else os.environ.get(token_env)
-    if token_env is not None and not token:
-        raise _UsageError(f"the environment variable {token_env} is not set, or empty; put the token into it")
+    if client and token_env:
+        raise _UsageError("--client is for a server without tokens; with --token-env, each token is a client")
+    tokens = _read_tokens(token_env)
     configure_logging("warning")
     try:
         address = None if http is None else Address.parse(http)
         with ExitStack() as stack:
             opened = stack.enter_context(_opened(store))
-            asyncio.run(_serve(opened, pools, tools, max_open, address, token, http_public, cert, key))
+            asyncio.run(
+                _serve(opened, pools, tools, max_open, client or "local", address, tokens, http_public, cert, key)
+            )
     except (ConvergeError, ValueError, FileNotFoundError) as error:
         raise _UsageError(error) from error
     except OSError as error:
         said = error.strerror if error.filename is None and error.strerror else str(error)
         raise click.ClickException(said) from error
+
+
+def _read_tokens(variables: tuple[str, ...]) -> dict[str, str]:
+    """The tokens in these environment variables, by the names of their clients."""
+    tokens: dict[str, str] = {}
+    for variable in variables:
+        if not (token := os.environ.get(variable)):
+            raise _UsageError(f"the environment variable {variable} is not set, or empty; put the token into it")
+        if token in tokens.values():
+            raise _UsageError(f"the token in {variable} is that of another client; give each client its own")
+        # Another server on the store may have a different token in a variable of the same name.
+        digest = hashlib.scrypt(token.encode(), salt=variable.encode(), n=2**14, r=8, p=1, dklen=6)
+        tokens[f"{variable}-{digest.hex()}"] = token
+    return tokens
 
 
 def _opened(text: str) -> Store:
@@ -124,8 +145,9 @@ async def _serve(
     pools: tuple[str, ...],
     tools: tuple[str, ...],
     max_open: int,
+    client: str,
     address: Address | None,
-    token: str | None,
+    tokens: dict[str, str],
     public: bool,
     cert: Path | None,
     key: Path | None,
@@ -142,7 +164,7 @@ async def _serve(
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     tasks, registry = TaskManager(store), ToolRegistry()
-    for each in TaskTools(tasks, PoolManager(store), pools, max_open=max_open).tools():
+    for each in TaskTools(tasks, PoolManager(store), pools, max_open=max_open, client=client).tools():
         registry.register(each)
     sources = ToolSources()
     for text in tools:
@@ -158,7 +180,9 @@ async def _serve(
         else:
             from converge.mcp_server._http import serve_http
 
-            await serve_http(server, address, stop, _print_url, token=token, public=public, cert=cert, key=key)
+            await serve_http(
+                server, address, stop, _print_url, tokens=tokens, stateless=True, public=public, cert=cert, key=key
+            )
     finally:
         await calls.close()
         await sources.close()

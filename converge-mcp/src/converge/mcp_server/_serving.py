@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
 import mcp_types
@@ -13,6 +14,7 @@ from mcp.server.lowlevel.server import Server
 from converge.core.decisions import InvokeTool
 from converge.core.errors import ConvergeError
 from converge.core.plain import check, to_json
+from converge.mcp_server._task_tools import authenticated_client
 
 if TYPE_CHECKING:
     from mcp.server.context import ServerRequestContext
@@ -23,7 +25,7 @@ if TYPE_CHECKING:
 __all__ = ["MAX_CALLS", "server_of"]
 
 MAX_CALLS: Final = 64
-"""The maximum of calls at a time; further ones are refused, so that they cannot pile up."""
+"""The maximum of calls of one client at a time; further ones are refused, so that they cannot pile up."""
 
 _INSTRUCTIONS = (
     "Tasks are done by agents in other processes. submit_task with wait_sec returns the result if it is there in time; "
@@ -35,7 +37,7 @@ _log = logging.getLogger(__name__)
 def server_of(registry: ToolRegistry, calls: ToolCalls, version: str = "") -> Server[dict[str, Any]]:
     """An MCP server with the present tools of `registry`; `calls` runs them, with its limits and isolation."""
     offered = {name: _described(registry, name) for name in registry.list_names()}
-    under_way = 0
+    under_way = Counter[str | None]()
 
     async def list_tools(
         context: ServerRequestContext[dict[str, Any]], params: mcp_types.PaginatedRequestParams | None
@@ -45,10 +47,12 @@ def server_of(registry: ToolRegistry, calls: ToolCalls, version: str = "") -> Se
     async def call_tool(
         context: ServerRequestContext[dict[str, Any]], params: mcp_types.CallToolRequestParams
     ) -> mcp_types.CallToolResult:
-        nonlocal under_way
-        if under_way >= MAX_CALLS:
+        user = None if context.request is None else context.request.scope.get("user")
+        client = None if user is None else user.username
+        if under_way[client] >= MAX_CALLS:
             return _failed(f"{MAX_CALLS} calls are running; try again later")
-        under_way += 1
+        under_way[client] += 1
+        previous = authenticated_client.set(client)
         try:
             return _answer(await calls.invoke(InvokeTool(params.name, params.arguments or {})))
         except asyncio.CancelledError:
@@ -58,7 +62,8 @@ def server_of(registry: ToolRegistry, calls: ToolCalls, version: str = "") -> Se
                 _log.warning("the tool %.80r failed", params.name, exc_info=True)
             return _failed(f"{type(error).__name__}: {error}")
         finally:
-            under_way -= 1
+            authenticated_client.reset(previous)
+            under_way[client] -= 1
 
     return Server(
         "converge", version=version, instructions=_INSTRUCTIONS, on_list_tools=list_tools, on_call_tool=call_tool

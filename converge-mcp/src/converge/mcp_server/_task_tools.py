@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import time
 import uuid
-from collections import OrderedDict
-from typing import TYPE_CHECKING, Any, Final
+from collections import defaultdict
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from converge.core.errors import ConvergeError
-from converge.core.plain import from_json, pack
+from converge.core._footprint import fits_in_memory
+from converge.core._store.notices import as_of_now
+from converge.core._store.records import update
+from converge.core.errors import ConvergeError, ForeignRecord
+from converge.core.plain import from_json
+from converge.core.store import versioned
 from converge.core.task import Task
 from converge.core.tools import tool
 
@@ -20,36 +26,60 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.tools import FunctionTool
 
-__all__ = ["MAX_TASK_BYTES", "MAX_WAIT_SEC", "TaskRefused", "TaskTools"]
+__all__ = ["MAX_TASK_BYTES", "MAX_WAIT_SEC", "TaskRefused", "TaskTools", "authenticated_client"]
 
 MAX_WAIT_SEC: Final = 600.0
 """How long one call may wait for a result; a client asks again."""
 
 MAX_TASK_BYTES: Final = 1024 * 1024
-_PREFIX: Final = "mcp-"
-"""The prefix of the ids of tasks from MCP clients. Clients cannot see other tasks."""
+"""The memory that a task may take in each process that follows the store."""
 
+_PREFIX: Final = "mcp-"
 _MAX_LISTED: Final = 100
-_MAX_REMEMBERED: Final = 10_000
+_RESERVATION_SEC: Final = 60.0
+"""How long a task counts as open before it is stored. After that, the server that was to store it has died."""
+
+authenticated_client: ContextVar[str | None] = ContextVar("converge_mcp_client", default=None)
+"""The name of the client whose token came with this call."""
 
 
 class TaskRefused(ConvergeError, ValueError):
     """A request that this server does not accept; the text says what it accepts."""
 
 
-class TaskTools:
-    """Tools that submit tasks and return their results, for tasks of all MCP servers on the same store.
+class _Entry(NamedTuple):
+    """A task in the list that the store has for each client, under `mcp:<client>`."""
 
-    With `allowed` pools, tasks go to these only; without, to any pool or none. At most `max_open` tasks of this object
-    are open at a time. The managers are called in threads.
+    task_id: str
+    pool_id: str | None
+    submitted_at: float
+    has_ended: bool = False
+
+
+class TaskTools:
+    """Tools that submit tasks and return their results. Each client sees only its own tasks.
+
+    Calls without a token are those of `client`. With `allowed` pools, tasks go to these only; without, to any pool or
+    none. A client has at most `max_open` open tasks, over all servers on the store. The managers are called in threads.
     """
 
     def __init__(
-        self, tasks: TaskManager, pools: PoolManager, allowed: Collection[str] = (), *, max_open: int = 100
+        self,
+        tasks: TaskManager,
+        pools: PoolManager,
+        allowed: Collection[str] = (),
+        *,
+        max_open: int = 100,
+        client: str = "local",
     ) -> None:
         self._tasks, self._pools, self._allowed, self._max_open = tasks, pools, tuple(allowed), max_open
-        self._submitted: OrderedDict[str, None] = OrderedDict()
-        self._submitting = asyncio.Lock()
+        self._store, self._client = versioned(tasks.store), client
+        self._submitting = defaultdict[str, asyncio.Lock](asyncio.Lock)
+
+    @property
+    def _caller(self) -> str:
+        """The client of this call, as the `submitted_by` of its tasks and as the key of its list."""
+        return f"mcp:{authenticated_client.get() or self._client}"
 
     def tools(self) -> list[FunctionTool[..., Any]]:
         """`submit_task`, `task_result`, `cancel_task` and `list_tasks`."""
@@ -79,22 +109,24 @@ class TaskTools:
 
         """
         wait = _checked_wait(wait_sec)
+        if not fits_in_memory([objective, inputs, required_capabilities], MAX_TASK_BYTES):
+            raise TaskRefused(
+                f"the task takes too many bytes in memory, where at most {MAX_TASK_BYTES} are allowed; "
+                "put large data into a file, and pass its name"
+            )
         constraints: dict[str, Plain] = {} if timeout_sec is None else {"timeout_sec": timeout_sec}
         pool_id = await self._pool(pool)
         task = Task(
-            _id(idempotency_key),
+            _id(self._caller, idempotency_key),
             objective,
             _plain_inputs(inputs),
             constraints=constraints,
             pool_id=pool_id,
             required_capabilities=required_capabilities,
+            submitted_by=self._caller,
         )
-        if (size := len(pack([objective, task.inputs]))) > MAX_TASK_BYTES:
-            raise TaskRefused(f"objective and inputs take {size} bytes, and at most {MAX_TASK_BYTES} are allowed")
-        async with self._submitting:  # so that many at once do not pass the limit together
-            await self._check_open(task.id)
-            await asyncio.to_thread(self._tasks.submit, task)
-            self._remember(task.id)
+        async with self._submitting[self._caller]:  # one thread for each client, however much it submits
+            await asyncio.to_thread(self._submit, task)
         return await self._ended(task.id, wait)
 
     async def task_result(self, task_id: str, wait_sec: float = 0) -> dict[str, Any]:
@@ -121,7 +153,7 @@ class TaskTools:
         return {"cancelled": cancelled, **_shown(await self._mine(task_id))}
 
     async def list_tasks(self, only_open: bool = False, limit: int = 20) -> dict[str, Any]:
-        """The tasks that were submitted since this server started, the latest first, without their results.
+        """Your open and recent tasks, the latest first, without their results.
 
         Args:
             only_open: Leave out those that have ended.
@@ -130,11 +162,12 @@ class TaskTools:
         """
         if not 1 <= limit <= _MAX_LISTED:
             raise TaskRefused(f"limit is 1 to {_MAX_LISTED}, not {limit}")
-        ids = list(reversed(self._submitted))
+        entries = self._entries(await asyncio.to_thread(self._store.get, self._caller))
+        ids = [entry.task_id for entry in reversed(entries) if not self._allowed or entry.pool_id in self._allowed]
         if only_open:
-            still_open = await asyncio.to_thread(self._tasks.open_among, ids)
+            still_open = await asyncio.to_thread(as_of_now(self._tasks.open_among), ids)
             ids = [task_id for task_id in ids if task_id in still_open]
-        found = await asyncio.to_thread(lambda: [self._tasks.get_task(task_id) for task_id in ids[:limit]])
+        found = await asyncio.to_thread(self._tasks.get_tasks, ids[:limit])
         listed = [
             {
                 "task_id": task.id,
@@ -143,7 +176,6 @@ class TaskTools:
                 "objective": str(task.objective)[:200],
             }
             for task in found
-            if task is not None
         ]
         return {"tasks": listed, "left_out": max(0, len(ids) - limit)}
 
@@ -156,21 +188,46 @@ class TaskTools:
             raise TaskRefused(f"there is no pool {wanted!r:.100} yet; it is created when its agents start")
         return wanted
 
-    async def _check_open(self, task_id: str) -> None:
-        if task_id in self._submitted:
-            return
-        still_open = await asyncio.to_thread(self._tasks.open_among, list(self._submitted))
+    def _submit(self, task: Task) -> None:
+        """Reserve a place in the client's list first, so that several servers cannot pass the limit together."""
+        update(self._store, self._caller, lambda stored: self._reserve(stored, task))
+        try:
+            self._tasks.submit(task)
+        except (TypeError, ValueError):
+            update(self._store, self._caller, lambda stored: self._release(stored, task))
+            raise
+
+    def _reserve(self, stored: Plain, task: Task) -> Plain:
+        entries, now = self._entries(stored), time.time()
+        counted = {entry.task_id: entry.submitted_at for entry in entries if not entry.has_ended}
+        still_open = as_of_now(self._tasks.open_among)(counted)
+        others = counted.keys() - still_open
+        states = {each.id: each.state for each in self._tasks.get_tasks({task.id, *others})}
+        if task.id in states:
+            return stored
+        for other in others - {task.id}:
+            if not states[other].is_final if other in states else now - counted[other] < _RESERVATION_SEC:
+                still_open.add(other)
         if len(still_open) >= self._max_open:
             raise TaskRefused(f"{len(still_open)} tasks are open, which is the limit; wait, or cancel some")
+        listed = (still_open | {entry.task_id for entry in entries[-_MAX_LISTED:]}) - {task.id}
+        kept = [each._replace(has_ended=each.task_id not in still_open) for each in entries if each.task_id in listed]
+        return [[*entry] for entry in (*kept, _Entry(task.id, task.pool_id, now))]
 
-    def _remember(self, task_id: str) -> None:
-        self._submitted[task_id] = None
-        if len(self._submitted) > _MAX_REMEMBERED:
-            self._submitted.popitem(last=False)
+    def _release(self, stored: Plain, task: Task) -> Plain:
+        if self._tasks.get_task(task.id) is not None:  # an earlier one with the same key
+            return stored
+        return [[*entry] for entry in self._entries(stored) if entry.task_id != task.id]
+
+    def _entries(self, stored: Any) -> list[_Entry]:  # noqa: ANN401  # whatever the store holds
+        try:
+            return [_Entry(*entry) for entry in stored or ()]
+        except TypeError:
+            raise ForeignRecord(self._caller, "it is not a list of tasks") from None
 
     async def _mine(self, task_id: str) -> Task:
         task = await asyncio.to_thread(self._tasks.get_task, task_id) if task_id.startswith(_PREFIX) else None
-        if task is None or (self._allowed and task.pool_id not in self._allowed):
+        if task is None or task.submitted_by != self._caller or (self._allowed and task.pool_id not in self._allowed):
             raise TaskRefused(f"no task {task_id!r:.100} was submitted here")
         return task
 
@@ -183,8 +240,8 @@ class TaskTools:
         return _shown(await self._mine(task_id))
 
 
-def _id(key: str | None) -> str:
-    unique = uuid.uuid4() if key is None else uuid.uuid5(uuid.NAMESPACE_URL, f"converge-mcp:{key}")
+def _id(caller: str, key: str | None) -> str:
+    unique = uuid.uuid4() if key is None else uuid.uuid5(uuid.NAMESPACE_URL, f"{caller}\0{key}")
     return f"{_PREFIX}{unique}"
 
 
