@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-__all__ = ["Member", "agent_names", "members", "run_lock"]
+__all__ = ["Member", "agent_names", "identity_at", "members", "run_lock"]
 
 _LOCK_TIMEOUT_SEC = 5.0
 
@@ -51,7 +51,7 @@ def members(config: Config, process: int | None = None) -> list[Member]:
     make_key_folder(config.state / "keys")
     everyone = [(agent, number) for agent in config.agents for number in range(1, agent.count + 1)]
     return [
-        Member(agent, number, _identity(_key_file(config, agent, number)))
+        Member(agent, number, identity_at(_key_file(config, agent, number)))
         for n, (agent, number) in enumerate(everyone)
         if process is None or n % config.run.processes == process
     ]
@@ -72,7 +72,8 @@ def _key_file(config: Config, agent: AgentConfig, number: int) -> Path:
     return config.state / "keys" / f"{agent.name}-{number}.pem"
 
 
-def _identity(path: Path) -> Identity:
+def identity_at(path: Path) -> Identity:
+    """The identity in a key file, which is created if it is missing."""
     if not path.exists():
         with suppress(FileExistsError):  # another process of this run has just created it
             Identity.generate().save(path)

@@ -56,6 +56,7 @@ __all__ = [
     "OnProgress",
     "Watch",
     "check",
+    "create_pools",
     "in_thread",
     "limits_of",
     "log_as_configured",
@@ -107,6 +108,23 @@ def log_as_configured(config: Config) -> None:
         configure_logging(log.level, json=log.format == "json", file=file)
     except OSError as error:
         raise ConfigError(config.place("[log] file"), f"{file} cannot be written: {error.strerror}") from None
+
+
+def create_pools(config: Config, pools: PoolManager) -> None:
+    """Create the `[[pools]]` that are missing; `ConfigError` when one exists with other settings."""
+    for index, pool in enumerate(config.pools):
+        spec = {
+            "id": pool.id,
+            "topics": [Topic(name) for name in pool.topics],
+            "admission_policy": pool.admission,
+            "governance": pool.governance,
+            "trust_model": pool.trust,
+            "trust_threshold": pool.trust_threshold,
+        }
+        try:
+            pools.create_pool(spec)
+        except PoolExists as error:
+            raise ConfigError(config.place(f"[[pools]] {index}"), str(error)) from None
 
 
 class _Shared(NamedTuple):
@@ -204,27 +222,12 @@ class Application:
         with ExitStack() as stack:
             tasks, pools = TaskManager(store), PoolManager(store, plugins=self._plugins.manager)
             stack.callback(tasks.close)
-            self._create_pools(pools)
+            create_pools(self._config, pools)
             if any(pool.trust is not None for pool in self._config.pools):
                 trust = TaskTrust(store, pools=pools)
                 stack.callback(trust.close)
                 stack.callback(tasks.add_listener(trust))
             yield tasks, pools
-
-    def _create_pools(self, pools: PoolManager) -> None:
-        for index, pool in enumerate(self._config.pools):
-            spec = {
-                "id": pool.id,
-                "topics": [Topic(name) for name in pool.topics],
-                "admission_policy": pool.admission,
-                "governance": pool.governance,
-                "trust_model": pool.trust,
-                "trust_threshold": pool.trust_threshold,
-            }
-            try:
-                pools.create_pool(spec)
-            except PoolExists as error:
-                raise ConfigError(self._config.place(f"[[pools]] {index}"), str(error)) from None
 
     def _runtime(self, member: Member, shared: _Shared, transport: Transport, inbox: Inbox) -> AgentRuntime:
         plugins, store, agent = self._plugins, shared.store, self._plugins.agent(member)

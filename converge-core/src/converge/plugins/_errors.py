@@ -40,6 +40,8 @@ _OURS: Final = {
     ("command", "dashboard"): "converge-dashboard",
     ("hooks", "replay"): "converge-dashboard",
     ("command", "mcp"): "converge-mcp",
+    ("command", "work"): "converge-mcp",
+    ("command", "fence"): "converge-mcp",
 }
 """What to install for a plugin of our own. A hint never repeats what the user typed: that name may be anybody's."""
 

@@ -130,6 +130,8 @@ class AgentRuntime:
     `lifecycle` are told what happens (docs/hooks.md). `node` is what the runtimes of a process share; without one the
     runtime makes its own. `executor_factory` is called with the arguments of `StandardExecutor`, `executor_kwargs`
     included. `on_last_turn` is called when the agent has set itself OFFLINE, before anything is stopped.
+    `keep_claims` is for an agent whose work goes on in another process: neither a stop nor the next start gives its
+    claims back, so they last until their leases run out.
 
     For one event loop. `async with runtime:` starts and stops it; it can be started again.
     """
@@ -165,6 +167,7 @@ class AgentRuntime:
         node: Node | None = None,
         idle_timeout_sec: float = 3600.0,
         on_last_turn: Callable[[], object] | None = None,
+        keep_claims: bool = False,
     ) -> None:
         self.agent, self.transport = agent, transport
         self._node, self._owns_node = (Node(), True) if node is None else (node, False)
@@ -175,6 +178,7 @@ class AgentRuntime:
         self._health_check, self._ready_check = health_check, ready_check
         self._receive_timeout, self._release_interval = receive_timeout_sec, claim_ttl_interval_sec
         self._idle_timeout, self._on_last_turn = idle_timeout_sec, on_last_turn
+        self._keep_claims = keep_claims
         self._inbox = Inbox(**(inbox_kwargs or {})) if inbox is None else inbox
         self._scheduler = Scheduler() if scheduler is None else scheduler
         self._dead_letters = DeadLetterQueue(agent.id) if dead_letters is None else dead_letters
@@ -443,7 +447,8 @@ class AgentRuntime:
             undo.append((self._leave_tasks, self._tasks, service))
             service.add(agent, self._tasks_changed, self._renewal_failed)
             undo.append((self._step, "storing what is left", self._save_at_last))
-            await self._on_store(as_of_now(self._tasks.release_orphans), agent.id)
+            if not self._keep_claims:
+                await self._on_store(as_of_now(self._tasks.release_orphans), agent.id)
         self._dead_letters.adopt(await self._on_store(self._dead_letters.stored))
         if self._gate is not None:
             answers = node.approvals(self._gate.approvals)
@@ -471,7 +476,8 @@ class AgentRuntime:
 
     async def _leave_tasks(self, tasks: TaskManager, service: TaskService) -> None:
         service.remove(self.agent.id)
-        await self._step("giving the claims back", self._on_store, as_of_now(tasks.release_claims), self.agent.id)
+        if not self._keep_claims:
+            await self._step("giving the claims back", self._on_store, as_of_now(tasks.release_claims), self.agent.id)
 
     async def _end_jobs(self) -> None:
         """End the loop, after a moment for what is being executed, and what runs beside it."""
