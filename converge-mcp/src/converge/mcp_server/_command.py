@@ -20,11 +20,13 @@ from converge.observability._http import Address
 from converge.observability.logging import configure_logging
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from converge.application._plugins import ToolSources
     from converge.core.store import Store
     from converge.core.tools import ToolRegistry
 
-__all__ = ["mcp", "serve"]
+__all__ = ["check_http_options", "http_options", "mcp", "serve"]
 
 _file = click.Path(path_type=Path, dir_okay=False, exists=True)
 
@@ -36,6 +38,32 @@ class _UsageError(click.ClickException):
 
     def __init__(self, error: Exception | str) -> None:
         super().__init__(" ".join(str(error).split()) or type(error).__name__)
+
+
+def http_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Give a command the options that `check_http_options` takes."""
+    options = [
+        click.option(
+            "--http", metavar="HOST:PORT", help="Serve over HTTP, at /mcp, instead of stdio; port 0 takes a free one."
+        ),
+        click.option(
+            "--token-env",
+            multiple=True,
+            metavar="NAME",
+            help="The variable with the bearer token of one client; repeat it.",
+        ),
+        click.option("--http-public", is_flag=True, help="Allow an address that other machines can reach."),
+        click.option("--cert", type=_file, help="PEM file with the certificate, for https."),
+        click.option("--key", type=_file, help="PEM file with its key, unless that is in the file of --cert."),
+        click.option(
+            "--insecure",
+            is_flag=True,
+            help="Allow --http-public without --cert, for example behind a proxy that encrypts.",
+        ),
+    ]
+    for option in reversed(options):
+        command = option(command)
+    return command
 
 
 @click.group()
@@ -58,18 +86,7 @@ def mcp() -> None:
 )
 @click.option("--max-open", type=click.IntRange(1), default=100, show_default=True, help="Open tasks of each client.")
 @click.option("--client", metavar="NAME", help="Keep the tasks of this client apart from those of other names.")
-@click.option(
-    "--http", metavar="HOST:PORT", help="Serve over HTTP, at /mcp, instead of stdio; port 0 takes a free one."
-)
-@click.option(
-    "--token-env", multiple=True, metavar="NAME", help="The variable with the bearer token of one client; repeat it."
-)
-@click.option("--http-public", is_flag=True, help="Allow an address that other machines can reach.")
-@click.option("--cert", type=_file, help="PEM file with the certificate, for https.")
-@click.option("--key", type=_file, help="PEM file with its key, unless that is in the file of --cert.")
-@click.option(
-    "--insecure", is_flag=True, help="Allow --http-public without --cert, for example behind a proxy that encrypts."
-)
+@http_options
 def serve(
     store: str,
     pools: tuple[str, ...],
@@ -91,15 +108,9 @@ def serve(
     """
     if find_spec("fcntl") is None:
         raise _UsageError("`converge mcp serve` needs Linux or macOS; on Windows, use WSL")
-    if http is None and (token_env or http_public or cert or key or insecure):
-        raise _UsageError("--token-env, --http-public, --cert, --key and --insecure are for --http")
-    if http_public and not (token_env and (cert or insecure)):
-        raise _UsageError(
-            "--http-public needs --token-env, and --cert (or --insecure), because others can reach that address"
-        )
     if client and token_env:
         raise _UsageError("--client is for a server without tokens; with --token-env, each token is a client")
-    tokens = _read_tokens(token_env)
+    tokens = check_http_options(http, token_env, http_public, cert, key, insecure)
     configure_logging("warning")
     try:
         address = None if http is None else Address.parse(http)
@@ -113,6 +124,19 @@ def serve(
     except OSError as error:
         said = error.strerror if error.filename is None and error.strerror else str(error)
         raise click.ClickException(said) from error
+
+
+def check_http_options(
+    http: str | None, token_env: tuple[str, ...], http_public: bool, cert: Path | None, key: Path | None, insecure: bool
+) -> dict[str, str]:
+    """The tokens for `serve_http`; a usage error when the options do not go together."""
+    if http is None and (token_env or http_public or cert or key or insecure):
+        raise _UsageError("--token-env, --http-public, --cert, --key and --insecure are for --http")
+    if http_public and not (token_env and (cert or insecure)):
+        raise _UsageError(
+            "--http-public needs --token-env, and --cert (or --insecure), because others can reach that address"
+        )
+    return _read_tokens(token_env)
 
 
 def _read_tokens(variables: tuple[str, ...]) -> dict[str, str]:

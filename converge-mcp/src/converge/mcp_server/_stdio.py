@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import stat
-import sys
-from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
 import anyio
 from mcp.shared.message import SessionMessage
 
 from converge.extensions.mcp._messages import read_messages, write_messages
+from converge.mcp_server._pipes import standard_streams
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
-
     from mcp.server.lowlevel.server import Server
 
 __all__ = ["MAX_MESSAGE_BYTES", "serve_stdio"]
@@ -30,7 +25,7 @@ async def serve_stdio(server: Server[dict[str, Any]], stop: asyncio.Event) -> No
 
     Meanwhile, `print` writes to standard error. Raises `ValueError` when the streams are not pipes.
     """
-    async with _standard_streams() as (reader, writer):
+    async with standard_streams(MAX_MESSAGE_BYTES) as (reader, writer):
         incoming, read = anyio.create_memory_object_stream[SessionMessage | Exception](0)
         write, outgoing = anyio.create_memory_object_stream[SessionMessage](0)
         jobs = [
@@ -51,41 +46,3 @@ async def serve_stdio(server: Server[dict[str, Any]], stop: asyncio.Event) -> No
                 stream.close()
         if not serving.cancelled() and (error := serving.exception()) is not None:
             raise error
-
-
-@asynccontextmanager
-async def _standard_streams() -> AsyncGenerator[tuple[asyncio.StreamReader, asyncio.StreamWriter], None]:
-    """The standard streams as pipes of the event loop; `print` and other readers cannot interfere."""
-    for number in (0, 1):
-        mode = os.fstat(number).st_mode
-        if not (stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or os.isatty(number)):
-            raise ValueError("standard input and output have to be pipes, as an MCP client makes them; or use --http")
-    sys.stdout.flush()
-    kept = os.dup(0), os.dup(1)
-    null = os.open(os.devnull, os.O_RDONLY)
-    os.dup2(null, 0)
-    os.dup2(2, 1)
-    os.close(null)
-    try:
-        async with _piped(os.dup(kept[0]), os.dup(kept[1])) as streams:
-            yield streams
-    finally:
-        for number, copy in enumerate(kept):
-            os.set_blocking(copy, True)  # other processes may share them, and expect blocking ones
-            os.dup2(copy, number)
-            os.close(copy)
-
-
-@asynccontextmanager
-async def _piped(source: int, target: int) -> AsyncGenerator[tuple[asyncio.StreamReader, asyncio.StreamWriter], None]:
-    loop = asyncio.get_running_loop()
-    reader = asyncio.StreamReader(limit=MAX_MESSAGE_BYTES)
-    with os.fdopen(source, "rb", 0) as coming, os.fdopen(target, "wb", 0) as going:
-        incoming, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), coming)
-        outgoing, protocol = await loop.connect_write_pipe(lambda: asyncio.streams.FlowControlMixin(loop=loop), going)
-        try:
-            yield reader, asyncio.StreamWriter(outgoing, protocol, reader, loop)
-        finally:
-            incoming.close()
-            outgoing.close()
-            await asyncio.sleep(0)  # in which they release their files
