@@ -1,0 +1,1 @@
+"""`converge work` and `converge fence`: coding agents as members of a pool (docs/coding-agents.md)."""

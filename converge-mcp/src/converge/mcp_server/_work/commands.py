@@ -1,0 +1,262 @@
+"""`converge work`, `converge work install` and `converge fence`."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import signal
+import sys
+from contextlib import contextmanager
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from converge.application._plugins import ConfiguredPlugins
+from converge.application._store_names import NamedStore, named_store, without_password
+from converge.coordination.errors import ClaimLost
+from converge.coordination.task_manager import TaskManager
+from converge.core.errors import ConvergeError
+from converge.mcp_server._command import check_http_options, http_options
+from converge.mcp_server._work.claims import ClaimName, why_lost
+from converge.mcp_server._work.install import FILES, local_entry, remote_entry, settings_with, write_settings
+from converge.observability._http import Address
+from converge.observability.logging import configure_logging
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from converge.core.store import Store
+    from converge.mcp_server._work.worker import Team
+
+__all__ = ["fence", "work"]
+
+_EXIT_LOST: Final = 75  # EX_TEMPFAIL
+
+_store = click.option(
+    "--store",
+    envvar="CONVERGE_STORE",
+    default="converge.toml",
+    help="Where the tasks are, such as sqlite:team.db.  [env: CONVERGE_STORE; default: that of ./converge.toml]",
+)
+_pool = click.option("--pool", metavar="ID", help="The pool to join.  [default: the one in the config file, or team]")
+_url = click.option("--url", help="The URL of a `converge work --http`, to use instead of the store.")
+_token_env = click.option("--token-env", metavar="NAME", help="The variable with the token for --url.")
+
+
+@click.group(invoke_without_command=True, subcommand_metavar="[install CLIENT]")
+@_store
+@_pool
+@click.option("--name", help="Workers are called NAME-1, NAME-2, …  [default: after their client]")
+@click.option("--capability", multiple=True, default=["code"], show_default=True, help="What they can do; repeat it.")
+@click.option(
+    "--idle",
+    type=click.FloatRange(0, min_open=True),
+    default=3600,
+    show_default=True,
+    metavar="SECONDS",
+    help="A client that makes no call for so long loses its tasks.",
+)
+@http_options
+@click.pass_context
+def work(
+    context: click.Context,
+    /,
+    store: str,
+    pool: str | None,
+    name: str | None,
+    capability: tuple[str, ...],
+    idle: float,
+    **http: Any,
+) -> None:
+    """Let coding agents work on the tasks of a pool, through MCP.
+
+    A client such as Claude Code or Codex starts this command itself; `converge work install` sets that up. With --http
+    it serves many clients, also on other machines.
+    """
+    if context.invoked_subcommand is not None:
+        if click.core.ParameterSource.COMMANDLINE in map(context.get_parameter_source, context.params):
+            raise click.UsageError("options go after the client: converge work install CLIENT --store …")
+        return
+    from converge.application.application import create_pools
+    from converge.coordination.pool_manager import PoolManager
+    from converge.mcp_server._work.worker import Team
+
+    tokens = check_http_options(**http)
+    if name is not None and not re.fullmatch(r"\w[\w-]{0,39}", name):
+        raise click.BadParameter("use up to 40 letters, digits, underscores and hyphens", param_hint="--name")
+    if http["http"] is None and sys.stdin.isatty():
+        raise click.UsageError("an MCP client starts this command; set one up with: converge work install CLIENT")
+    configure_logging("warning")
+    named = named_store(store)
+    config, pool = named.config, _pool_id(named, pool)
+    with _user_errors(), _opened(named, create=True) as opened:
+        pools = PoolManager(opened, plugins=ConfiguredPlugins(config).manager if config else None)
+        if config is not None:
+            create_pools(config, pools)
+        if pools.get_pool(pool) is None:
+            pools.create_pool({"id": pool})
+        state = config.state if config else (named.path or Path()).parent / ".converge"
+        fence_command = (*_program(), "fence", *_store_option(named))
+        team = Team(pools, pool, state / "work", capability, idle, name, fence_command, config)
+        asyncio.run(_serve(team, tokens, http))
+
+
+async def _serve(team: Team, tokens: dict[str, str], http: dict[str, Any]) -> None:
+    stop = asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
+            asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    if http["http"] is None:
+        from converge.mcp_server._work.session import serve_stdio
+
+        await serve_stdio(team, stop)
+        return
+    from converge.mcp_server._http import serve_http
+    from converge.mcp_server._work.remote import TeamServer
+
+    await serve_http(
+        TeamServer(team, stop),
+        Address.parse(http["http"]),
+        stop,
+        lambda url: click.echo(f"serving MCP at {url}"),
+        tokens=tokens,
+        public=http["http_public"],
+        cert=http["cert"],
+        key=http["key"],
+    )
+
+
+@work.command()
+@click.argument("client", type=click.Choice(list(FILES)))
+@click.option("--write", is_flag=True, help="Add them to the client's file in this folder, instead of printing them.")
+@_store
+@_pool
+@_url
+@_token_env
+def install(client: str, write: bool, store: str, pool: str | None, url: str | None, token_env: str | None) -> None:
+    """Print the settings that make a client a worker."""
+    if (url and pool) or (token_env and not url):
+        raise click.UsageError("give either --store and --pool, or --url and --token-env")
+    if url:
+        entry = remote_entry(client, url, token_env)
+    else:
+        named = named_store(store)
+        if not (option := _store_option(named)):
+            raise click.UsageError("the password would end up in the settings; give --store a config file instead")
+        entry = local_entry(client, [*_program(), "work", *option, "--pool", _pool_id(named, pool)])
+    if write:
+        with _user_errors():
+            write_settings(client, entry)
+        click.echo(f"Wrote {FILES[client]}. Start {client} here and tell it: Work on the team's tasks.", err=True)
+    else:
+        click.echo(f"Add this to {FILES[client]}, or run the command again with --write:", err=True)
+        click.echo(settings_with(client, entry), nl=False)
+
+
+@click.command()
+@click.argument("claim", type=ClaimName.parse)
+@click.argument("command", metavar="-- COMMAND...", nargs=-1, required=True)
+@_store
+@_url
+@_token_env
+def fence(claim: ClaimName, command: tuple[str, ...], store: str, url: str | None, token_env: str | None) -> None:
+    """Run COMMAND only while CLAIM is held, and stop it when the claim is lost.
+
+    CLAIM is a task and its attempt, such as 't3#1'. The command finds them in CONVERGE_CLAIM, CONVERGE_TASK and
+    CONVERGE_EPOCH. The exit code is the command's, or 75 when the claim is not held.
+    """
+    with _user_errors(), _ask_server(url, token_env, claim) if url else _ask_store(store, claim) as check:
+        from converge.mcp_server._work.fence import run_fenced
+
+        try:
+            code = run_fenced(claim, check, command)
+        except ClaimLost as error:
+            click.echo(f"Error: {error} Stop working on this task.", err=True)
+            code = _EXIT_LOST
+        except OSError as error:
+            if error.filename != command[0]:
+                raise
+            click.echo(f"Error: cannot run {command[0]}: {error.strerror}", err=True)
+            code = 127 if isinstance(error, FileNotFoundError) else 126  # as a shell does
+    sys.exit(code)
+
+
+@contextmanager
+def _ask_store(store: str, claim: ClaimName) -> Iterator[Callable[[], str | None]]:
+    with _opened(named_store(store), create=False) as opened:
+        yield partial(why_lost, TaskManager(opened), claim)
+
+
+@contextmanager
+def _ask_server(url: str, token_env: str | None, claim: ClaimName) -> Iterator[Callable[[], str | None]]:
+    import httpx2
+
+    if token_env and not os.environ.get(token_env):
+        raise click.UsageError(f"the environment variable {token_env} is not set, or empty; put the token into it")
+
+    def check() -> str | None:
+        try:
+            response = client.get(f"{url.rstrip('/')}/claim", params={"claim": str(claim)})
+            if not response.is_success:
+                raise ValueError(f"HTTP {response.status_code}: {response.text:.200}")
+            lost: str | None = response.json()["lost"]
+        except (httpx2.HTTPError, httpx2.InvalidURL, KeyError, TypeError, ValueError) as error:
+            raise ConnectionError(f"cannot check {claim} at {url}: {error}") from error
+        return lost
+
+    with httpx2.Client(headers={"Authorization": f"Bearer {os.environ[token_env]}"} if token_env else {}) as client:
+        yield check
+
+
+@contextmanager
+def _user_errors() -> Iterator[None]:
+    """Show a wrong value as one line, as `converge` itself does with its own errors."""
+    if find_spec("fcntl") is None:
+        raise click.UsageError("this command needs Linux or macOS; on Windows, use WSL")
+    try:
+        yield
+    except ValueError as error:
+        if isinstance(error, ConvergeError):
+            raise
+        raise click.ClickException(str(error)) from error
+
+
+@contextmanager
+def _opened(named: NamedStore, *, create: bool) -> Iterator[Store]:
+    with named.open(create=create) as store:
+        if not store.shared:
+            raise click.UsageError(f"{named.where}: other processes cannot see this store; use sqlite, for example")
+        yield store
+
+
+def _pool_id(named: NamedStore, wanted: str | None) -> str:
+    known = [pool.id for pool in named.config.pools] if named.config else []
+    if wanted is None and len(known) == 1:
+        return known[0]
+    if known and wanted not in known:
+        raise click.UsageError(f"{named.text} has the pools {', '.join(known)}; choose one with --pool")
+    return wanted or "team"
+
+
+def _program() -> list[str]:
+    """How to start this installation of `converge`, whatever the PATH of a client is."""
+    script = Path(sys.executable).with_name("converge")
+    return [str(script)] if script.exists() else [sys.executable, "-P", "-m", "converge.cli"]
+
+
+def _store_option(named: NamedStore) -> list[str]:
+    """`--store` as it works in any folder; nothing when it would show a password."""
+    if named.config is not None:
+        return ["--store", str(named.config.file.absolute())]
+    options = {key: value for key, value in named.table.items() if key != "use"}
+    if named.path is None:
+        return [] if "***" in named.text else ["--store", named.text]
+    path = options["path"] = os.path.abspath(named.path)  # noqa: PTH100  # without "..", but links are kept
+    listed = ",".join(f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in options.items())
+    text = f"{named.table['use']}:{listed if len(options) > 1 else path}"
+    return ["--store", text] if without_password(listed) == listed else []

@@ -1,0 +1,71 @@
+"""The settings with which each client finds `converge work`."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import tempfile
+from pathlib import Path
+from typing import Any, Final
+
+FILES: Final = {
+    "claude": Path(".mcp.json"),
+    "codex": Path(".codex/config.toml"),
+    "gemini": Path(".gemini/settings.json"),
+    "opencode": Path("opencode.json"),
+}
+"""Where each client looks in the folder of a project."""
+
+_SECTIONS: Final = {"claude": "mcpServers", "codex": "mcp_servers", "gemini": "mcpServers", "opencode": "mcp"}
+_CODEX: Final = {"required": True}  # or its first request to the model may lack the tools
+
+
+def local_entry(client: str, command: list[str]) -> dict[str, Any]:
+    """The entry for a server that the client starts."""
+    if client == "opencode":
+        return {"type": "local", "command": command}
+    return {"command": command[0], "args": command[1:], **(_CODEX if client == "codex" else {})}
+
+
+def remote_entry(client: str, url: str, token_env: str | None) -> dict[str, Any]:
+    """The entry for `converge work --http`. It names the variable with the token, never the token."""
+    if client == "codex":
+        return {"url": url, **_CODEX, **({"bearer_token_env_var": token_env} if token_env else {})}
+    entry = {
+        "claude": {"type": "http", "url": url},
+        "gemini": {"httpUrl": url},
+        "opencode": {"type": "remote", "url": url},
+    }[client]
+    token = f"{{env:{token_env}}}" if client == "opencode" else f"${{{token_env}}}"
+    return {**entry, **({"headers": {"Authorization": f"Bearer {token}"}} if token_env else {})}
+
+
+def settings_with(client: str, entry: dict[str, Any], existing: str = "") -> str:
+    """The text of a settings file with `entry` as the server `converge`. All else in `existing` is kept."""
+    import tomlkit  # only this command needs it
+
+    is_toml, section = FILES[client].suffix == ".toml", _SECTIONS[client]
+    settings: Any = tomlkit.parse(existing) if is_toml else json.loads(existing.strip() or "{}")
+    if not isinstance(settings, dict) or not isinstance(settings.get(section, {}), dict):
+        raise ValueError(f"expected a table of servers under {section!r}")
+    if section in settings:
+        settings[section]["converge"] = entry
+    else:
+        settings[section] = {"converge": entry}
+    return tomlkit.dumps(settings) if is_toml else json.dumps(settings, indent=2, ensure_ascii=False) + "\n"
+
+
+def write_settings(client: str, entry: dict[str, Any]) -> None:
+    """Add `entry` to the client's file in this folder, atomically. `ValueError` when that cannot be parsed."""
+    file = FILES[client].resolve()
+    try:
+        text = settings_with(client, entry, file.read_text("utf-8") if file.exists() else "")
+    except ValueError as error:
+        raise ValueError(f"{file} was not changed: {error}. Run this without --write and copy the entry") from None
+    file.parent.mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=file.parent) as folder:
+        new = Path(folder, file.name)
+        new.write_text(text, "utf-8")
+        if file.exists():
+            shutil.copymode(file, new)
+        new.replace(file)

@@ -1,0 +1,423 @@
+"""The agent that stands for one MCP client, and the tools that the client's model calls."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import re
+import shlex
+import time
+from collections import deque
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager, suppress
+from itertools import count
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from attrs import frozen
+
+from converge.application._keys import identity_at, run_lock
+from converge.application._plugins import ConfiguredPlugins
+from converge.application.application import in_thread
+from converge.application.config import Config
+from converge.coordination.ballots import PoolBallots
+from converge.coordination.errors import ClaimLost, UnknownPool, UnknownTask
+from converge.coordination.pool_manager import PoolManager
+from converge.coordination.task_manager import Claim, TaskManager
+from converge.core._key_file import make_key_folder
+from converge.core._store.notices import as_of_now
+from converge.core.agent import Agent
+from converge.core.errors import ConvergeError
+from converge.core.message import Message
+from converge.core.plain import pack
+from converge.core.tools import tool
+from converge.mcp_server._work.claims import ClaimName, claim_next, why_lost
+from converge.network.discovery import DiscoveryService
+from converge.network.errors import Undeliverable
+from converge.network.nodes import NodeDirectory
+from converge.network.transport.store import StoreMailboxes, StoreTransport
+from converge.runtime.errors import AlreadyRunning, Refused
+from converge.runtime.loop import AgentRuntime
+from converge.runtime.node import Node
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterator
+
+    from converge.coordination.ballots import Ballot
+    from converge.core.decisions import Decision
+    from converge.core.identity import Identity
+    from converge.core.task import Task
+    from converge.network.transport.base import Transport
+
+MAX_WAIT_SEC: Final = 50.0  # opencode gives up on a call after 60 s
+MAX_HELD: Final = 16  # enough for subagents; a model in a loop cannot take the whole list
+MAX_UNREAD: Final = 200
+MAX_MESSAGE_BYTES: Final = 16_000
+_MAX_LISTED: Final = 20  # of colleagues and ballots: every answer takes room in the model's context
+_LOOK_INTERVAL_SEC: Final = 1.0
+_NAME: Final = "worker-name:"
+_log = logging.getLogger(__name__)
+
+
+@frozen
+class Team:
+    """A pool that clients can join. `state` is the folder for their keys, `fence` the command that they are shown."""
+
+    pools: PoolManager
+    pool_id: str
+    state: Path
+    capabilities: tuple[str, ...] = ("code",)
+    idle_sec: float = 3600.0
+    name: str | None = None
+    fence: tuple[str, ...] = ("converge", "fence")
+    config: Config | None = None
+
+    @asynccontextmanager
+    async def join(self, client: str) -> AsyncIterator[Worker]:
+        """A running worker for a client of this name. Raises `Refused` when the pool does not admit it."""
+        store = self.pools.store
+        async with AsyncExitStack() as stack:
+            worker = await stack.enter_async_context(in_thread(lambda: self._member(client)))
+            runtime = AgentRuntime(
+                worker,
+                self._transport(worker.identity),
+                self.pools,
+                worker.tasks,
+                discovery_service=DiscoveryService(store),
+                claim_ttl_interval_sec=_LOOK_INTERVAL_SEC,
+                node=await stack.enter_async_context(Node(retention=self.config.retention if self.config else None)),
+                idle_timeout_sec=math.inf,  # it would fail the task; `Worker.on_tick` gives it back instead
+                keep_claims=True,
+            )
+            async with runtime:
+                yield worker
+
+    @contextmanager
+    def _member(self, client: str) -> Iterator[Worker]:
+        kind = self.name or next(iter(re.findall("[a-z0-9]{1,30}", client.lower())), "agent")
+        with self._free_name(kind) as (name, identity), closing(TaskManager(self.pools.store)) as tasks:
+            pool = self.pools.get_pool(self.pool_id)
+            if pool is None:
+                raise UnknownPool(self.pool_id)
+            worker = Worker(identity, name, self, tasks, votes=pool.governance is not None)
+            if not self.pools.join_pool(worker.id, pool.id):
+                raise Refused(f"pool {pool.id!r} does not admit {name}; its policy has to allow the id {worker.id}")
+            try:
+                yield worker
+            finally:
+                self.pools.leave_pool(worker.id, pool.id)  # or every ballot would wait for its vote
+
+    @contextmanager
+    def _free_name(self, kind: str) -> Iterator[tuple[str, Identity]]:
+        """The first name that no process here is using and that does not belong to a key on another machine."""
+        store = self.pools.store
+        make_key_folder(self.state / "keys")
+        (self.state / ".gitignore").write_text("*\n")  # coding agents run `git add -A`
+        owners = store.get_many(store.list(f"{_NAME}{kind}-"))
+        for name in (f"{kind}-{number}" for number in count(1)):
+            key = self.state / "keys" / f"{name}.pem"
+            if _NAME + name in owners and not key.exists():
+                continue
+            with ExitStack() as stack:
+                try:
+                    stack.enter_context(run_lock(self.state / name, timeout_sec=0))
+                except AlreadyRunning:
+                    continue
+                identity = identity_at(key)
+                store.put_if_absent(_NAME + name, identity.fingerprint)
+                if store.get(_NAME + name) == identity.fingerprint:
+                    yield name, identity
+                    return
+
+    def _transport(self, identity: Identity) -> Transport:
+        config, store = self.config, self.pools.store
+        if config is None or config.transport is None or config.transport["use"] == "local":
+            return StoreTransport(identity.fingerprint, store)
+        return ConfiguredPlugins(config).transport(identity, store, StoreMailboxes(store))
+
+
+class Worker(Agent):
+    """An agent that decides nothing itself: its client does, through `call`. Its runtime renews what it holds.
+
+    The docstrings of the four tools are what the model reads.
+    """
+
+    def __init__(self, identity: Identity, name: str, team: Team, tasks: TaskManager, *, votes: bool) -> None:
+        super().__init__(identity)
+        self.name, self.tasks, self.capabilities = name, tasks, team.capabilities
+        methods: list[Callable[..., Any]] = [self.next_task, self.report, self.tell, *([self.vote] if votes else [])]
+        self.offered = {method.__name__: tool(method) for method in methods}
+        self._team = team
+        self._nodes, self._ballots = NodeDirectory(tasks.store), PoolBallots(team.pools)
+        self._given: dict[ClaimName, str] = {}  # what the client has not reported yet, with the objectives
+        self._claiming = asyncio.Lock()  # subagents of one client must not get the same task
+        self._unread: deque[Message] = deque()
+        self._dropped = 0  # messages, since the last answer
+        self._shown_ballots: set[str] = set()
+        self._waiting: set[asyncio.Event] = set()  # one for each call that waits
+        self._heard_at = time.monotonic()
+
+    # -- called by the runtime
+
+    def on_start(self) -> None:
+        loop = asyncio.get_running_loop()
+
+        def changed() -> None:
+            loop.call_soon_threadsafe(self._wake)
+
+        self._remove_listener = self.tasks.add_listener(changed)
+
+    def on_stop(self) -> None:
+        self._remove_listener()
+
+    async def on_tick(self, messages: list[Message], tasks: list[Task]) -> None:
+        """Give the tasks back when the client has been silent for too long."""
+        if not self.tasks.claims_of(self.id):
+            return
+        left = self._heard_at + self._team.idle_sec - time.monotonic()
+        self.context.call_again(left if left > 0 else _LOOK_INTERVAL_SEC)
+        if left <= 0 and not self._waiting:
+            with self._tolerating("giving its tasks back"):
+                for task_id in await self.context.run(self.tasks.release_claims, self.id):
+                    _log.warning("%s made no call for %g s and lost task %s", self.name, self._team.idle_sec, task_id)
+
+    def decide(self, messages: list[Message], tasks: list[Task]) -> list[Decision]:
+        for message in messages:
+            if len(self._unread) < MAX_UNREAD and len(pack(message.payload)) <= MAX_MESSAGE_BYTES:
+                self._unread.append(message)
+                self._wake()
+            else:
+                self._dropped += 1
+        return []
+
+    # -- called by the client
+
+    async def call(self, name: str, arguments: dict[str, Any]) -> dict[str, Any]:
+        """The answer of a tool, with `error` if it failed, and with any news."""
+        self._heard_at = time.monotonic()
+        try:
+            if name not in self.offered:
+                raise ValueError(f"tool {name!r:.80} not found; use {', '.join(self.offered)}")
+            answer: dict[str, Any] = await self.offered[name].run(arguments)
+        except (ConvergeError, OSError, TypeError, ValueError) as error:
+            answer = {"error": str(error)}
+        self._heard_at = time.monotonic()
+        try:
+            with self._tolerating("reading its news"):
+                answer |= await self._news()
+        except asyncio.CancelledError:
+            if "claim" in answer:  # the client never saw it, so its next call gets it
+                self._given.pop(ClaimName.parse(answer["claim"]), None)
+            raise
+        return answer
+
+    async def next_task(self, wait_sec: float = 0) -> dict[str, Any]:
+        """Take the next task of your team's list. It is then yours alone: nobody else works on it until you report it.
+
+        Returns its objective, its inputs and a `claim`, or no task if there is none for you now. If the inputs have
+        `paths`, change only those. Put `fence` in front of any shell command that publishes your work, like git push.
+
+        Args:
+            wait_sec: Wait up to so many seconds, at most 50, for a task or a message.
+
+        """
+        with self._wait(wait_sec) as wait:
+            while True:
+                async with self._claiming:
+                    held = {str(claim): text for claim, text in self._given.items() if self._holds(claim)}
+                    if len(held) >= MAX_HELD:
+                        raise Refused(f"You hold {len(held)} tasks. Report one first: {', '.join(held)}")
+                    task = await self.context.run(claim_next, self.tasks, self.id, self._candidates)
+                    also = {"also_held": held} if held else {}
+                    if task is not None:
+                        return self._give(task) | also
+                if self._unread or await self._has_new_ballot() or not await wait.for_news():
+                    break
+        blocked = len(await self.context.run(as_of_now(self._candidates)))
+        note = {"note": f"{blocked} more wait for paths that are being worked on. Call again with wait_sec."}
+        return {"task": None, **also, **(note if blocked else {})}
+
+    async def report(self, claim: str, result: str, failed: bool = False) -> dict[str, Any]:
+        """Hand in the result of your task, or with failed=true say why you cannot do it.
+
+        If it is refused, the task is not yours any more: stop working on it and publish nothing of it.
+
+        Args:
+            claim: The claim that next_task returned, such as 't3#1'.
+            result: What came out, or why it failed: enough for a reader who has seen nothing else.
+            failed: Whether you could not do it. Somebody may try again if the task allows retries.
+
+        """
+        name = ClaimName.parse(claim)
+        held = Claim(name.task_id, self.id, name.epoch, expires_at=0.0)
+        try:
+            if failed:
+                await self.context.run(self.tasks.fail_task, name.task_id, result, agent_id=self.id, claim=held)
+            else:
+                await self.context.run(self.tasks.report, self.id, name.task_id, result, claim=held)
+        except (ClaimLost, UnknownTask):
+            self._given.pop(name, None)
+            reason = await self.context.run(why_lost, self.tasks, name) or "another agent holds it"
+            raise Refused(
+                f"Refused: {claim} is not yours any more ({reason}). "
+                "Stop working on it, publish nothing of it, and call next_task."
+            ) from None
+        self._given.pop(name, None)
+        return {"stored": claim}
+
+    async def tell(self, to: str, text: str, wait_sec: float = 0) -> dict[str, Any]:
+        """Send a message to a colleague. They see it with their next call; an answer comes with any later one of yours.
+
+        Args:
+            to: A name that `team` shows, or 'all'.
+            text: The message.
+            wait_sec: Wait up to so many seconds, at most 50, for an answer.
+
+        """
+        payload = {"from": self.name, "text": text}
+        if len(pack(payload)) > MAX_MESSAGE_BYTES:
+            raise Refused(f"The message is longer than {MAX_MESSAGE_BYTES} bytes. Shorten it, or name a file.")
+        team = await self.context.run(self._colleagues)
+        if to != "all" and to not in team.values():
+            names = ", ".join(sorted(team.values())[:_MAX_LISTED]) or "nobody else"
+            raise Refused(f"{to!r:.80} is not in the team now. It has {names}.")
+        answer: dict[str, Any] = {"sent": []}
+        for agent_id, name in team.items():
+            if to in ("all", name):
+                try:
+                    await self.context.network.send(Message(recipient=agent_id, payload=payload))
+                    answer["sent"].append(name)
+                except Undeliverable as error:
+                    answer.setdefault("not_sent", {})[name] = str(error)
+        with self._wait(wait_sec) as wait:
+            while answer["sent"] and not self._unread and await wait.for_news():
+                pass
+        return answer
+
+    async def vote(self, ballot: str, option: str) -> dict[str, Any]:
+        """Vote in a ballot that `ballots` shows. One vote each; it is final.
+
+        Args:
+            ballot: The id of the ballot.
+            option: One of its options.
+
+        """
+        found = await self.context.run(self._ballots.get, ballot)
+        options = {str(each): each for each in found.options} if found else {}
+        await self.context.run(self._ballots.vote, ballot, self.id, options.get(option, option))
+        return {"voted": option}
+
+    # -- tasks
+
+    def _candidates(self) -> list[Task]:
+        """First what the agent holds and this client has not seen: awards, and the work of an earlier session."""
+        pools = self._team.pools
+        joined = {self._team.pool_id}.intersection(pools.get_pools_for_agent(self.id))
+        held = self.tasks.list_held_tasks(self.id)
+        pending = self.tasks.list_pending_tasks_for_agent(self.id, joined, self.capabilities.names())
+        return [
+            task
+            for task in (*(each for each in held if (each.id, each.attempt) not in self._given), *pending)
+            if task.pool_id is None or (task.pool_id in joined and pools.accepts(task.pool_id, task))
+        ]
+
+    def _give(self, task: Task) -> dict[str, Any]:
+        claim = ClaimName(task.id, task.attempt)
+        self._given[claim] = str(task.objective)[:100]
+        answer = {"claim": str(claim), "objective": task.objective, "inputs": task.inputs}
+        answer["fence"] = shlex.join([*self._team.fence, str(claim), "--"])
+        if task.attempt > 1:
+            answer["note"] = f"This is attempt {task.attempt}. Somebody may have begun it; look for what is half done."
+        return answer
+
+    def _holds(self, claim: ClaimName) -> bool:
+        return any((each.task_id, each.attempt) == claim for each in self.tasks.claims_of(self.id))
+
+    # -- what comes with every answer
+
+    async def _news(self) -> dict[str, Any]:
+        team = await self.context.run(self._colleagues)
+        ballots = await self.context.run(self._open_ballots)
+        senders = await self.context.run(self._senders, [*self._unread], team)
+        # Nothing is awaited from here on, so a cancelled call loses no message.
+        messages, size = [], 0
+        while self._unread and self._unread[0] in senders and size < MAX_MESSAGE_BYTES:
+            message = self._unread.popleft()
+            messages.append({**message.payload, "from": senders[message]})
+            size += len(pack(message.payload))
+        lost = [claim for claim in self._given if not self._holds(claim)]
+        for claim in lost:
+            del self._given[claim]
+        news = {
+            "messages": messages,
+            "messages_waiting": len(self._unread),
+            "messages_dropped": self._dropped,
+            "ballots": [{"ballot": b.id, "question": b.question, "options": [*map(str, b.options)]} for b in ballots],
+            "no_longer_yours": [*map(str, lost)],
+        }
+        self._dropped, self._shown_ballots = 0, {ballot.id for ballot in ballots}
+        return {"you": self.name, "team": sorted(team.values())[:_MAX_LISTED]} | {k: v for k, v in news.items() if v}
+
+    def _colleagues(self) -> dict[str, str]:
+        """The names of the other members that are running, by id."""
+        pool = self._team.pools.get_pool(self._team.pool_id)
+        others = pool.agents - {self.id} if pool else set()
+        return {agent.id: agent.name for node in self._nodes.nodes() for agent in node.agents if agent.id in others}
+
+    def _senders(self, messages: list[Message], team: dict[str, str]) -> dict[Message, str]:
+        """The name of each sender. The signature decides, not what the payload says."""
+        names, store = team, self._team.pools.store
+        if any(message.sender not in team for message in messages):  # it may have left since
+            owners = store.get_many(store.list(_NAME))
+            names = {str(owner): key.removeprefix(_NAME) for key, (owner, _) in owners.items()} | team
+        return {
+            message: names[message.sender] if message.signature and message.sender in names else "outside the team"
+            for message in messages
+        }
+
+    def _open_ballots(self) -> list[Ballot]:
+        ballots = self._ballots.list_open(self.id) if "vote" in self.offered else []
+        return [ballot for ballot in ballots if self.id not in ballot.votes][:_MAX_LISTED]
+
+    async def _has_new_ballot(self) -> bool:
+        return any(ballot.id not in self._shown_ballots for ballot in await self.context.run(self._open_ballots))
+
+    @contextmanager
+    def _tolerating(self, what: str) -> Iterator[None]:
+        """Log an error of the store, where raising it would cost a task or an answer."""
+        try:
+            yield
+        except (ConvergeError, OSError) as error:
+            _log.warning("%s: %s failed and will be retried: %s", self.name, what, error)
+
+    # -- waiting
+
+    @contextmanager
+    def _wait(self, seconds: float) -> Iterator[_Wait]:
+        wait = _Wait(min(seconds, MAX_WAIT_SEC))
+        self._waiting.add(wait.news)
+        try:
+            yield wait
+        finally:
+            self._waiting.remove(wait.news)
+
+    def _wake(self) -> None:
+        for news in self._waiting:
+            news.set()
+
+
+class _Wait:
+    """The time that one call may wait."""
+
+    def __init__(self, seconds: float) -> None:
+        self.news, self._deadline = asyncio.Event(), time.monotonic() + seconds
+
+    async def for_news(self) -> bool:
+        """Wait until it is worth looking again; False when the time is up."""
+        left = self._deadline - time.monotonic()
+        if left > 0:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(left, _LOOK_INTERVAL_SEC)):  # ballots wake nobody
+                    await self.news.wait()
+            self.news.clear()
+        return left > 0
