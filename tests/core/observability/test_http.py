@@ -113,16 +113,25 @@ async def test_a_route_that_hangs_is_given_up(server: HttpServer, monkeypatch: p
     assert status(await sent(server, get("/slow"))) == 500
 
 
-async def test_more_connections_than_it_takes_are_turned_away_and_others_served_later(server: HttpServer) -> None:
+async def test_the_oldest_silent_connection_makes_room(server: HttpServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "REQUEST_TIMEOUT_SEC", 600)
     idle = [await connected(server) for _ in range(MAX_CONNECTIONS)]
     while len(server._connections) < MAX_CONNECTIONS:  # noqa: ASYNC110  # it has no event
         await asyncio.sleep(0.001)
-    assert status(await sent(server, get("/well"))) == 503
+    assert status(await sent(server, get("/well"))) == 200
+    assert status(await asyncio.wait_for(idle[0][0].read(), PATIENCE_SEC)) == 408
     for _, writer in idle:
         writer.close()
-    async with asyncio.timeout(PATIENCE_SEC):
-        while status(await sent(server, get("/well"))) != 200:
-            pass
+
+
+async def test_more_requests_than_it_takes_are_turned_away(server: HttpServer) -> None:
+    busy = []
+    for _ in range(MAX_CONNECTIONS):
+        busy.append((await connected(server))[1])
+        busy[-1].write(get("/slow"))
+    assert status(await sent(server, get("/well"))) == 503
+    for writer in busy:
+        writer.close()
 
 
 async def test_leaving_closes_what_is_open_and_frees_the_port() -> None:

@@ -10,6 +10,7 @@ import asyncio
 import ipaddress
 import logging
 import re
+from contextlib import asynccontextmanager
 from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeAlias
@@ -18,7 +19,7 @@ from urllib.parse import parse_qsl, unquote
 from converge.observability.errors import AddressError
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
     from types import TracebackType
 
     import h11
@@ -40,11 +41,12 @@ MAX_REQUEST_BYTES: Final = 8_192
 """The maximum size of the request line and headers."""
 MAX_BODY_BYTES: Final = 1024 * 1024
 MAX_CONNECTIONS: Final = 64
-"""The maximum number of open connections, besides those with a `Handler`; further ones get a 503 and are closed."""
+"""How many connections may be at each stage: sending a request, waiting for a `Route`, and reading the response."""
 REQUEST_TIMEOUT_SEC: Final = 5.0
 """How long a client has to send its request, and to read the response."""
 
 _ANSWER_TIMEOUT_SEC = 10.0
+_BURST_SEC = 0.05  # in which the requests of a burst are read, although they are too many
 _ALLOWED = ("GET", "HEAD")
 _HOST = re.compile(r"(?:https?://)?(?:\[([0-9a-f:]+)\]|([a-z0-9.]+))(?::[0-9]+)?")
 _log = logging.getLogger(__name__)
@@ -109,6 +111,26 @@ class Address(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
+class _Timeouts:
+    """Timeouts for clients. When too many are slow, the oldest times out early, so that they lock nobody out."""
+
+    def __init__(self) -> None:
+        self._running: dict[asyncio.Timeout, None] = {}
+
+    @asynccontextmanager
+    async def start(self) -> AsyncIterator[None]:
+        if len(self._running) >= MAX_CONNECTIONS:
+            del self._running[oldest := next(iter(self._running))]
+            if not oldest.expired():
+                oldest.reschedule(min(oldest.when() or 0, asyncio.get_running_loop().time() + _BURST_SEC))
+        async with asyncio.timeout(REQUEST_TIMEOUT_SEC) as timeout:
+            self._running[timeout] = None
+            try:
+                yield
+            finally:
+                self._running.pop(timeout, None)
+
+
 class HttpServer:
     """Serves `routes` (path → route) and `mounts` (prefix → handler) at `address`, during an `async with` block.
 
@@ -133,7 +155,8 @@ class HttpServer:
             )
         self._routes, self._address = dict(routes), address
         self._mounts, self._public = dict(mounts or {}), public
-        self._with_handlers = 0  # how many of the connections
+        self._requests, self._responses = _Timeouts(), _Timeouts()
+        self._route_slots = asyncio.Semaphore(MAX_CONNECTIONS)
         self._server: asyncio.Server | None = None
         self._connections: set[asyncio.Task[None]] = set()
 
@@ -189,10 +212,7 @@ class HttpServer:
         import h11
 
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_REQUEST_BYTES)
-        if len(self._connections) - self._with_handlers > MAX_CONNECTIONS:
-            response, head = _error(503), False
-        else:
-            response, head = await self._response(connection, reader, writer)
+        response, head = await self._response(connection, reader, writer)
         body = response.body.encode()
         headers = [
             ("Content-Type", response.content_type),
@@ -205,7 +225,7 @@ class HttpServer:
             f"{name}: {value}\r\n".encode() for name, value in headers
         )
         writer.write(head_bytes + b"\r\n" + (b"" if head else body))
-        async with asyncio.timeout(REQUEST_TIMEOUT_SEC):
+        async with self._responses.start():
             await writer.drain()
             writer.write_eof()
             while await reader.read(MAX_REQUEST_BYTES):  # until the other side has it: a close now could lose it
@@ -218,7 +238,7 @@ class HttpServer:
         import h11
 
         try:
-            async with asyncio.timeout(REQUEST_TIMEOUT_SEC):
+            async with self._requests.start():
                 request = await _request(connection, reader)
             if request is None:
                 raise ConnectionResetError("connection closed before a request arrived")
@@ -236,17 +256,16 @@ class HttpServer:
         for prefix, handler in self._mounts.items():
             if path.startswith(prefix) and (rest := unquote(path.removeprefix(prefix))):
                 parameters = dict(parse_qsl(query, keep_blank_values=True))
-                self._with_handlers += 1
-                try:
-                    return await handler(Request(method, rest, parameters, headers, read_body))
-                finally:
-                    self._with_handlers -= 1
+                return await handler(Request(method, rest, parameters, headers, read_body))
         route = self._routes.get(path)
         if route is None:
             return Response(f"there is {', '.join(sorted(self._routes))}\n", 404)
         if method not in _ALLOWED:
             return _error(405)._replace(headers=(("Allow", ", ".join(_ALLOWED)),))
-        return await _routed(path, route)
+        if self._route_slots.locked():
+            return _error(503)
+        async with self._route_slots:
+            return await _routed(path, route)
 
 
 def _is_local(host_or_origin: str) -> bool:
