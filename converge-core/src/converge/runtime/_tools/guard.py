@@ -12,7 +12,6 @@ output goes to standard error, and its input is empty.
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import gc
 import inspect
 import json
@@ -21,14 +20,13 @@ import selectors
 import signal
 import socket
 import sys
-import time
 from contextlib import AbstractContextManager, nullcontext, suppress
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from converge.core._user_code import as_exception, describe
 from converge.core.plain import pack
 from converge.core.tools import FunctionTool, ToolCall, calling
+from converge.runtime._reaper import adopt_orphans, child_processes, die_with_parent, end_orphans
 from converge.runtime._tools.frames import encode, receive
 from converge.runtime._tools.limits import ToolLimits
 from converge.runtime._tools.reference import ToolReference
@@ -40,8 +38,6 @@ if TYPE_CHECKING:
 
 _MAX_MESSAGE = 65_536
 _MAX_ERROR = 10_000
-_ORPHANS_TIMEOUT_SEC = 2.0  # for processes that fork as fast as they are killed
-_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 
 
 def main(control: int) -> None:
@@ -51,7 +47,7 @@ def main(control: int) -> None:
 
     import converge.core.agent  # noqa: F401  # most programs need it, and forks share it
 
-    _adopt_orphans()
+    adopt_orphans()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)  # it ends with its runtime, and its workers with it
     gc.freeze()
@@ -148,27 +144,11 @@ class _Guard:
 
     def _forget(self, worker: _Worker, status: int) -> None:
         del self._workers[worker.pid]
-        self._end_orphans()
+        end_orphans(self._workers)
         self._selector.unregister(worker.lifeline)
         with suppress(OSError):  # the runtime may have ended
             worker.lifeline.send(json.dumps(os.waitstatus_to_exitcode(status)).encode())
         worker.lifeline.close()
-
-    def _end_orphans(self) -> None:
-        """Kill the children that are not workers, and those that become ours by that, until there are none."""
-        deadline = time.monotonic() + _ORPHANS_TIMEOUT_SEC
-        while time.monotonic() < deadline:
-            orphans = [pid for pid in child_processes() if pid not in self._workers]
-            if not orphans:
-                return
-            for pid in orphans:
-                with suppress(ProcessLookupError, PermissionError):
-                    if os.getpgid(pid) == pid:
-                        os.killpg(pid, signal.SIGKILL)
-                    os.kill(pid, signal.SIGKILL)
-            for pid in orphans:
-                with suppress(ChildProcessError):
-                    os.waitpid(pid, 0)
 
 
 # ---- In a worker
@@ -176,9 +156,9 @@ class _Guard:
 
 def _run_calls(channel: socket.socket, limits: ToolLimits, guard: int) -> NoReturn:
     """Run the calls that arrive, in a process that was just forked. Ends the process."""
-    _die_with_parent(guard)
+    die_with_parent(guard)
     os.setsid()
-    _adopt_orphans()  # so that this process sees what a tool leaves behind; when it is killed, the guard inherits that
+    adopt_orphans()  # so that this process sees what a tool leaves behind; when it is killed, the guard inherits that
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD):
         signal.signal(number, signal.SIG_DFL)
     limits.apply()
@@ -244,47 +224,3 @@ def _is_clean() -> bool:
 
 async def _awaited(value: Any) -> object:  # noqa: ANN401  # any awaitable
     return await value
-
-
-# ---- Linux
-
-
-def child_processes() -> list[int]:
-    """The process ids of the children of this process, adopted ones and zombies included."""
-    found: list[int] = []
-    for thread in os.listdir("/proc/self/task"):  # noqa: PTH208  # only names are needed
-        try:
-            found += map(int, Path(f"/proc/self/task/{thread}/children").read_bytes().split())
-        except FileNotFoundError:  # the thread has ended, or the kernel is one without CONFIG_PROC_CHILDREN
-            everyone = [int(name) for name in os.listdir("/proc") if name.isdecimal()]  # noqa: PTH208  # as above
-            return [pid for pid in everyone if _parent_of(pid) == os.getpid()]
-    return found
-
-
-def _parent_of(pid: int) -> int:
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_bytes()
-    except OSError:  # it has ended
-        return 0
-    return int(stat.rpartition(b")")[2].split()[1])  # after the name, which may contain anything: state, parent
-
-
-def _die_with_parent(parent: int) -> None:
-    """Have the kernel kill this process when its parent ends; exit now if that is not `parent` any more.
-
-    Only for the child of a process with one thread: it is the end of the forking thread that counts.
-    """
-    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:
-        os._exit(1)
-
-
-def _adopt_orphans() -> None:
-    """Become the parent of every descendant whose own parent ends (a child subreaper)."""
-    _prctl(_PR_SET_CHILD_SUBREAPER, 1)
-
-
-def _prctl(option: int, value: int) -> None:
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.prctl(option, ctypes.c_ulong(value), 0, 0, 0) != 0:
-        raise OSError(ctypes.get_errno(), f"prctl({option}) failed")

@@ -1,0 +1,136 @@
+"""Ending a process together with everything it has started.
+
+As a script, `python -I -S _reaper.py LIFELINE COMMAND…` runs a command until it exits or the other end of the socket
+LIFELINE is closed, which also happens when its holder is killed. It writes two lines to the socket: the process id of
+the command, and its exit code once nothing is left (0 if it was stopped). To start fast, it imports nothing of ours.
+
+Only on Linux does this reach the processes that have left the process group of the command.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import select
+import signal
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Container
+
+_TERM_GRACE_SEC = 0.5  # well within the time that a runtime gives `on_stop`
+_ORPHANS_TIMEOUT_SEC = 2.0  # for processes that fork as fast as they are killed
+_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_IS_LINUX = sys.platform == "linux"
+
+
+def main(lifeline: int, command: list[str]) -> None:
+    """Run `command` with the standard streams and the environment of this process."""
+    signals, wakeup = os.pipe()
+    os.set_blocking(wakeup, False)
+    signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
+    for number in (signal.SIGCHLD, signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda *_: None)  # the command would inherit SIG_IGN
+    if _IS_LINUX:
+        adopt_orphans()
+    prepare = partial(die_with_parent, os.getpid()) if _IS_LINUX else None
+    try:
+        process = subprocess.Popen(command, start_new_session=True, preexec_fn=prepare)  # noqa: S603  # what it is for
+    except OSError as error:
+        sys.exit(f"cannot run {command[0]}: {error.strerror}")
+    _report(lifeline, process.pid)
+    while process.poll() is None and lifeline not in select.select([lifeline, signals], [], [])[0]:
+        os.read(signals, 4096)
+        for orphan in {*child_processes()} - {process.pid} if _IS_LINUX else ():
+            os.waitpid(orphan, os.WNOHANG)
+    exit_code = process.poll() or 0
+    signal_group(process.pid, signal.SIGTERM)
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(_TERM_GRACE_SEC)
+    signal_group(process.pid, signal.SIGKILL)
+    process.wait()
+    if _IS_LINUX:
+        end_orphans()
+    _report(lifeline, exit_code)
+
+
+def _report(lifeline: int, number: int) -> None:
+    with suppress(OSError):  # its holder may have ended
+        os.write(lifeline, b"%d\n" % number)
+
+
+def signal_group(group: int, number: signal.Signals) -> None:
+    """Send a signal to what is left of a process group."""
+    with suppress(ProcessLookupError, PermissionError):  # nothing, or, on macOS, only zombies
+        os.killpg(group, number)
+
+
+# ---- Linux
+
+
+def end_orphans(workers: Container[int] = ()) -> None:
+    """Kill the children that are not `workers`, and those that become ours by that, until there are none."""
+    deadline = time.monotonic() + _ORPHANS_TIMEOUT_SEC
+    while time.monotonic() < deadline:
+        orphans = [pid for pid in child_processes() if pid not in workers]
+        if not orphans:
+            return
+        for pid in orphans:
+            with suppress(ProcessLookupError, PermissionError):
+                if os.getpgid(pid) == pid:
+                    os.killpg(pid, signal.SIGKILL)
+                os.kill(pid, signal.SIGKILL)
+        for pid in orphans:
+            with suppress(ChildProcessError):
+                os.waitpid(pid, 0)
+
+
+def child_processes() -> list[int]:
+    """The process ids of the children of this process, adopted ones and zombies included."""
+    found: list[int] = []
+    for thread in os.listdir("/proc/self/task"):  # noqa: PTH208  # only names are needed
+        try:
+            found += map(int, Path(f"/proc/self/task/{thread}/children").read_bytes().split())
+        except FileNotFoundError:  # the thread has ended, or the kernel is one without CONFIG_PROC_CHILDREN
+            everyone = [int(name) for name in os.listdir("/proc") if name.isdecimal()]  # noqa: PTH208  # as above
+            return [pid for pid in everyone if _parent_of(pid) == os.getpid()]
+    return found
+
+
+def _parent_of(pid: int) -> int:
+    try:
+        stat = Path(f"/proc/{pid}/stat").read_bytes()
+    except OSError:  # it has ended
+        return 0
+    return int(stat.rpartition(b")")[2].split()[1])  # after the name, which may contain anything: state, parent
+
+
+def die_with_parent(parent: int) -> None:
+    """Have the kernel kill this process when its parent ends; exit now if that is not `parent` any more.
+
+    Only for the child of a process with one thread: it is the end of the forking thread that counts.
+    """
+    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent:
+        os._exit(1)
+
+
+def adopt_orphans() -> None:
+    """Become the parent of every descendant whose own parent ends (a child subreaper)."""
+    _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+
+
+def _prctl(option: int, value: int) -> None:
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.prctl(option, ctypes.c_ulong(value), 0, 0, 0) != 0:
+        raise OSError(ctypes.get_errno(), f"prctl({option}) failed")
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]), sys.argv[2:])
