@@ -141,7 +141,9 @@ class ConfiguredPlugins:
         else:
             with self.manager.override("agent", config.driver, found):
                 table = {"use": config.driver, **config.options}
-                agent = self.manager.build("agent", table, where=config.place, identity=member.identity)
+                # Not for a constructor, which may pass its `**options` on to `Agent`.
+                more = {"config_folder": self._config.folder} if hasattr(found, "from_options") else {}
+                agent = self.manager.build("agent", table, where=config.place, identity=member.identity, **more)
         if not isinstance(agent, Agent):
             raise ConfigError(config.place, f"{config.driver} made a {type(agent).__name__}, not an Agent")
         agent.name = member.name
@@ -206,8 +208,8 @@ class ConfiguredPlugins:
                 raise ConfigError(where, str(error)) from None
         return lifecycle
 
-    def approval_policy(self, agent: AgentConfig) -> ApprovalPolicy | None:
-        """Which decisions of an entry's agents need approval; None when none does."""
+    def approval_policy(self, agent: AgentConfig, *, is_needed: bool = False) -> ApprovalPolicy | None:
+        """Which decisions of an entry's agents need approval; None when none does, unless a policy `is_needed`."""
         given = self._config.approvals if agent.approvals is None else agent.approvals
         with self.approval_errors(agent):
             policy = _approval_policy(given)
@@ -215,7 +217,7 @@ class ConfiguredPlugins:
                 policy.check_decisions(DECISIONS)
         if agent.approvals is None:  # it is enough that one agent has the tool: `check_approval_tools`
             policy = evolve(policy, optional_tools=(*policy.optional_tools, *policy.required_tools))
-        return policy if policy.needed_for else None
+        return policy if policy.needed_for or is_needed else None
 
     async def check_approval_tools(self, tools: Mapping[str, Iterable[str]]) -> None:
         """Check that some agent has each tool that `[approvals]` names. `tools` are those of this process, by entry.

@@ -228,7 +228,7 @@ class Application:
 
     def _runtime(self, member: Member, shared: _Shared, transport: Transport, inbox: Inbox) -> AgentRuntime:
         plugins, store, agent = self._plugins, shared.store, self._plugins.agent(member)
-        approval_policy = plugins.approval_policy(member.config)
+        approval_policy = plugins.approval_policy(member.config, is_needed=bool(agent.needs_approval))
         releases_claims = member is self._members[0]  # one agent does it for all of the process
         return AgentRuntime(
             agent,

@@ -67,6 +67,9 @@ class Agent:
     tools: Sequence[Tool] = ()
     """Tools of its own, which it may call besides those of its runtime; read when it starts, after `on_start`."""
 
+    needs_approval: Sequence[str] = ()
+    """Decisions that wait for a person whatever is configured, as in `[approvals] needed_for`; set it in the class."""
+
     _capabilities_of_class: tuple[Capability, ...] = ()
 
     def __init_subclass__(cls, **options: Any) -> None:

@@ -184,7 +184,7 @@ class AgentRuntime:
         executor_kwargs = dict(executor_kwargs or {})
         self._tools = AgentTools(executor_kwargs.get("tool_registry", tool_registry))
         self._tools.take(agent.tools)
-        self._gate = gate_of(agent.id, approvals, approval_policy, executor_kwargs.get("custom_handlers"), task_manager)
+        self._gate = gate_of(agent, approvals, approval_policy, executor_kwargs.get("custom_handlers"), task_manager)
         if self._gate is not None:
             executor_kwargs["approvals"] = self._gate
         make = StandardExecutor if executor_factory is None else executor_factory

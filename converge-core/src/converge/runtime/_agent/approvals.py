@@ -6,19 +6,20 @@ import logging
 import time
 from typing import TYPE_CHECKING, Any
 
-from converge.coordination.approvals import DECISIONS, ApprovalState, decision_from_plain
+from converge.coordination.approvals import DECISIONS, Approvals, ApprovalState, decision_from_plain
 from converge.coordination.errors import ApprovalRefused
 from converge.core._user_code import describe
 from converge.core.agent import Outcome
 from converge.core.decisions import ClaimTask, Decision, FailTask, InvokeTool, ReleaseTask, ReportTask, SendMessage
 from converge.core.task import TaskState
+from converge.policy.approval import ApprovalPolicy
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
-    from converge.coordination.approvals import ApprovalRecord, Approvals
+    from converge.coordination.approvals import ApprovalRecord
     from converge.coordination.task_manager import TaskManager
-    from converge.policy.approval import ApprovalPolicy
+    from converge.core.agent import Agent
 
 __all__ = ["ApprovalGate", "gate_of"]
 
@@ -30,7 +31,8 @@ class ApprovalGate:
     """Holds back those decisions of one agent that `policy` asks a person about, and brings them back when answered.
 
     `kinds` are the classes of decisions of the application's own that may wait, besides those of Converge. With
-    `tasks`, a decision belongs to the attempt in which it was made, and expires when that attempt is lost.
+    `tasks`, a decision belongs to the attempt in which it was made, and expires when that attempt is lost. `always`
+    are rules that hold besides those of `policy`.
     """
 
     def __init__(
@@ -40,12 +42,14 @@ class ApprovalGate:
         policy: ApprovalPolicy,
         kinds: Mapping[str, type[Decision]] | None = None,
         tasks: TaskManager | None = None,
+        always: Collection[str] = (),
     ) -> None:
         self.agent_id, self.approvals, self.policy = agent_id, approvals, policy
         self._kinds = {**DECISIONS, **(kinds or {})}
-        self._tasks = tasks
+        self._tasks, self._always = tasks, ApprovalPolicy(always)
         self._attempts: set[tuple[str | None, int]] = set()  # the claims for which decisions wait
         self._allowed: list[Decision] = []  # being carried out now, a person having allowed it
+        self._outcomes: dict[str, Outcome] = {}  # kept for the next `settle` when the store fails during one
         self._noticed = True  # after a start, whatever happened before it
 
     @property
@@ -55,8 +59,9 @@ class ApprovalGate:
 
     def check_rules(self, tools: Collection[str]) -> None:
         """Raise `PolicyOptionError` for a rule that names no decision of the agent and none of its `tools`."""
-        self.policy.check_decisions(self._kinds)
-        self.policy.check_tools(tools)
+        for policy in (self.policy, self._always):
+            policy.check_decisions(self._kinds)
+            policy.check_tools(tools)
 
     def allowed(self, decision: object) -> bool:
         """Whether this very decision is being carried out because a person has allowed it."""
@@ -67,7 +72,7 @@ class ApprovalGate:
         if self.allowed(decision):
             return False
         try:
-            return self.policy.asks(name, decision) is not False
+            return self._always.asks(name, decision) or self.policy.asks(name, decision) is not False
         except BaseException:  # noqa: BLE001  # whatever a policy raises, it does not allow; nothing awaits here
             _log.warning("the approval policy failed on %s of %s, so it asks", name, self.agent_id, exc_info=True)
             return True
@@ -131,13 +136,12 @@ class ApprovalGate:
 
         A decision that was allowed is carried out by `execute` now; `on_store` makes the calls that may block.
         """
-        outcomes: dict[str, Outcome] = {}
         if self._attempts and self._tasks is not None:
             held = {(claim.task_id, claim.attempt) for claim in self._tasks.claims_of(self.agent_id)}
             self._noticed |= not self._attempts <= held
             self._attempts &= held
         if not self._noticed:
-            return outcomes
+            return {}
         for found in await on_store(self.approvals.of_agent, self.agent_id):
             record, is_lost = found, await on_store(self._is_lost, found)
             if is_lost:
@@ -148,8 +152,8 @@ class ApprovalGate:
             outcome = await self._settled(record, execute, on_store)
             # A refused report fails its task, which may be in a later attempt by now.
             if outcome is not None and not (is_lost and isinstance(outcome.decision, _ENDINGS)):
-                outcomes[record.id] = outcome
-        self._noticed = False
+                self._outcomes[record.id] = outcome
+        outcomes, self._outcomes, self._noticed = self._outcomes, {}, False
         return outcomes
 
     async def _settled(
@@ -203,18 +207,23 @@ class ApprovalGate:
 
 
 def gate_of(
-    agent_id: str,
+    agent: Agent,
     approvals: Approvals | None,
     policy: ApprovalPolicy | None,
     handlers: Mapping[type[Decision], Any] | None,
     tasks: TaskManager | None,
 ) -> ApprovalGate | None:
-    """The gate of an agent that was given both; None without, `ValueError` with one of them."""
+    """The gate of an agent that was given both, or that `needs_approval`; else None. `ValueError` with only one."""
     if (approvals is None) is not (policy is None):
         raise ValueError("approvals and approval_policy go together: where to wait, and what for")
     if approvals is None or policy is None:
-        return None
-    return ApprovalGate(agent_id, approvals, policy, {kind.__name__: kind for kind in handlers or ()}, tasks)
+        if not agent.needs_approval:
+            return None
+        if tasks is None:
+            raise ValueError(f"{agent.name} needs approvals; give its runtime approvals and an approval_policy")
+        approvals, policy = Approvals(tasks.store), ApprovalPolicy(())
+    kinds = {kind.__name__: kind for kind in handlers or ()}
+    return ApprovalGate(agent.id, approvals, policy, kinds, tasks, agent.needs_approval)
 
 
 def _why(record: ApprovalRecord) -> str:
