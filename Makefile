@@ -2,7 +2,7 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-DISTRIBUTIONS := converge-core converge-cli converge-storage-file converge-storage-sqlite converge-storage-postgres converge-websocket converge-otel converge-llm converge-mcp converge-dashboard
+DISTRIBUTIONS := converge-core converge-cli converge-storage-file converge-storage-sqlite converge-storage-postgres converge-websocket converge-otel converge-llm converge-mcp converge-acp converge-dashboard
 MANIFESTS := pyproject.toml $(DISTRIBUTIONS:%=%/pyproject.toml)
 EDITABLE := $(DISTRIBUTIONS:%=-e ./%)
 

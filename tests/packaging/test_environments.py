@@ -84,6 +84,7 @@ DOCUMENTED: dict[str, dict[str, str]] = {
     SQLITE: {"converge.extensions.storage.sqlite": "SQLiteStore"},
     WEBSOCKET: {"converge.network.transport.websocket": "WebSocketHub WebSocketTransport"},
     LLM: {"converge.extensions.llm": "Budget ChatProvider DecisionRules LLMAgent LLMProvider MemoryWindow"},
+    "converge-acp": {"converge.acp": "ACPAgent"},
     DASHBOARD: {"converge.dashboard": ""},
     OTEL: {"converge.extensions.otel": "OpenTelemetry OpenTelemetryOptions"},
     MCP: {"converge.extensions.mcp": "MCPTools MCPToolsOptions", "converge.mcp_server": "TaskTools server_of"},

@@ -9,6 +9,7 @@ from tests.packaging.conftest import NAMES, ROOT
 from tests.packaging.test_layers import run_on, settings
 
 PUBLIC = {
+    "converge.acp": ".",
     "converge.app": ".",
     "converge.application": ". application config",
     "converge.cli": ". main",

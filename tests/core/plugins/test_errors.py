@@ -63,6 +63,7 @@ def test_an_ending_without_text_of_its_own_still_says_who() -> None:
         ("llm_provider", "openai", "'converge-llm[openai]'"),
         ("llm_provider", "anthropic", "'converge-llm[anthropic]'"),
         ("llm_provider", "mistral", "'converge-llm[mistral]'"),
+        ("agent", "acp", "converge-acp"),
         ("agent", "llm", "converge-llm"),
     ],
 )

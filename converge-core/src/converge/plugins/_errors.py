@@ -33,6 +33,7 @@ _OURS: Final = {
     ("llm_provider", "recording"): "converge-llm",
     ("llm_provider", "retrying"): "converge-llm",
     ("llm_provider", "scripted"): "converge-llm",
+    ("agent", "acp"): "converge-acp",
     ("agent", "llm"): "converge-llm",
     ("command", "hub"): "converge-websocket",
     ("hooks", "otel"): "converge-otel",

@@ -1,0 +1,198 @@
+"""The agent `acp` with a stub in the place of a coding agent."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import sys
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from converge.acp import ACPAgent
+from converge.coordination.approvals import ApprovalRecord, Approvals
+from converge.coordination.errors import ApprovalRefused
+from converge.coordination.task_manager import TaskManager
+from converge.core.identity import Identity
+from converge.core.store import Store
+from converge.core.task import Task, TaskState
+from converge.extensions.storage.sqlite import SQLiteStore
+from converge.network.transport.local import LocalTransport, LocalTransportRegistry
+from converge.runtime.errors import ConfigError
+from converge.runtime.loop import AgentRuntime
+from tests.mcp.conftest import eventually, is_alive
+from tests.mcp.serving import command
+
+STUB = ["-I", "-S", str(Path(__file__).with_name("stub_agent.py"))]
+linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux finds processes that have left their group")
+
+
+class Team:
+    def __init__(self, folder: Path, store: Store, stack: AsyncExitStack) -> None:
+        self.folder, self.stack = folder, stack
+        self.tasks, self.approvals = TaskManager(store), Approvals(store)
+
+    async def add(self, **options: Any) -> AgentRuntime:
+        agent = ACPAgent(Identity.generate(), **{"command": sys.executable, "args": STUB, "cwd": self.folder} | options)
+        runtime = AgentRuntime(agent, LocalTransport(agent.id, LocalTransportRegistry()), task_manager=self.tasks)
+        return await self.stack.enter_async_context(runtime)
+
+    def submit(self, objective: str, **constraints: Any) -> str:
+        return self.tasks.submit(Task(objective=objective, constraints=constraints))
+
+    async def ended(self, task_id: str) -> Task:
+        return await self.tasks.wait_async(task_id, 60)
+
+    async def request(self, attempt: int = 1) -> ApprovalRecord:
+        await eventually(lambda: [each.attempt for each in self.approvals.waiting()] == [attempt])
+        return self.approvals.waiting()[0]
+
+    def pids(self) -> list[int]:
+        """The reaper, the stub and its daemon, for each attempt."""
+        return [*map(int, (self.folder / "pids").read_text().split())]
+
+
+@pytest.fixture
+async def team(tmp_path: Path) -> AsyncIterator[Team]:
+    async with AsyncExitStack() as stack:
+        yield Team(tmp_path, stack.enter_context(SQLiteStore(tmp_path / "team.db", durability="process")), stack)
+
+
+async def test_two_agents_do_ten_tasks_once_each(team: Team) -> None:
+    await asyncio.gather(team.add(), team.add())
+    done = await asyncio.gather(*(team.ended(team.submit(f"note {number}")) for number in range(10)))
+    assert [task.result for task in done] == [f"noted {number}" for number in range(10)]
+    assert sorted((team.folder / "notes").read_text().split()) == [*"0123456789"]
+
+
+async def test_it_gets_the_task_and_its_options_and_nothing_else(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("STORE_PASSWORD", "s3cret")
+    await team.add(instructions="print 5 3, describe", mode="careful", env={"MODEL": "small"})
+    task = await team.ended(team.tasks.submit(Task(objective="Fix it", inputs={"issue": 7})))
+    prompt, mode, env, file_error = json.loads(str(task.result))
+    assert prompt == 'print 5 3, describe\n\nFix it\n\n{\n  "issue": 7\n}'
+    assert (mode, env["MODEL"], file_error) == ("careful", "small", -32601)
+    assert "STORE_PASSWORD" not in env
+
+
+@pytest.mark.parametrize(("answer", "result"), [("approve", "allow_once"), ("deny", "reject_once")])
+async def test_a_person_sees_and_answers_what_is_not_allowed_in_advance(team: Team, answer: str, result: str) -> None:
+    await team.add(allow=["read"])
+    task_id = team.submit("ask read, ask execute")
+    request = await team.request()
+    assert request.task_id == task_id
+    assert all(shown in str(request.decision) for shown in ("execute", "git push"))
+    getattr(team.approvals, answer)(request.id, by="ann")
+    assert (await team.ended(task_id)).result == result
+
+
+async def test_stopping_at_a_denial_fails_the_task_for_good(team: Team) -> None:
+    await team.add()
+    task_id = team.submit("ask execute silently", max_retries=3)
+    team.approvals.deny((await team.request()).id, by="ann", reason="not today")
+    assert "without permission for 'Push': ann has denied it: not today" in str((await team.ended(task_id)).error)
+
+
+async def test_nothing_is_allowed_for_ever(team: Team) -> None:
+    await team.add(allow=["edit"])
+    assert (await team.ended(team.submit("ask edit forever"))).result == "cancelled"
+
+
+@pytest.mark.soak
+async def test_waiting_for_a_person_is_not_silence(team: Team) -> None:
+    await team.add(idle_timeout_sec=2)
+    task_id = team.submit("ask execute")
+    request = await team.request()
+    await asyncio.sleep(3)
+    team.approvals.approve(request.id, by="ann")
+    assert (await team.ended(task_id)).result == "allow_once"
+
+
+@pytest.mark.parametrize(
+    ("objective", "options", "said"),
+    [
+        ("crash", {"env": {"API_KEY": "s3cret"}}, "exited before it finished; exit code 1; stderr: *** has no credit"),
+        ("login", {}, "Authentication required; log in with the program itself"),
+        ("note half, stop max_tokens", {}, "stopped early (max_tokens): noted half"),
+        ("stop nonsense", {}, "sent an invalid PromptResponse"),
+        ("print 3 200", {}, "not ACP; check command and args; stdout: xxx"),
+        ("print 17000000 1", {}, "sent a message of more than"),
+        ("hang once", {"idle_timeout_sec": 0.05}, "was silent for 0.05 s"),
+        ("x", {"mode": "carful"}, "has no mode 'carful'; choose one of default, careful"),
+        ("x", {"command": "sleep", "args": ["60"], "start_timeout_sec": 0.05}, "sleep was not ready after 0.05 s"),
+    ],
+)
+async def test_its_failure_is_that_of_the_task(team: Team, objective: str, options: dict[str, Any], said: str) -> None:
+    await team.add(**options)
+    task = await team.ended(team.submit(objective))
+    assert task.state is TaskState.FAILED
+    assert said in str(task.error)
+
+
+@pytest.mark.parametrize("option", ["command", "cwd"])
+async def test_a_missing_program_or_folder_fails_the_start(team: Team, option: str) -> None:
+    with pytest.raises(ConfigError, match=r"missing'? not found"):
+        await team.add(**{option: "missing"})
+
+
+@linux
+async def test_a_killed_coding_agent_is_replaced_and_leaves_nothing(team: Team) -> None:
+    await team.add()
+    task_id = team.submit("daemon, hang once, note done", max_retries=1)
+    await eventually((team.folder / "hung").exists)
+    os.kill(team.pids()[1], signal.SIGKILL)
+    task = await team.ended(task_id)
+    assert (task.result, task.attempt) == ("noted done", 2)
+    assert not any(map(is_alive, team.pids()))
+
+
+@linux
+async def test_an_attempt_that_lost_its_task_is_ended_and_a_late_approval_is_refused(team: Team) -> None:
+    await team.add()
+    task_id = team.submit("daemon, ask execute, note pushed")
+    first = await team.request()
+    team.tasks.revoke_claim(task_id, by="ann")
+    second = await team.request(attempt=2)
+    assert not any(map(is_alive, team.pids()[:3]))
+    with pytest.raises(ApprovalRefused):
+        team.approvals.approve(first.id, by="ann")
+    team.approvals.approve(second.id, by="ann")
+    assert (await team.ended(task_id)).attempt == 2
+    assert (team.folder / "notes").read_text() == "pushed\n"
+
+
+@linux
+async def test_a_stop_ends_even_a_stubborn_agent_and_another_takes_over(team: Team) -> None:
+    first = await team.add()
+    task_id = team.submit("stubborn, daemon, hang once")
+    await eventually((team.folder / "hung").exists)
+    await first.stop()
+    assert not any(map(is_alive, team.pids()))
+    second = await team.add()
+    task = await team.ended(task_id)
+    assert (task.state, task.assigned_to) == (TaskState.COMPLETED, second.agent.id)
+
+
+@linux
+async def test_nothing_survives_a_run_that_is_killed(team: Team) -> None:
+    config = team.folder / "converge.toml"
+    config.write_text(
+        '[store]\nuse = "sqlite"\npath = "team.db"\n[approvals]\nneeds = 2\n'
+        f'[[agents]]\nuse = "acp"\ncommand = "{sys.executable}"\nargs = {json.dumps(STUB)}\n'
+    )
+    team.submit("daemon, ask execute, hang once")
+    run = await asyncio.create_subprocess_exec(*command("run", config))
+    try:
+        request = await team.request()
+        for person in ("ann", "bob"):
+            team.approvals.approve(request.id, by=person)
+        await eventually((team.folder / "hung").exists)
+    finally:
+        run.kill()
+        await run.wait()
+    await eventually(lambda: not any(map(is_alive, team.pids())))
