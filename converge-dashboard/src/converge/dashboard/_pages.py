@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Pages"]
 
-_HISTORY = 2_000  # tasks of each final state
+_HISTORY = 1_000  # tasks of each final state
 _ROWS = 50
 _MIN_AGE_SEC = 0.2  # all browsers share one reading of the store for this long
 _MAX_AGE_SEC = 5.0  # leases and pauses end without a write
@@ -136,7 +136,7 @@ class Pages:
         return {"found": tasks, "counts": counts, "start": start, "query": query, "history": _HISTORY}
 
     def _searchable(self, task: TaskRecord) -> str:
-        return f"{task.id} {task.objective} {task.inputs} {self._view.sentence(task)}".casefold()
+        return f"{task.id} {task.objective!r} {task.inputs} {self._view.sentence(task)}".casefold()
 
     def _task(self, query: Mapping[str, str]) -> _Context:
         task = self._view.task(query.get("id", ""))
