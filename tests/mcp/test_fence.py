@@ -72,7 +72,7 @@ def test_a_takeover_ends_the_command_and_all_that_it_started(tasks: TaskManager,
 
 
 async def test_the_command_does_not_outlive_a_killed_fence() -> None:
-    with fenced("sleep 200 & echo $!; wait") as (process, (pid,)):
+    with fenced("setsid sleep 200 & echo $!; wait") as (process, (pid,)):
         process.kill()
         await eventually(lambda: not is_alive(int(pid)))
 

@@ -178,11 +178,6 @@ def fence(claim: ClaimName, command: tuple[str, ...], store: str, url: str | Non
         except ClaimLost as error:
             click.echo(f"Error: {error} Stop working on this task.", err=True)
             code = _EXIT_LOST
-        except OSError as error:
-            if error.filename != command[0]:
-                raise
-            click.echo(f"Error: cannot run {command[0]}: {error.strerror}", err=True)
-            code = 127 if isinstance(error, FileNotFoundError) else 126  # as a shell does
     sys.exit(code)
 
 

@@ -4,47 +4,64 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
 import time
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from converge.coordination.errors import ClaimLost
-from converge.runtime._tools.guard import adopt_orphans, end_orphans
+from converge.runtime import _reaper
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Sequence
 
     from converge.mcp_server._work.claims import ClaimName
 
 _CHECK_INTERVAL_SEC: Final = 0.1
-_GRACE_SEC: Final = 0.3  # between SIGTERM and SIGKILL, in which git removes its lock files
 _UNCONFIRMED_SEC: Final = 5.0
-# Reads the id of a process group, and kills that group when its input ends: also when this process gets SIGKILL.
-_WATCHDOG: Final = 'read group && { read _; kill -s KILL -- "-$group"; }'
 
 
 def run_fenced(claim: ClaimName, why_lost: Callable[[], str | None], command: Sequence[str]) -> int:
-    """The exit code of `command`, as a shell gives it. For the main thread of a process that does nothing else.
+    """The exit code of `command`, as a shell gives it. Nothing that it starts outlives it. For the main thread.
 
     Raises `ClaimLost` when `why_lost` returns a reason, or fails or hangs for five seconds.
     """
     if reason := why_lost():
         raise ClaimLost(f"{claim} is not held: {reason}. The command was not run.", claim.task_id)
     variables = {"CONVERGE_CLAIM": str(claim), "CONVERGE_TASK": claim.task_id, "CONVERGE_EPOCH": str(claim.epoch)}
-    watcher = _Watcher(why_lost)
-    watcher.start()
-    try:
-        with _running(command, os.environ | variables) as child:
-            while not (reason := watcher.reason()):
-                with suppress(subprocess.TimeoutExpired):
-                    code = child.wait(_CHECK_INTERVAL_SEC / 2)
-                    return code if code >= 0 else 128 - code
-    finally:
-        watcher.stop()
-    raise ClaimLost(f"{claim} is no longer held: {reason}. The command was stopped.", claim.task_id)
+    signal.signal(signal.SIGTSTP, signal.SIG_IGN)  # a suspended fence guards nothing
+    lifeline, theirs = socket.socketpair()  # closed also by kill -9, and then the reaper ends the command
+    with lifeline, lifeline.makefile() as reports:
+        with theirs:
+            reaper = subprocess.Popen(  # noqa: S603  # the user's own command
+                [sys.executable, "-I", "-S", _reaper.__file__, str(theirs.fileno()), *command],
+                env=os.environ | variables,
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,
+            )
+        watcher = _Watcher(why_lost)
+        watcher.start()
+        try:
+            while reaper.poll() is None and not (reason := watcher.reason()):
+                time.sleep(_CHECK_INTERVAL_SEC / 5)
+        finally:
+            with suppress(OSError):  # the reaper has ended
+                lifeline.shutdown(socket.SHUT_WR)
+            reaper.wait()
+            watcher.stop()
+        reported = [*map(int, reports)]
+    if reason:
+        raise ClaimLost(f"{claim} is no longer held: {reason}. The command was stopped.", claim.task_id)
+    match reported:
+        case [_, code]:
+            return code if code >= 0 else 128 - code
+        case [group]:  # the reaper was killed
+            _reaper.signal_group(group, signal.SIGKILL)
+            return 128 + signal.SIGKILL
+    return 127  # the command could not be started, and the reaper has said why
 
 
 class _Watcher(threading.Thread):
@@ -72,48 +89,4 @@ class _Watcher(threading.Thread):
 
     def stop(self) -> None:
         self._stopping.set()
-        self.join(_GRACE_SEC)
-
-
-@contextmanager
-def _running(command: Sequence[str], environment: dict[str, str]) -> Iterator[subprocess.Popen[bytes]]:
-    """The command in a process group of its own. Nothing that it starts outlives the block."""
-    with ExitStack() as stack:
-        if sys.platform == "linux":  # finds the processes that leave the group, too
-            adopt_orphans()
-            stack.callback(end_orphans)
-        signal.signal(signal.SIGTSTP, signal.SIG_IGN)  # a suspended fence guards nothing
-        watchdog = stack.enter_context(
-            subprocess.Popen(  # noqa: S603  # a constant
-                ["/bin/sh", "-c", _WATCHDOG], stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True
-            )
-        )
-        assert watchdog.stdin is not None  # it is a pipe
-        pipe = watchdog.stdin.fileno()
-        child = subprocess.Popen(  # noqa: S603  # the user's own command
-            command,
-            env=environment,
-            process_group=0,
-            preexec_fn=lambda: os.write(pipe, b"%d\n" % os.getpid()),  # so that it never runs unwatched; takes no lock
-        )
-
-        def send(number: int, _frame: object = None) -> None:
-            with suppress(ProcessLookupError, PermissionError):
-                os.killpg(child.pid, number)
-
-        try:
-            for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-                signal.signal(number, send)
-            with suppress(OSError):  # there is no terminal
-                if os.tcgetpgrp(0) == os.getpgrp():  # the command may ask for a password
-                    signal.signal(signal.SIGTTOU, signal.SIG_IGN)
-                    os.tcsetpgrp(0, child.pid)
-                    stack.callback(os.tcsetpgrp, 0, os.getpgrp())
-                    send(signal.SIGCONT)
-            yield child
-        finally:
-            send(signal.SIGTERM)
-            with suppress(subprocess.TimeoutExpired):
-                child.wait(_GRACE_SEC)
-            send(signal.SIGKILL)
-            child.wait()
+        self.join(_CHECK_INTERVAL_SEC)
