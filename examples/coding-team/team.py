@@ -103,11 +103,13 @@ def entry_of(issue: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def task_of(name: str, objective: str, paths: list[str] | None = None, after: list[str] | None = None) -> Task:
+def task_of(name: str, objective: str, paths: list[str] | str | None = None, after: list[str] | None = None) -> Task:
+    if isinstance(paths, str):
+        paths = [paths]
     return Task(
         name,
         objective,
-        inputs={"steps": STEPS, **({"paths": paths} if paths else {})},
+        inputs={"steps": [*STEPS], **({"paths": [*paths]} if paths else {})},
         constraints={"claim_ttl_sec": 60, "max_retries": 2, "max_attempts": 10},
         pool_id="team",
         depends_on=after or [],

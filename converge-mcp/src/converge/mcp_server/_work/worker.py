@@ -255,7 +255,9 @@ class Worker(Agent):
                 await self.context.run(self.tasks.fail_task, name.task_id, result, agent_id=self.id, claim=held)
             else:
                 await self.context.run(self.tasks.report, self.id, name.task_id, result, claim=held)
-        except (ClaimLost, UnknownTask):
+        except UnknownTask:
+            raise ValueError(f"Task {name.task_id!r:.100} not found. Copy the claim from next_task exactly.") from None
+        except ClaimLost:
             self._given.pop(name, None)
             reason = await self.context.run(why_lost, self.tasks, name) or "another agent holds it"
             raise Refused(
