@@ -122,6 +122,7 @@ async def test_waiting_for_a_person_is_not_silence(team: Team) -> None:
         ("stop nonsense", {}, "sent an invalid PromptResponse"),
         ("print 3 200", {}, "not ACP; check command and args; stdout: xxx"),
         ("print 17000000 1", {}, "sent a message of more than"),
+        ("x", {"command": "yes", "args": []}, "yes printed 100 lines"),
         ("hang once", {"idle_timeout_sec": 0.05}, "was silent for 0.05 s"),
         ("x", {"mode": "carful"}, "has no mode 'carful'; choose one of default, careful"),
         ("x", {"command": "sleep", "args": ["60"], "start_timeout_sec": 0.05}, "sleep was not ready after 0.05 s"),
@@ -149,6 +150,20 @@ async def test_a_killed_coding_agent_is_replaced_and_leaves_nothing(team: Team) 
     task = await team.ended(task_id)
     assert (task.result, task.attempt) == ("noted done", 2)
     assert not any(map(is_alive, team.pids()))
+
+
+@linux
+async def test_the_coding_agent_and_its_attempt_end_with_the_reaper(team: Team) -> None:
+    await team.add()
+    task_id = team.submit("daemon, hang once")
+    await eventually((team.folder / "hung").exists)
+    reaper, stub, daemon = team.pids()
+    try:
+        os.kill(reaper, signal.SIGKILL)
+        assert "exited before it finished" in str((await team.ended(task_id)).error)
+        assert not is_alive(stub)
+    finally:
+        os.kill(daemon, signal.SIGKILL)
 
 
 @linux

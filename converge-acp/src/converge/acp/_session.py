@@ -126,7 +126,7 @@ class Session:
                 message = text if self._is_message_over else self._message + text
                 self._message = message if len(message) <= MAX_RESULT_LETTERS else f"{message[:MAX_RESULT_LETTERS]}…"
                 self._is_message_over, self._denial = False, None
-            case {"sessionUpdate": "tool_call" | "tool_call_update" as kind, "toolCallId": str(call_id)} as update:
+            case {"sessionUpdate": "tool_call" | "tool_call_update" as kind, "toolCallId": str(call_id), **update}:
                 self._is_message_over |= kind == "tool_call"
                 self._note_call(call_id, update)
         return None

@@ -224,7 +224,7 @@ class _Admission:
         """Serve the request, or return the response that refuses it."""
         client = self._authenticate(request) if self._tokens else ""
         if client is None:
-            headers = {"WWW-Authenticate": "Bearer", "Connection": "close"}
+            headers = {"WWW-Authenticate": "Bearer"}
             return PlainTextResponse("the token is missing or wrong; send it as a bearer token", 401, headers)
         if self._requests[client] >= self._max_requests:
             return _too_many(f"{self._max_requests} requests")
