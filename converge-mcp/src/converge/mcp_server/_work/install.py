@@ -17,22 +17,23 @@ FILES: Final = {
 """Where each client looks in the folder of a project."""
 
 _SECTIONS: Final = {"claude": "mcpServers", "codex": "mcp_servers", "gemini": "mcpServers", "opencode": "mcp"}
-_CODEX: Final = {"required": True}  # or its first request to the model may lack the tools
+# Without these, the first request to the model lacks the tools when the machine is busy.
+_WAIT_FOR_US: Final = {"claude": {"alwaysLoad": True}, "codex": {"required": True}}
 
 
 def local_entry(client: str, command: list[str]) -> dict[str, Any]:
     """The entry for a server that the client starts."""
     if client == "opencode":
         return {"type": "local", "command": command}
-    return {"command": command[0], "args": command[1:], **(_CODEX if client == "codex" else {})}
+    return {"command": command[0], "args": command[1:], **_WAIT_FOR_US.get(client, {})}
 
 
 def remote_entry(client: str, url: str, token_env: str | None) -> dict[str, Any]:
     """The entry for `converge work --http`. It names the variable with the token, never the token."""
     if client == "codex":
-        return {"url": url, **_CODEX, **({"bearer_token_env_var": token_env} if token_env else {})}
+        return {"url": url, **_WAIT_FOR_US["codex"], **({"bearer_token_env_var": token_env} if token_env else {})}
     entry = {
-        "claude": {"type": "http", "url": url},
+        "claude": {"type": "http", "url": url, **_WAIT_FOR_US["claude"]},
         "gemini": {"httpUrl": url},
         "opencode": {"type": "remote", "url": url},
     }[client]
