@@ -153,6 +153,7 @@ async def test_a_killed_coding_agent_is_replaced_and_leaves_nothing(team: Team) 
 
 
 @linux
+@pytest.mark.soak
 async def test_the_coding_agent_and_its_attempt_end_with_the_reaper(team: Team) -> None:
     await team.add()
     task_id = team.submit("daemon, hang once")

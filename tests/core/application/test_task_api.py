@@ -140,7 +140,7 @@ async def test_wrong_requests_submit_nothing(url: str, tasks: TaskManager) -> No
         assert (await call(url, request))[0] == 404
     assert (await call(url, "DELETE /tasks/x"))[0] == 405
     assert (await call(url, "POST /tasks/add", " " * (MAX_BODY_BYTES + 1)))[0] == 413
-    assert (await call(url, "POST /tasks/add", '{"a": [' + "[]," * 50_000 + "[]]}"))[0] == 413
+    assert (await call(url, "POST /tasks/add", '{"a": [' + "[]," * 50_000 + "[]]}"))[0] == 400
     assert (await call(url, "POST /tasks/add", Host="evil.example"))[0] == 403
     assert tasks.list_tasks() == []
 

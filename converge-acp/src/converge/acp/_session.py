@@ -126,9 +126,9 @@ class Session:
                 message = text if self._is_message_over else self._message + text
                 self._message = message if len(message) <= MAX_RESULT_LETTERS else f"{message[:MAX_RESULT_LETTERS]}…"
                 self._is_message_over, self._denial = False, None
-            case {"sessionUpdate": "tool_call" | "tool_call_update" as kind, "toolCallId": str(call_id), **update}:
+            case {"sessionUpdate": "tool_call" | "tool_call_update" as kind, "toolCallId": str(call_id)}:
                 self._is_message_over |= kind == "tool_call"
-                self._note_call(call_id, update)
+                self._note_call(call_id, params["update"])
         return None
 
     def _note_call(self, call_id: str, update: dict[str, Plain]) -> dict[str, Plain]:

@@ -96,7 +96,7 @@ class TaskApi:
 
     async def _answer(self, request: Request, body: bytes) -> Response:
         if has_too_many_values(body, _MAX_VALUES):
-            return _error(413, f"the body has more than {_MAX_VALUES} values; put them into a file, and pass its name")
+            return _error(400, f"the body has more than {_MAX_VALUES} values; put them into a file, and pass its name")
         try:
             wait = _wait_of(request)
             async with asyncio.timeout(wait + _STORE_TIMEOUT_SEC):
@@ -216,7 +216,7 @@ def _openapi() -> dict[str, Any]:
         "responses": {
             **responses,
             "409": response("The key was used for a different task."),
-            "413": {"description": "The body is larger than 1 MiB, or has more than 50,000 values."},
+            "413": {"description": "The body is larger than 1 MiB."},
         },
     }
     get = {
