@@ -117,14 +117,16 @@ async def test_waiting_for_a_person_is_not_silence(team: Team) -> None:
     ("objective", "options", "said"),
     [
         ("crash", {"env": {"API_KEY": "s3cret"}}, "exited before it finished; exit code 1; stderr: *** has no credit"),
-        ("login", {}, "Authentication required; log in with the program itself"),
+        pytest.param("login", {}, "Authentication required; log in with the program itself", marks=pytest.mark.soak),
         ("note half, stop max_tokens", {}, "stopped early (max_tokens): noted half"),
-        ("stop nonsense", {}, "sent an invalid PromptResponse"),
-        ("print 3 200", {}, "not ACP; check command and args; stdout: xxx"),
-        ("print 17000000 1", {}, "sent a message of more than"),
+        pytest.param("stop nonsense", {}, "sent an invalid PromptResponse", marks=pytest.mark.soak),
+        pytest.param("print 3 200", {}, "not ACP; check command and args; stdout: xxx", marks=pytest.mark.soak),
+        pytest.param("print 17000000 1", {}, "sent a message of more than", marks=pytest.mark.soak),
         ("x", {"command": "yes", "args": []}, "yes printed 100 lines"),
         ("hang once", {"idle_timeout_sec": 0.05}, "was silent for 0.05 s"),
-        ("x", {"mode": "carful"}, "has no mode 'carful'; choose one of default, careful"),
+        pytest.param(
+            "x", {"mode": "carful"}, "has no mode 'carful'; choose one of default, careful", marks=pytest.mark.soak
+        ),
         ("x", {"command": "sleep", "args": ["60"], "start_timeout_sec": 0.05}, "sleep was not ready after 0.05 s"),
     ],
 )
@@ -142,6 +144,7 @@ async def test_a_missing_program_or_folder_fails_the_start(team: Team, option: s
 
 
 @linux
+@pytest.mark.soak
 async def test_a_killed_coding_agent_is_replaced_and_leaves_nothing(team: Team) -> None:
     await team.add()
     task_id = team.submit("daemon, hang once, note done", max_retries=1)
