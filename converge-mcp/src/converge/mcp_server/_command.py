@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import os
 import signal
 import tomllib
@@ -19,11 +20,13 @@ from converge.observability._http import Address
 from converge.observability.logging import configure_logging
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from converge.application._plugins import ToolSources
     from converge.core.store import Store
     from converge.core.tools import ToolRegistry
 
-__all__ = ["mcp", "serve"]
+__all__ = ["check_http_options", "http_options", "mcp", "serve"]
 
 _file = click.Path(path_type=Path, dir_okay=False, exists=True)
 
@@ -35,6 +38,32 @@ class _UsageError(click.ClickException):
 
     def __init__(self, error: Exception | str) -> None:
         super().__init__(" ".join(str(error).split()) or type(error).__name__)
+
+
+def http_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Give a command the options that `check_http_options` takes."""
+    options = [
+        click.option(
+            "--http", metavar="HOST:PORT", help="Serve over HTTP, at /mcp, instead of stdio; port 0 takes a free one."
+        ),
+        click.option(
+            "--token-env",
+            multiple=True,
+            metavar="NAME",
+            help="The variable with the bearer token of one client; repeat it.",
+        ),
+        click.option("--http-public", is_flag=True, help="Allow an address that other machines can reach."),
+        click.option("--cert", type=_file, help="PEM file with the certificate, for https."),
+        click.option("--key", type=_file, help="PEM file with its key, unless that is in the file of --cert."),
+        click.option(
+            "--insecure",
+            is_flag=True,
+            help="Allow --http-public without --cert, for example behind a proxy that encrypts.",
+        ),
+    ]
+    for option in reversed(options):
+        command = option(command)
+    return command
 
 
 @click.group()
@@ -55,24 +84,17 @@ def mcp() -> None:
 @click.option(
     "--tool", "tools", multiple=True, metavar="NAME", help='Serve this plugin, or { use = "NAME", … }, too; repeat it.'
 )
-@click.option("--max-open", type=click.IntRange(1), default=100, show_default=True, help="Tasks open at a time.")
-@click.option(
-    "--http", metavar="HOST:PORT", help="Serve over HTTP, at /mcp, instead of stdio; port 0 takes a free one."
-)
-@click.option("--token-env", metavar="NAME", help="Clients of --http need the bearer token in this variable.")
-@click.option("--http-public", is_flag=True, help="Allow an address that other machines can reach.")
-@click.option("--cert", type=_file, help="PEM file with the certificate, for https.")
-@click.option("--key", type=_file, help="PEM file with its key, unless that is in the file of --cert.")
-@click.option(
-    "--insecure", is_flag=True, help="Allow --http-public without --cert, for example behind a proxy that encrypts."
-)
+@click.option("--max-open", type=click.IntRange(1), default=100, show_default=True, help="Open tasks of each client.")
+@click.option("--client", metavar="NAME", help="Keep the tasks of this client apart from those of other names.")
+@http_options
 def serve(
     store: str,
     pools: tuple[str, ...],
     tools: tuple[str, ...],
     max_open: int,
+    client: str | None,
     http: str | None,
-    token_env: str | None,
+    token_env: tuple[str, ...],
     http_public: bool,
     cert: Path | None,
     key: Path | None,
@@ -86,26 +108,49 @@ def serve(
     """
     if find_spec("fcntl") is None:
         raise _UsageError("`converge mcp serve` needs Linux or macOS; on Windows, use WSL")
+    if client and token_env:
+        raise _UsageError("--client is for a server without tokens; with --token-env, each token is a client")
+    tokens = check_http_options(http, token_env, http_public, cert, key, insecure)
+    configure_logging("warning")
+    try:
+        address = None if http is None else Address.parse(http)
+        with ExitStack() as stack:
+            opened = stack.enter_context(_opened(store))
+            asyncio.run(
+                _serve(opened, pools, tools, max_open, client or "local", address, tokens, http_public, cert, key)
+            )
+    except (ConvergeError, ValueError, FileNotFoundError) as error:
+        raise _UsageError(error) from error
+    except OSError as error:
+        said = error.strerror if error.filename is None and error.strerror else str(error)
+        raise click.ClickException(said) from error
+
+
+def check_http_options(
+    http: str | None, token_env: tuple[str, ...], http_public: bool, cert: Path | None, key: Path | None, insecure: bool
+) -> dict[str, str]:
+    """The tokens for `serve_http`; a usage error when the options do not go together."""
     if http is None and (token_env or http_public or cert or key or insecure):
         raise _UsageError("--token-env, --http-public, --cert, --key and --insecure are for --http")
     if http_public and not (token_env and (cert or insecure)):
         raise _UsageError(
             "--http-public needs --token-env, and --cert (or --insecure), because others can reach that address"
         )
-    token = None if token_env is None else os.environ.get(token_env)
-    if token_env is not None and not token:
-        raise _UsageError(f"the environment variable {token_env} is not set, or empty; put the token into it")
-    configure_logging("warning")
-    try:
-        address = None if http is None else Address.parse(http)
-        with ExitStack() as stack:
-            opened = stack.enter_context(_opened(store))
-            asyncio.run(_serve(opened, pools, tools, max_open, address, token, http_public, cert, key))
-    except (ConvergeError, ValueError, FileNotFoundError) as error:
-        raise _UsageError(error) from error
-    except OSError as error:
-        said = error.strerror if error.filename is None and error.strerror else str(error)
-        raise click.ClickException(said) from error
+    return _read_tokens(token_env)
+
+
+def _read_tokens(variables: tuple[str, ...]) -> dict[str, str]:
+    """The tokens in these environment variables, by the names of their clients."""
+    tokens: dict[str, str] = {}
+    for variable in variables:
+        if not (token := os.environ.get(variable)):
+            raise _UsageError(f"the environment variable {variable} is not set, or empty; put the token into it")
+        if token in tokens.values():
+            raise _UsageError(f"the token in {variable} is that of another client; give each client its own")
+        # Another server on the store may have a different token in a variable of the same name.
+        digest = hashlib.scrypt(token.encode(), salt=variable.encode(), n=2**14, r=8, p=1, dklen=6)
+        tokens[f"{variable}-{digest.hex()}"] = token
+    return tokens
 
 
 def _opened(text: str) -> Store:
@@ -124,8 +169,9 @@ async def _serve(
     pools: tuple[str, ...],
     tools: tuple[str, ...],
     max_open: int,
+    client: str,
     address: Address | None,
-    token: str | None,
+    tokens: dict[str, str],
     public: bool,
     cert: Path | None,
     key: Path | None,
@@ -142,7 +188,7 @@ async def _serve(
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     tasks, registry = TaskManager(store), ToolRegistry()
-    for each in TaskTools(tasks, PoolManager(store), pools, max_open=max_open).tools():
+    for each in TaskTools(tasks, PoolManager(store), pools, max_open=max_open, client=client).tools():
         registry.register(each)
     sources = ToolSources()
     for text in tools:
@@ -158,7 +204,9 @@ async def _serve(
         else:
             from converge.mcp_server._http import serve_http
 
-            await serve_http(server, address, stop, _print_url, token=token, public=public, cert=cert, key=key)
+            await serve_http(
+                server, address, stop, _print_url, tokens=tokens, stateless=True, public=public, cert=cert, key=key
+            )
     finally:
         await calls.close()
         await sources.close()
