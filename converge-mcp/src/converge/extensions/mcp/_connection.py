@@ -6,6 +6,7 @@ import asyncio
 import logging
 import time
 from contextlib import AsyncExitStack
+from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
 
 from attrs import Factory, define
@@ -180,7 +181,8 @@ class Connection:
         from mcp.client.client import Client
         from mcp_types import Implementation
 
-        return Client(self._transport(run), cache=None, client_info=Implementation(name="converge", version="0.1.0"))
+        info = Implementation(name="converge", version=version("converge-mcp"))
+        return Client(self._transport(run), cache=None, client_info=info)
 
     def _transport(self, run: _Session) -> AbstractAsyncContextManager[TransportStreams]:
         options = self._options

@@ -1,0 +1,92 @@
+"""Versions, the lower bounds of dependencies, and the changelog."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from packaging.version import Version
+
+from scripts.release import lowest_versions, projects, release, requirements
+from tests.packaging.conftest import NAMES, ROOT
+
+FIXED_IN = {
+    "anyio": ("4.14.2", "CVE-2026-63374"),
+    "click": ("8.3.3", "PYSEC-2026-2132"),
+    "cryptography": ("50", "CVE-2026-69247"),
+    "h11": ("0.16", "CVE-2025-43859"),
+    "jinja2": ("3.1.6", "CVE-2025-27516"),
+    "msgpack": ("1.2.1", "GHSA-6v7p-g79w-8964"),
+    "pynacl": ("1.6.2", "CVE-2025-69277"),
+    "pytest": ("9.0.3", "CVE-2025-71176"),
+    "starlette": ("1.3.1", "CVE-2026-54283"),
+}
+"""The latest advisory that we know of for each dependency. The audit before a release finds new ones."""
+
+
+@pytest.fixture
+def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The working directory, with our manifests and two fragments."""
+    monkeypatch.chdir(tmp_path)
+    for name in NAMES:
+        Path("changelog.d", name).mkdir(parents=True)
+        Path(name).mkdir()
+        shutil.copy(ROOT / name / "pyproject.toml", name)
+    Path("changelog.d/converge-core/a.md").write_text("Two\nlines.\n")
+    Path("changelog.d/converge-cli/b.md").write_text("- A list.\n")
+    return tmp_path
+
+
+def run(command: str, code: int = 0) -> str:
+    result = CliRunner().invoke(release, command, catch_exceptions=False)
+    assert result.exit_code == code, result.output
+    return result.output
+
+
+@pytest.mark.parametrize("name", FIXED_IN)
+def test_no_version_with_a_known_vulnerability_is_allowed(name: str) -> None:
+    fixed, advisory = FIXED_IN[name]
+    assert Version(lowest_versions(ROOT)[name]) >= Version(fixed), advisory
+
+
+@pytest.mark.parametrize(("dependency", "advice"), [("h11", "add a lower bound"), ("h11>=0.1", "use the same bound")])
+def test_a_lower_bound_that_would_not_be_tested_is_an_error(checkout: Path, dependency: str, advice: str) -> None:
+    (checkout / "converge-cli/pyproject.toml").write_text(f'[project]\ndependencies = ["{dependency}"]')
+    assert advice in run("lowest", code=1)
+
+
+def test_the_distributions_accept_each_others_versions() -> None:
+    ours = projects(ROOT)
+    wanted = [(name, each) for name in ours for each in requirements(ours[name]) if each.name in ours]
+    assert [(name, each) for name, each in wanted if ours[each.name]["version"] not in each.specifier] == []
+
+
+def test_no_module_repeats_the_version_of_its_distribution() -> None:
+    for name, project in projects(ROOT).items():
+        assert [file for file in ROOT.glob(f"{name}/src/**/*.py") if f'"{project["version"]}"' in file.read_text()] == []
+
+
+def test_every_fragment_reaches_the_changelog(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(ROOT)
+    draft = " ".join(run("changelog").split())
+    fragments = [file for file in ROOT.glob("changelog.d/**/*") if file.is_file() and file.name != "README.md"]
+    assert [file for file in fragments if " ".join(file.read_text().split()) not in draft] == []
+
+
+def test_a_release_moves_its_fragments_to_the_top_of_the_changelog(checkout: Path) -> None:
+    core = run("changelog converge-core --write")
+    cli = run("changelog --write")
+    assert core.startswith("## converge-core ")
+    assert core.endswith(")\n\n- Two\n  lines.\n")
+    assert cli.endswith(")\n\n- A list.\n")
+    assert run("changelog --write") == "No changes since the last release.\n"
+    assert (checkout / "CHANGELOG.md").read_text() == f"# Changelog\n\n{cli}\n{core}"
+
+
+def test_a_version_is_released_once(checkout: Path) -> None:
+    run("changelog converge-core --write")
+    (checkout / "changelog.d/converge-core/late.md").write_text("Late.")
+    assert "raise it in converge-core/pyproject.toml" in run("changelog --write", code=1)
+    assert len([*checkout.glob("changelog.d/*/*.md")]) == 2
