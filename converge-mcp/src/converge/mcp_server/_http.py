@@ -64,6 +64,7 @@ async def serve_http(
         access_log=False,
         limit_concurrency=_MAX_CONNECTIONS,
         lifespan="on",
+        ws="none",
         ssl_certfile=cert,
         ssl_keyfile=key,
         timeout_graceful_shutdown=_SHUTDOWN_SEC,
