@@ -39,7 +39,7 @@ clients: $(VENV)/developing  ## the real Claude Code and Codex (750 MB) as worke
 
 docs: $(VENV)/developing  ## build the documentation into docs/_build
 	$(BIN)/python -m pip install --quiet --group docs
-	$(BIN)/python -m sphinx -W --keep-going -q docs docs/_build
+	$(BIN)/python -m sphinx -E -W --keep-going -q docs docs/_build  # -E: a cached page would hide its warnings
 
 screenshots: $(VENV)/developing  ## take the pictures of the dashboard in docs/images; needs chromium
 	$(BIN)/python -m tests.dashboard.screenshots docs/images

@@ -7,8 +7,10 @@ import importlib
 import inspect
 import json
 import re
+import shutil
 import textwrap
 from collections import defaultdict
+from enum import Enum
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
@@ -163,8 +165,14 @@ def _module(module: str, exporters: dict[int, list[str]]) -> Iterator[str]:
         if home != module:
             elsewhere.append(f":py:obj:`~{home}.{name}`")
         elif inspect.isclass(value):
-            bases = "" if value.__bases__ == (object,) else "\n   :show-inheritance:"
-            yield f".. autoclass:: {name}\n   :members:{bases}"
+            has_private_base = any(is_definition(base) and id(base) not in exporters for base in value.__bases__)
+            flags = {
+                "members": True,
+                "undoc-members": issubclass(value, Enum),
+                "inherited-members": has_private_base and not issubclass(value, Exception),
+                "show-inheritance": not has_private_base and value.__bases__ != (object,),
+            }
+            yield f".. autoclass:: {name}" + "".join(f"\n   :{flag}:" for flag, is_set in flags.items() if is_set)
         else:
             yield f".. autofunction:: {name}"
     if elsewhere:
@@ -182,7 +190,7 @@ def _convert_examples(_app: object, _what: str, _name: str, _obj: object, _optio
 
 
 def setup(app: Any) -> dict[str, bool]:  # noqa: ANN401  # only `make docs` installs Sphinx
-    """Write the pages. Unchanged ones keep their timestamp, so Sphinx does not read them again."""
+    """Write the pages before Sphinx looks for them."""
     app.connect("autodoc-process-docstring", _convert_examples)
     exporters = defaultdict(list)
     for module in MODULES:
@@ -191,12 +199,8 @@ def setup(app: Any) -> dict[str, bool]:  # noqa: ANN401  # only `make docs` inst
     pages = {f"{module}.rst": _module(module, exporters) for module in MODULES}
     pages |= {"options.inc": _options(), "http.inc": _http()}
     folder = ROOT / "docs/reference/generated"
-    folder.mkdir(exist_ok=True)
-    for file in folder.iterdir():
-        if file.name not in pages:
-            file.unlink()
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir()
     for name, paragraphs in pages.items():
-        file, text = folder / name, "\n\n".join(paragraphs) + "\n"
-        if not file.exists() or file.read_text() != text:
-            file.write_text(text)
+        (folder / name).write_text("\n\n".join(paragraphs) + "\n", encoding="utf-8")
     return {"parallel_read_safe": True}

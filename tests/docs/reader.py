@@ -25,7 +25,7 @@ PAGES = sorted([*ROOT.glob("docs/**/*.md"), *ROOT.glob("*.md"), *ROOT.glob("conv
 BLOCK = re.compile(r"^(?: *<!-- ([^\n]*) -->\n)?( *)```([^\n]*)\n(.*?)^\2```", re.MULTILINE | re.DOTALL)
 QUERIES = ("converge why", "converge agents", "curl ")
 """Commands that are repeated until they match, because a test types faster than workers work."""
-NO_WORKER_YET = re.compile(r"\AWarning: no agent .*\n")
+NO_WORKER_YET = re.compile(r"\AWarning: no running agent .*\n")
 PATIENCE_SEC = 60
 
 

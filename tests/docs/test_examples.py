@@ -17,13 +17,32 @@ from tests.docs.reader import PAGES, ROOT, Block, Reader, blocks_of, free_port
 
 OWN_TESTS = {
     "docs/first-hour.md": "tests/docs/test_first_hour_page.py",
-    "docs/plugins.md": "tests/core/plugins/test_document.py",
+    "docs/write-a-plugin.md": "tests/packaging/test_new_plugins.py",
     "docs/write-a-store.md": "tests/core/testing/test_write_a_store_page.py",
     "docs/write-a-transport.md": "tests/core/testing/test_write_a_transport_page.py",
 }
 """Pages that take more than a folder and a shell to follow."""
+NOT_RUN = {
+    "converge mcp serve": "an MCP client starts it; see tests/mcp",
+    "npm install": "it needs the npm registry",
+    "converge submit code": "it needs a coding agent with an account",
+    "converge fence": "sample output of a claim that was lost",
+    "--token-env TEAM_TOKEN": "it needs two machines and a certificate",
+    "CONVERGE_DISABLE_PLUGINS=acme": "it names plugins that do not exist",
+}
+"""Commands that cannot run on any page, and why."""
+
+
+def read(page: Path) -> list[Block]:
+    return [
+        block
+        for block in blocks_of(page)
+        if block.language == "python" or not any(command in block.text for command in NOT_RUN)
+    ]
+
+
 TUTORIAL = [f"docs/tutorial/{step}.md" for step in ("workers", "agents", "model", "second-machine", "dashboard")]
-BLOCKS = {name: blocks_of(page) for page in PAGES if (name := str(page.relative_to(ROOT))) not in OWN_TESTS}
+BLOCKS = {name: read(page) for page in PAGES if (name := str(page.relative_to(ROOT))) not in OWN_TESTS}
 BLOCKS["tutorial"] = [block for step in TUTORIAL for block in BLOCKS.pop(step)]
 CODE = [block for blocks in BLOCKS.values() for block in blocks if block.is_code and not block.is_excused]
 RUNNABLE = ("python", "console", "sh")
@@ -83,6 +102,6 @@ def test_every_configuration_is_valid(block: Block, tmp_path: Path, monkeypatch:
     kinds = {"store": "store", "transport": "transport", "admission": "admission", "provider": "llm_provider"}
     for key in kinds.keys() & tables.keys():
         plugins.check_options(kinds[key], tables[key])
-    if tables.keys() - kinds.keys():
+    if tables.keys() - {*kinds, "project"}:  # [project] belongs to a pyproject.toml
         (tmp_path / "converge.toml").write_text(block.text)
         plugins.check_options("executor", load_config(tmp_path / "converge.toml", environment={}).run.executor)
