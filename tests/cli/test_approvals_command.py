@@ -203,3 +203,20 @@ async def test_a_rule_has_to_name_something_that_an_agent_in_any_process_has(
     else:
         with pytest.raises(ConfigError, match=error):
             await application.run()
+
+
+@pytest.mark.parametrize(
+    ("own", "expected"),
+    [
+        ("needs = 3", (["CreatePool"], 3)),
+        ('needed_for = ["SubmitTask"]', (["SubmitTask"], 2)),
+        ("needed_for = []", ([], 2)),
+    ],
+)
+def test_an_agent_keeps_the_rules_that_it_does_not_override(tmp_path: Path, own: str, expected: object) -> None:
+    (file := tmp_path / "converge.toml").write_text(
+        f'approvals = {{needed_for = ["CreatePool"], needs = 2}}\n[[agents]]\nclass = "a:B"\napprovals.{own}'
+    )
+    rules = load_config(file).agents[0].approvals
+    assert rules is not None
+    assert (rules.needed_for, rules.needs) == expected

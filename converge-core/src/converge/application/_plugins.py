@@ -213,7 +213,7 @@ class ConfiguredPlugins:
             policy = _approval_policy(given)
             if not self._config.run.handlers:  # else its runtime checks, which knows their decisions
                 policy.check_decisions(DECISIONS)
-        if agent.approvals is None:  # it is enough that one agent has the tool: `check_approval_tools`
+        if given.needed_for == self._config.approvals.needed_for:  # any agent may have the tool: `check_approval_tools`
             policy = evolve(policy, optional_tools=(*policy.optional_tools, *policy.required_tools))
         return policy if policy.needed_for else None
 

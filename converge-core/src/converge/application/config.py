@@ -104,7 +104,7 @@ class ApprovalsConfig:
     """`[approvals]`: the decisions that need approval by a person, and how long they wait for it, in seconds.
 
     An entry of `needed_for` is the name of a decision's class, or `"InvokeTool:NAME"`. The `approvals` of an
-    `[[agents]]` entry replace these. See `ApprovalPolicy`.
+    `[[agents]]` entry override these, key by key. See `ApprovalPolicy`.
     """
 
     needed_for: list[str] = field(factory=list)
@@ -373,6 +373,10 @@ def _agent(file: Path, data: _Table, entry: _Table, place: str) -> AgentConfig:
         raise ConfigError(f"{place} options", "use is not an option; the entry itself says what it uses")
     fields: _Table = {key: entry[key] for key in _AGENT_FIELDS if key in entry}
     fields.setdefault("name", driver.rpartition(":")[2].lower())
+    if isinstance(own := fields.get("approvals"), dict):  # `{ needs = 2 }` must not switch the rules off
+        common = data.get("approvals", {})
+        _structured(file, ApprovalsConfig, common, "[approvals]")  # so that an error names the right table
+        fields["approvals"] = common | own
     inline = {key: value for key, value in entry.items() if key not in _AGENT_KEYS}
     table: _Table = {**fields, "driver": driver, "kind": kind, "options": {**options, **inline}, "place": place}
     agent: AgentConfig = _structured(file, AgentConfig, table, place.removeprefix(file.name).strip())
