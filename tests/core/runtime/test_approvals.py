@@ -6,6 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from attrs import frozen
 
 from converge.coordination.approvals import Approvals, ApprovalState
 from converge.coordination.task_manager import TaskManager
@@ -331,3 +332,33 @@ async def test_a_request_outlives_an_attempt_that_has_completed_its_task(world: 
     await tasks.wait_async("rent", PATIENCE_SEC)
     Approvals(store).approve(Approvals(store).waiting()[0].id, by="carol")
     await until(lambda: bank.wired == [10])
+
+
+async def test_a_rule_covers_a_subclass_with_its_own_handler(world: World, bank: Bank) -> None:
+    class SubmitUrgently(SubmitTask): ...
+
+    async def handle(decision: Decision) -> None: ...
+
+    agent, handlers = Scripted([SubmitUrgently(Task("t"))]), {"custom_handlers": {SubmitUrgently: handle}}
+    await world.started(agent, **options(MemoryStore(), bank, "SubmitTask", executor_kwargs=handlers))
+    await until(lambda: bool(agent.outcomes))
+    assert agent.outcomes[0].status == "waiting"
+
+
+def test_a_field_cannot_turn_a_decision_into_another_one() -> None:
+    @frozen
+    class Label(Decision):
+        task_id: str
+        type: str
+
+    with pytest.raises(TypeError, match=r"Label\.type .* rename the field"):
+        Approvals().ask("a", Label("rent", type="CancelTask"))
+
+
+def test_none_is_shown_in_a_custom_decision() -> None:
+    @frozen
+    class Grant(Decision):
+        limit: int | None = 10
+
+    (approvals := Approvals()).ask("a", Grant(limit=None))
+    assert approvals.waiting()[0].text == "Grant(limit=None)"

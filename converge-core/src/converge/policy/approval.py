@@ -94,6 +94,6 @@ class ApprovalPolicy:
 
         Called from any thread, before each decision. An exception counts as yes.
         """
-        if name in self.needed_for:
+        if name in self.needed_for or any(kind.__name__ in self.needed_for for kind in type(decision).__mro__):
             return True
         return isinstance(decision, InvokeTool) and f"{InvokeTool.__name__}:{decision.tool_name}" in self.needed_for

@@ -112,7 +112,9 @@ class ApprovalRecord:
         """The whole decision in one line, however long."""
         given = self.readable
         kind = str(given.pop("type", ""))
-        return f"{kind}({', '.join(f'{name}={value!r}' for name, value in given.items() if value is not None)})"
+        if kind in DECISIONS:  # in a custom decision, None may mean "no limit"
+            given = {name: value for name, value in given.items() if value is not None}
+        return f"{kind}({', '.join(f'{name}={value!r}' for name, value in given.items())})"
 
     @property
     def is_open(self) -> bool:
@@ -236,6 +238,8 @@ def decision_to_plain(decision: Decision) -> dict[str, Plain]:
         raise TypeError(f"{kind.__name__} is not an attrs class, so the decision cannot be stored")
     data: dict[str, Plain] = {"type": kind.__name__}
     for attribute in fields(kind):
+        if attribute.name == "type":
+            raise TypeError(f"{kind.__name__}.type clashes with the stored name of the decision; rename the field")
         data[attribute.name] = _to_plain(getattr(decision, attribute.name), f"{kind.__name__}.{attribute.name}")
     return data
 
