@@ -194,6 +194,23 @@ def test_a_time_beyond_the_calendar_is_shown_as_a_number() -> None:
     assert Time(1e300).text(NOW) == "Unix time 1e+300"
 
 
+def sentence(task: TaskRecord, *agents: AgentStatus, **facts: Any) -> str:
+    return why(task, Facts(now=NOW, task=OTHERS.get, agents={each.id: each for each in agents}, **facts)).text(NOW)
+
+
+def test_stray_spaces_in_a_name_are_visible() -> None:
+    assert sentence(new("t", "edit "), WRITER) == "Nobody offers `'edit '` (somebody offers `edit`)."
+    assert sentence(evolve(new("t"), pool_id=""), WRITER) == "The pool '' does not exist."
+
+
+def test_a_claim_that_needs_approval_is_the_reason() -> None:
+    assert sentence(new("t"), WRITER, approvals={("t", None): APPROVAL}) == "writer needs approval for pay(5)."
+
+
+def test_an_agent_that_waits_for_any_approval_is_not_called_idle() -> None:
+    assert sentence(HELD, *AGENTS["idle"], asking={"w": APPROVAL}) == "writer needs approval for pay(5)."
+
+
 class World:
     """Real managers on one store, after a random history."""
 

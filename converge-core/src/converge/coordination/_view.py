@@ -188,13 +188,15 @@ class StoreView:
     @cached_property
     def _facts(self) -> Facts:
         agents = {agent.id: agent for node in self.nodes() for agent in node.agents}
+        waiting = self.approvals()[::-1]  # so that the oldest wins
         return Facts(
             now=self.now,
             task=self.task,
             agents=agents,
             names=self._names,
             pools={pool.id: frozenset(pool.members) for pool in self.pools()},
-            approvals={(each.task_id, each.attempt): each for each in reversed(self.approvals())},
+            approvals={(each.task_id, each.attempt): each for each in waiting},
+            asking={each.agent_id: each for each in waiting},
             topics=cache(self._topics),
             contract=lambda task_id: self._contracts_now.get(task_id),  # read only when needed
         )

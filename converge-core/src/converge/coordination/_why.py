@@ -98,7 +98,9 @@ class Facts:
     pools: Mapping[str, Collection[str]] = field(factory=dict)
     """The members of each pool."""
     approvals: Mapping[tuple[str | None, int | None], ApprovalRecord] = field(factory=dict)
-    """What waits for a person's answer, by task and attempt."""
+    """What waits for a person's answer, by task and attempt. A request to claim a task has no attempt."""
+    asking: Mapping[str, ApprovalRecord] = field(factory=dict)
+    """The oldest unanswered request of each agent, by agent id."""
     topics: Callable[[str], Collection[Topic]] = lambda _agent_id: ()
     contract: Callable[[str], Contract | None] = lambda _task_id: None
     _offers: dict[object, Reason] = field(factory=dict, init=False)  # by what a task requires
@@ -135,6 +137,8 @@ def _pending(task: TaskRecord, facts: Facts) -> Reason:
     if task.not_before is not None and facts.now < task.not_before:
         reasons.append(Reason("paused", Level.WAITING, ("pauses until ", Time(task.not_before), _after(task))))
     reasons.append(_award(task, facts) if task.is_award_only else _offer(task, facts))
+    if (approval := facts.approvals.get((task.id, None))) is not None:
+        reasons.append(_approval(approval, facts))
     return max(reasons, key=lambda reason: reason.level)  # of equals, the first
 
 
@@ -222,7 +226,7 @@ def _find_offer(task: TaskRecord, facts: Facts) -> Reason:
     if not able:
         return nobody(*_missing_capability(task, facts))
     if task.pool_id is not None:
-        pool = Name("pool", task.pool_id, _quote(task.pool_id))
+        pool = Name("pool", task.pool_id, _name(task.pool_id))
         if task.pool_id not in facts.pools:
             return nobody("the pool ", pool, " does not exist")
         members = [agent for agent in able if agent.id in facts.pools[task.pool_id]]
@@ -272,16 +276,22 @@ def _held(task: TaskRecord, facts: Facts) -> Reason:
     if agent is None:
         return Reason("absent", Level.WAITING, (who, " holds it until ", expires, " but sends no heartbeat"))
     if (approval := facts.approvals.get((task.id, task.attempt))) is not None:
-        about = Name("approval", approval.id, _quote(approval.about))
-        return Reason("approval", Level.STUCK, (who, " needs approval for ", about))
+        return _approval(approval, facts)
     since: _Parts = (Time(task.claimed_at), *([f" (attempt {task.attempt})"] if task.attempt > 1 else []))
     held = (who, " has held it since ", *since)
     if agent.last_error is not None:
         return Reason("failing", Level.STUCK, (*held, f" and reported an error{_detail(agent.last_error)}"))
     is_up_to_date = (agent.task_id, agent.since) == (task.id, task.claimed_at)
     if is_up_to_date and agent.idle_since is not None and facts.now - agent.idle_since >= _IDLE_SEC:
+        if agent.id in facts.asking:  # with several tasks held, a request may name none of them
+            return _approval(facts.asking[agent.id], facts)
         return Reason("idle", Level.STUCK, (*held, " and shows no sign of work"))
     return Reason("working", Level.WORKING, (who, " has been working on it since ", *since))
+
+
+def _approval(approval: ApprovalRecord, facts: Facts) -> Reason:
+    about = Name("approval", approval.id, _quote(approval.about))
+    return Reason("approval", Level.STUCK, (_agent(approval.agent_id, facts), " needs approval for ", about))
 
 
 # -- tasks that have ended
@@ -318,11 +328,11 @@ def duration(seconds: float) -> str:
 
 
 def _task(task_id: str) -> Name:
-    return Name("task", task_id, _quote(task_id))
+    return Name("task", task_id, _name(task_id))
 
 
 def _code(text: str) -> Name:
-    return Name("code", text, f"`{_quote(text)}`")
+    return Name("code", text, f"`{_name(text)}`")
 
 
 def _agent(agent_id: str, facts: Facts) -> Name:
@@ -345,6 +355,11 @@ def _is(agents: Sequence[AgentStatus]) -> str:
 def _detail(text: str | None) -> str:
     quoted = _quote(text or "").rstrip(".:;, ")
     return f": {quoted}" if quoted else ""
+
+
+def _name(text: str) -> str:
+    """A name, in quotes if it is empty or has whitespace that a reader would miss."""
+    return _quote(text if text and text == text.strip() else repr(text))
 
 
 def _quote(text: str) -> str:
