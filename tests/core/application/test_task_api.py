@@ -163,3 +163,13 @@ async def test_a_client_learns_nothing_about_a_store_that_is_away(url: str, monk
 
     monkeypatch.setattr(MemoryStore, "get_versioned", away)
     assert await call(url, "POST /tasks/add") == (503, {"error": "the store is not available; try again"})
+
+
+async def test_a_client_that_disconnects_frees_its_slot(url: str, tasks: TaskManager) -> None:
+    for _ in range(4):
+        reader, writer = await asyncio.open_connection(*Address.parse(url.removeprefix("http://")))
+        writer.write(f"POST /tasks/add?wait=300 HTTP/1.0\r\nAuthorization: Bearer {TOKEN}\r\n\r\n".encode())
+        writer.write_eof()
+        assert (await asyncio.wait_for(reader.read(), 60)).startswith(b"HTTP/1.1 202")
+        writer.close()
+    assert tasks.progress().pending == 4

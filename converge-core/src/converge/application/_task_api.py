@@ -100,8 +100,7 @@ class TaskApi:
                 if request.method == "POST":
                     task_id = await call_in_thread("converge-http", self._submit, request, body)
                 if wait:
-                    with suppress(TimeoutError):
-                        await self._tasks.wait_async(task_id, wait)
+                    await self._wait(request, task_id, wait)
                 return await call_in_thread("converge-http", self._show, task_id)
         except (StoreError, OSError) as error:
             _log.warning("cannot answer %s /tasks/%r: %r", request.method, request.path, error)
@@ -112,6 +111,20 @@ class TaskApi:
             return _error(409, "this Idempotency-Key was used for a different task; choose a new one")
         except (TypeError, ValueError) as error:
             return _error(400, str(error))
+
+    async def _wait(self, request: Request, task_id: str, seconds: float) -> None:
+        """Wait for the task to end, but only while the client is connected: it holds a slot."""
+        ended = asyncio.ensure_future(self._tasks.wait_async(task_id, seconds))
+        closed = asyncio.ensure_future(request.wait_closed())
+        try:
+            await asyncio.wait((ended, closed), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            ended.cancel()
+            closed.cancel()
+            await asyncio.gather(ended, closed, return_exceptions=True)
+        if not ended.cancelled():
+            with suppress(TimeoutError):
+                ended.result()
 
     def _submit(self, request: Request, body: bytes) -> str:
         try:

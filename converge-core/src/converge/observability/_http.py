@@ -10,6 +10,7 @@ import asyncio
 import ipaddress
 import logging
 import re
+from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeAlias
@@ -63,6 +64,7 @@ class Request(NamedTuple):
     """What a handler gets. `path` is the decoded rest after its prefix, and header names are in lower case.
 
     The body is not read before `read_body` is called. Let its errors pass: the server turns them into responses.
+    After that, `wait_closed` returns when the client has closed its side of the connection.
     """
 
     method: str
@@ -70,6 +72,7 @@ class Request(NamedTuple):
     query: dict[str, str]
     headers: dict[str, str]
     read_body: Callable[[], Awaitable[bytes]]
+    wait_closed: Callable[[], Awaitable[None]]
 
 
 Handler: TypeAlias = "Callable[[Request], Awaitable[Response]]"
@@ -177,7 +180,7 @@ class HttpServer:
         self._connections.add(task)
         try:
             await self._answer(reader, writer)
-        except (ConnectionError, TimeoutError) as error:
+        except OSError as error:  # also a timeout, or ENOTCONN when the client has left
             _log.debug("connection lost: %r", error)
         except asyncio.CancelledError:
             pass  # the server ends; nobody else cancels this
@@ -208,8 +211,7 @@ class HttpServer:
         async with asyncio.timeout(REQUEST_TIMEOUT_SEC):
             await writer.drain()
             writer.write_eof()
-            while await reader.read(MAX_REQUEST_BYTES):  # until the other side has it: a close now could lose it
-                pass
+            await _wait_closed(reader)  # closing first could lose the response
 
     async def _response(
         self, connection: h11.Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -222,13 +224,16 @@ class HttpServer:
                 request = await _request(connection, reader)
             if request is None:
                 raise ConnectionResetError("connection closed before a request arrived")
-            return await self._dispatch(request, partial(_body, connection, reader, writer)), request.method == b"HEAD"
+            response = await self._dispatch(request, reader, partial(_body, connection, reader, writer))
+            return response, request.method == b"HEAD"
         except TimeoutError:
             return _error(408), False
         except h11.RemoteProtocolError as error:
             return _error(error.error_status_hint if error.error_status_hint in (413, 431) else 400), False
 
-    async def _dispatch(self, request: h11.Request, read_body: Callable[[], Awaitable[bytes]]) -> Response:
+    async def _dispatch(
+        self, request: h11.Request, reader: asyncio.StreamReader, read_body: Callable[[], Awaitable[bytes]]
+    ) -> Response:
         headers = {name.decode(): value.decode(errors="replace") for name, value in request.headers}
         if not self._public and not all(_is_local(headers[name]) for name in ("host", "origin") if name in headers):
             return Response("Host or Origin is not this machine; use 127.0.0.1, or make the server public\n", 403)
@@ -236,14 +241,15 @@ class HttpServer:
         for prefix, handler in self._mounts.items():
             if path.startswith(prefix) and (rest := unquote(path.removeprefix(prefix))):
                 parameters = dict(parse_qsl(query, keep_blank_values=True))
+                wait_closed = partial(_wait_closed, reader)
                 self._with_handlers += 1
                 try:
-                    return await handler(Request(method, rest, parameters, headers, read_body))
+                    return await handler(Request(method, rest, parameters, headers, read_body, wait_closed))
                 finally:
                     self._with_handlers -= 1
         route = self._routes.get(path)
         if route is None:
-            return Response(f"there is {', '.join(sorted(self._routes))}\n", 404)
+            return Response(f"not found; try {', '.join(sorted(self._routes))}\n", 404)
         if method not in _ALLOWED:
             return _error(405)._replace(headers=(("Allow", ", ".join(_ALLOWED)),))
         return await _routed(path, route)
@@ -252,6 +258,12 @@ class HttpServer:
 def _is_local(host_or_origin: str) -> bool:
     found = _HOST.fullmatch(host_or_origin.lower())
     return found is not None and Address(found[1] or found[2], 0).is_local
+
+
+async def _wait_closed(reader: asyncio.StreamReader) -> None:
+    with suppress(OSError):
+        while await reader.read(MAX_REQUEST_BYTES):
+            pass
 
 
 async def _body(connection: h11.Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bytes:
