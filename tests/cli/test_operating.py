@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import runpy
 import sys
 import time
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 import pytest
 
@@ -179,3 +181,25 @@ def test_a_shell_completes_commands_options_and_harmless_ids(
     monkeypatch.setenv("COMP_WORDS", f"converge {typed}")
     monkeypatch.setenv("COMP_CWORD", str(len(typed.split())))
     assert converge().out == f"plain,{completed}\n"
+
+
+def test_a_second_retry_does_not_pass_off_an_old_failure_as_new(converge: Converge, tasks: TaskManager) -> None:
+    for task_id in ("failed", "failed~2"):
+        tasks.cancel_task(tasks.requeue(task_id))
+    done = converge("retry", "failed")
+    assert done.code == 1
+    assert done.err == "Error: task failed was already retried without success; run `converge retry failed~3`\n"
+
+
+def test_a_warning_about_a_broken_record_cannot_control_the_terminal(converge: Converge, tasks: TaskManager) -> None:
+    tasks.store.put("pool:broken", {HOSTILE: 1})
+    with patch.object(logging.getLogger(), "handlers", []):  # as outside of pytest
+        warnings = converge("pools").err
+    assert r"x\x1b[2J" in warnings
+    assert warnings.strip().isprintable()
+
+
+def test_an_empty_name_or_pool_submits_nothing(converge: Converge, tasks: TaskManager) -> None:
+    assert "NAME is empty" in converge("submit", "").err
+    assert "--pool is empty" in converge("submit", "add", "--pool", "").err
+    assert ids(converge, "--waiting") == ["waiting"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import shutil
 import sys
@@ -23,6 +24,7 @@ __all__ = [
     "EXIT_TIMED_OUT",
     "console",
     "counted",
+    "escape_warnings",
     "fail",
     "is_in_foreground",
     "print_json",
@@ -71,6 +73,17 @@ def printable(text: str, *, lines: bool = False) -> str:
     return "".join(
         letter if letter.isprintable() or (lines and letter == "\n") else ascii(letter)[1:-1] for letter in text
     )
+
+
+class _PrintableFormatter(logging.Formatter):
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        return printable(record.message)
+
+
+def escape_warnings() -> None:
+    """Escape what is logged while no handler is configured: a warning may quote a record in the store."""
+    if logging.lastResort is not None:
+        logging.lastResort.setFormatter(_PrintableFormatter())
 
 
 def fail(text: str, code: int = 1) -> NoReturn:

@@ -114,6 +114,9 @@ def _version(ctx: click.Context, parameter: click.Parameter, wanted: bool) -> No
 @click.option("--debug", is_flag=True, help="Show the traceback of an error.")
 def cli(debug: bool) -> None:
     """Converge: agents with identities, tasks, pools and plugins."""
+    from converge.cli._output import escape_warnings  # --help and --version do not get here
+
+    escape_warnings()
 
 
 def main() -> None:

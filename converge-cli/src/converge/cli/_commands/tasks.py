@@ -21,7 +21,7 @@ from converge.cli._options import (
     wait_option,
 )
 from converge.cli._output import EXIT_INTERRUPTED, EXIT_TIMED_OUT, counted, fail, print_json, printable
-from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS
+from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS, retry_id
 from converge.coordination.errors import InvalidTransition, TaskError
 from converge.coordination.task_manager import TaskManager
 from converge.core._did_you_mean import did_you_mean
@@ -78,6 +78,9 @@ def submit(
     With --wait, the result is printed as JSON instead. The exit code is 1 when the task fails, and 124 when SECONDS are
     over; the task stays then, and also after Ctrl-C.
     """
+    for what, value in (("NAME", name), ("--pool", pool)):
+        if value == "":
+            raise click.UsageError(f"{what} is empty; is a shell variable not set?")
     constraints: dict[str, Plain] = {}
     if retries is not None:
         constraints |= {"max_retries": retries, "max_attempts": retries + DEFAULT_MAX_ATTEMPTS}
@@ -100,7 +103,7 @@ def submit(
             )
             submit_call(manager, DiscoveryService(manager.store), task)
         except (TypeError, ValueError) as error:
-            raise click.ClickException(str(error)) from error
+            raise click.ClickException(printable(str(error))) from error
         _report(manager, task.id, wait)
 
 
@@ -115,9 +118,18 @@ def retry(task_ids: tuple[str, ...], wait: float | None, store: str | None) -> N
     """
     if wait is not None and len(task_ids) > 1:
         raise click.UsageError("--wait takes one task; retry them one by one, or leave it out")
-    _for_each(
-        task_ids, store, lambda manager, task_id: _report(manager, manager.requeue(task_id, by=current_user()), wait)
-    )
+
+    def act(manager: TaskManager, task_id: str) -> None:
+        latest, has_failed = task_id, False
+        while (copy := manager.get_task(retry_id(latest))) is not None:
+            latest, has_failed = copy.id, copy.state in (TaskState.FAILED, TaskState.CANCELLED)
+        copy_id = manager.requeue(task_id, by=current_user())  # submits nothing if there is a copy
+        if has_failed:
+            text = f"task {task_id} was already retried without success; run `converge retry {latest}`"
+            raise InvalidTransition(shorten_ids(text), task_id)
+        _report(manager, copy_id if latest == task_id else latest, wait)
+
+    _for_each(task_ids, store, act)
 
 
 @click.command()
