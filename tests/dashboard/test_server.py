@@ -19,13 +19,13 @@ from converge.application.config import Config
 from converge.cli._commands.run import _dashboard
 from converge.coordination.approvals import Approvals
 from converge.coordination.task_manager import TaskManager
-from converge.core.decisions import InvokeTool
+from converge.core.decisions import ClaimTask, InvokeTool
 from converge.core.errors import StoreError
 from converge.core.message import Message
 from converge.core.task import Task
-from converge.dashboard._command import dashboard
+from converge.dashboard._command import _key, dashboard
 from converge.dashboard._pages import Pages
-from converge.dashboard._replay import summarize
+from converge.dashboard._replay import REPLAY_KEY, summarize
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.runtime.errors import ConfigError
@@ -157,3 +157,30 @@ def test_the_command_says_what_to_do_when_it_cannot_start(tmp_path: Path) -> Non
         assert "already in use. Choose another port" in error("--listen", str(taken.getsockname()[1]))
     with pytest.raises(ConfigError, match="cannot see a store in memory"), _dashboard(Config(), ()):
         pass
+
+
+def test_actions_are_bounded(address: str) -> None:
+    assert ask(address, "/actions", name="retry", ids=["x"] * 1_001)[0] == 400
+    assert ask(address, "/actions", name="retry", ids=["x" * 2**21])[0] == 413
+
+
+def test_cancelling_an_unknown_task_says_not_found(address: str) -> None:
+    assert ask(address, "/actions", name="cancel", ids=["x"]) == (409, "Cancelled 0 of 1: task x was not found")
+
+
+def test_a_page_that_cannot_be_rendered_says_so() -> None:
+    (store := MemoryStore()).put(REPLAY_KEY, [1])
+    with serving(store) as url:
+        assert "Cannot show this page" in ask(urlsplit(url).netloc, "/events/messages")[1]
+
+
+def test_the_approval_of_a_claim_names_no_attempt() -> None:
+    Approvals(store := MemoryStore()).ask("a", ClaimTask("rent"), task_id="rent")
+    assert "a needs approval for rent" in text_of(Pages(store).render("approvals", {}))
+
+
+def test_an_interrupted_first_start_leaves_no_empty_key(tmp_path: Path) -> None:
+    with patch("secrets.token_urlsafe", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+        _key(tmp_path / "key")
+    assert _key(tmp_path / "key") == _key(tmp_path / "key")
+    assert [file.stat().st_mode & 0o777 for file in tmp_path.iterdir()] == [0o600]

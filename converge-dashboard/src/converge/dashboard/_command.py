@@ -12,6 +12,7 @@ import sys
 import threading
 from contextlib import suppress
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 
 import click
 
@@ -102,12 +103,11 @@ def _key(file: Path) -> str:
     """The key from the environment, or else from `file`, which is kept so that open tabs survive a restart."""
     key, source = os.environ.get(_KEY_VARIABLE), _KEY_VARIABLE
     if key is None:
-        file.parent.mkdir(parents=True, exist_ok=True)
-        with (
-            suppress(FileExistsError),
-            os.fdopen(os.open(file, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "w") as new,
-        ):
-            new.write(secrets.token_urlsafe(24))
+        if not file.exists():
+            file.parent.mkdir(parents=True, exist_ok=True)
+            with suppress(FileExistsError), NamedTemporaryFile(dir=file.parent, buffering=0) as new:
+                new.write(secrets.token_urlsafe(24).encode())
+                os.link(new.name, file)  # complete or absent, also when two dashboards start at once
         key, source = file.read_text().strip(), str(file)
     if not re.fullmatch(r"[A-Za-z0-9_-]{16,}", key):
         raise click.UsageError(f"{source} must hold at least 16 letters, digits, - or _. Remove it to get a new key.")

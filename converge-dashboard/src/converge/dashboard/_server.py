@@ -8,12 +8,13 @@ import logging
 import secrets
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec
 import uvicorn
 from starlette.applications import Starlette
 from starlette.datastructures import Headers, MutableHeaders
+from starlette.requests import ClientDisconnect
 from starlette.responses import FileResponse, PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
 
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 __all__ = ["Dashboard"]
 
 _POLL_SEC = 0.3
+_MAX_BODY_BYTES = 2 * 1024 * 1024  # room for 1,000 of the longest ids
 _FILES = {"/": "index.html", **{f"/{name}": name for name in ("dashboard.css", "dashboard.js", "icon.svg")}}
 _HEADERS = {
     "Content-Security-Policy": (
@@ -52,7 +54,7 @@ _log = logging.getLogger(__name__)
 
 class _Action(msgspec.Struct, forbid_unknown_fields=True):
     name: Literal["approve", "deny", "retry", "release", "cancel"]
-    ids: list[str]
+    ids: Annotated[list[str], msgspec.Meta(max_length=1_000)]
     attempt: int | None = None  # the one that the person saw
     reason: str | None = None
 
@@ -128,15 +130,24 @@ class Dashboard:
                 event = {"html": await asyncio.to_thread(self._pages.render, page, query)}
             except (StoreError, OSError) as error:
                 event = {"error": f"Cannot read the store, so this page may be out of date: {error}"}
+            except Exception as error:  # noqa: BLE001  # or the browser would reconnect forever without a reason
+                event = {"error": f"Cannot show this page ({type(error).__name__}). See the log of the dashboard."}
+                if event != sent:
+                    _log.exception("could not render the page %r", page)
             if event != sent:
                 sent = event
                 yield f"data: {json.dumps(event)}\n\n"
             await asyncio.sleep(_POLL_SEC)
 
     async def _act(self, request: Request) -> Response:
+        body = bytearray()
         try:
-            action = msgspec.json.decode(await request.body(), type=_Action)
-        except msgspec.DecodeError as error:
+            async for chunk in request.stream():
+                body += chunk
+                if len(body) > _MAX_BODY_BYTES:
+                    return PlainTextResponse("The action is too large. Shorten the reason.", 413)
+            action = msgspec.json.decode(body, type=_Action)
+        except (ClientDisconnect, msgspec.DecodeError) as error:
             return PlainTextResponse(f"Invalid action: {error}", 400)
         errors = await asyncio.to_thread(self._execute_all, action)
         done, count = _DONE[action.name], len(action.ids)
@@ -169,4 +180,5 @@ class Dashboard:
                 tasks.revoke_claim(target, by=self._user, attempt=action.attempt)
             case "cancel":
                 if not tasks.cancel_task(target, action.reason, agent_id=self._user):
-                    raise InvalidTransition(f"task {target} has already ended", target)
+                    problem = "was not found" if tasks.get_task(target) is None else "has already ended"
+                    raise InvalidTransition(f"task {target} {problem}", target)
