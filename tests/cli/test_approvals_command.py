@@ -49,7 +49,7 @@ def test_what_waits_is_listed_shown_and_approved(converge: Converge, asked: str)
     done = converge("approvals", "approve", asked[:8], "--by", "carol", "--reason", "fine", *STORE)
     assert (done.code, "approved by carol (fine)" in done.out) == (0, True)
     nothing = converge("approvals", "list", *STORE)
-    assert (nothing.out, nothing.err) == ("", "nothing waits for approval\n")
+    assert (nothing.out, nothing.err) == ("", "nothing is waiting for approval\n")
     (record,) = json.loads(converge("approvals", "list", "--all", "--json", *STORE).out)
     assert (record["state"], record["decided_by"], record["decision"]["type"]) == ("approved", "carol", "InvokeTool")
 

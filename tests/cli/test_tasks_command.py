@@ -173,7 +173,7 @@ def test_an_agent_of_a_run_does_what_a_shell_submits(tmp_path: Path, monkeypatch
 def test_a_wait_that_is_over_leaves_the_task_and_says_how_to_cancel_it(converge: Converge, tasks: TaskManager) -> None:
     done = converge("submit", "add", "--id", "t", "--wait", "0.01")
     assert (done.code, done.out) == (124, "")
-    assert done.err == "Error: no result within 0.01 s; the task stays; to cancel it: converge cancel t\n"
+    assert done.err == "Error: timed out after 0.01 s; the task is still open; to cancel it: converge cancel t\n"
     assert tasks.open_among(["t"])
 
 
@@ -191,14 +191,14 @@ def test_ctrl_c_leaves_the_task_and_says_how_to_cancel_it(tmp_path: Path, tasks:
         process.kill()
     assert (process.returncode, errors) == (
         130,
-        "Error: interrupted; the task stays; to cancel it: converge cancel t\n",
+        "Error: interrupted; the task is still open; to cancel it: converge cancel t\n",
     )
 
 
 def test_who_submits_what_no_agent_offers_is_warned(converge: Converge, tasks: TaskManager) -> None:
     done = converge("submit", "ad")
     assert done.code == 0
-    assert done.err == ("Warning: no agent that runs now offers 'ad'; the task waits for one. Did you mean 'add'?\n")
+    assert done.err == ("Warning: no running agent offers 'ad'; the task waits for one. Did you mean 'add'?\n")
 
 
 def test_who_waits_for_a_result_gives_workers_time_to_start_before_the_warning(
@@ -293,7 +293,7 @@ def test_ids_are_shortened_where_only_one_task_has_them(converge: Converge, task
     assert "there is no task x" in converge("cancel", "x").err
     assert converge("cancel", "abc", "abd", "--reason", "not needed").code == 0
     late = converge("cancel", "abc")
-    assert (late.code, late.err) == (1, "Error: task abc is cancelled already\n")
+    assert (late.code, late.err) == (1, "Error: task abc has already ended (cancelled)\n")
     assert converge("retry", "abc").out == "abc~2\n"
     assert converge("retry", "abc").out == "abc~2\n", "also while the copy begins with the same letters"
     assert "only a failed or cancelled one can be retried" in converge("retry", "abde").err

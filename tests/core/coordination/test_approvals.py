@@ -242,4 +242,4 @@ def test_two_approvals_take_two_people_and_one_denial_is_final(approvals: Approv
     assert approvals.approve(approved, by="dave").standing is ApprovalState.APPROVED
     assert approvals.deny(denied, by="carol").standing is ApprovalState.DENIED
     clock.advance(10)
-    assert approvals.expire(late).error == "only 1 of 2 people allowed it within 10 s"
+    assert approvals.expire(late).error == "only 1 of 2 people approved it within 10 s"

@@ -117,8 +117,8 @@ async def test_a_task_whose_end_is_denied_does_not_stay_with_its_agent(store: St
     for record in Approvals(store).waiting():
         Approvals(store).deny(record.id, by="carol")
     for task_id, reason in {
-        "reported": "its result was not stored: carol has denied it",
-        "released": "it was not put back: carol has denied it",
+        "reported": "its result was not stored: carol denied it",
+        "released": "it was not put back: carol denied it",
     }.items():
         assert (await tasks.wait_async(task_id, PATIENCE_SEC)).error == reason
 
@@ -128,7 +128,7 @@ async def test_what_is_denied_is_refused_with_the_reason(store: Store, world: Wo
     await world.started(agent, **options(store, bank))
     Approvals(store).deny(await asked(agent, store), by="carol", reason="not today")
     outcome = await last_outcome(agent)
-    assert (outcome.status, outcome.error, bank.wired) == ("refused", "carol has denied it: not today", [])
+    assert (outcome.status, outcome.error, bank.wired) == ("refused", "carol denied it: not today", [])
     await asyncio.sleep(0.6)  # two more looks of the watch
     assert agent.calls == 2, "told once"
 
@@ -137,7 +137,7 @@ async def test_what_nobody_answers_in_time_is_refused(store: Store, world: World
     agent = Scripted([WIRE])
     await world.started(agent, **options(store, bank, timeout_sec=0.1))
     outcome = await last_outcome(agent)
-    assert (outcome.status, outcome.error, bank.wired) == ("refused", "nobody allowed it within 0 s", [])
+    assert (outcome.status, outcome.error, bank.wired) == ("refused", "nobody approved it within 0 s", [])
 
 
 async def test_an_answer_given_while_the_agent_was_away_counts_after_its_start(
@@ -167,7 +167,7 @@ async def test_what_was_begun_when_the_process_ended_is_not_begun_again(store: S
     await world.started(again, **options(store, bank, "InvokeTool"))
     outcome = await last_outcome(again, calls=1)
     assert (outcome.decision, outcome.status, bank.wired) == (hang, "failed", [0])
-    assert "nobody knows how far it came" in str(outcome.error)
+    assert "nobody knows how far it got" in str(outcome.error)
 
 
 async def test_the_other_rules_hold_when_it_is_carried_out(store: Store, world: World, bank: Bank) -> None:

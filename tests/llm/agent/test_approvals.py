@@ -59,7 +59,7 @@ async def test_a_tool_that_needs_a_person_is_called_when_one_has_said_yes(allowe
         answer(waiting.id, by="carol", reason="as agreed")
         await until(lambda: len(provider.asked) == 2)
         told = provider.asked[1].messages[-1].content
-        assert ("sent" in told, "carol has denied it: as agreed" in told) == (allowed, not allowed)
+        assert ("sent" in told, "carol denied it: as agreed" in told) == (allowed, not allowed)
         assert wired == ([10] if allowed else [])
     await mail.stop()
     provider.assert_consumed()

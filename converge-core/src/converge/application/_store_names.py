@@ -67,7 +67,7 @@ class NamedStore:
         Also raises `ConfigError`, `PluginError`, an OSError, or, for any other error of the plugin, a `StoreError`.
         """
         if not create and (path := self.path) is not None and not path.exists():
-            raise FileNotFoundError(f"there is no store at {path}")
+            raise FileNotFoundError(f"there is no store at {path}; check the path, or create it with `converge run`")
         try:
             return self._open()
         except (ConvergeError, OSError):

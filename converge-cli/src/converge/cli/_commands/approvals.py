@@ -53,7 +53,7 @@ def _list(store: str | None, everything: bool, as_json: bool) -> None:
     for record in records:
         click.echo(_line(record, names))
     if not records:
-        click.echo("no approvals" if everything else "nothing waits for approval", err=True)
+        click.echo("no approvals" if everything else "nothing is waiting for approval", err=True)
 
 
 @approvals.command("show")

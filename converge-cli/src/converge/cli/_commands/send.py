@@ -42,7 +42,7 @@ def send(agent: str, payload: tuple[str, ...], wait: float | None, store: str | 
     [transport] of the config file, or else through the store.
 
     With --wait, the payload of the answer is printed instead. The exit code is 1 when that is only an "error", and 124
-    when SECONDS are over.
+    on a timeout.
     """
     given, named, identity = json_object(payload, f"send {agent}"), chosen_store(store), Identity.generate()
     with open_store(named) as opened:

@@ -89,7 +89,7 @@ def _task_row(view: StoreView, record: TaskRecord) -> Sequence[str]:
 
 
 def _schedules(view: StoreView) -> str:
-    """What is due next, and when, of the functions that are called again and again."""
+    """When each scheduled function runs next."""
     due: list[tuple[float, str]] = []
     for key, (value, _) in view.store.get_many(view.store.list("schedule:")).items():
         match value:
@@ -103,7 +103,7 @@ def _schedules(view: StoreView) -> str:
 @json_option
 @store_option
 def task(task_id: str, as_json: bool, store: str | None) -> None:
-    """Show all about one task: its inputs, its result and its history.
+    """Show one task with its inputs, its result and its history.
 
     An ID may be shortened, here and in the other commands, as long as only one task begins with it.
     """
@@ -241,7 +241,7 @@ def _pool_row(pool: dict[str, Any]) -> Sequence[str]:
 
 
 @click.command()
-@click.option("--once", is_flag=True, help="Print it once, as is done without a terminal.")
+@click.option("--once", is_flag=True, help="Print once and exit; the default without a terminal.")
 @json_option
 @store_option
 def top(once: bool, as_json: bool, store: str | None) -> None:

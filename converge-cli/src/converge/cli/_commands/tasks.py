@@ -52,7 +52,7 @@ _task_ids = click.argument("task_ids", metavar="ID...", nargs=-1, required=True,
 @wait_option
 @click.option("--pool", help="Only for agents in this pool.")
 @click.option("--priority", type=int, default=0, help="Tasks with a higher one are taken first.  [default: 0]")
-@click.option("--retries", type=int, help="How often it is tried again when it fails.  [default: the function's own]")
+@click.option("--retries", type=int, help="How many times to retry it.  [default: the function's own]")
 @click.option(
     "--timeout", type=float, metavar="SECONDS", help="How long one attempt may take.  [default: the function's own]"
 )
@@ -75,8 +75,8 @@ def submit(
 
     INPUTS is a JSON object, such as '{"a": 1, "b": 2}', or @FILE, or - for standard input.
 
-    With --wait, the result is printed as JSON instead. The exit code is 1 when the task fails, and 124 when SECONDS are
-    over; the task stays then, and also after Ctrl-C.
+    With --wait, the result is printed as JSON instead. The exit code is 1 when the task fails, and 124 on a timeout.
+    Neither a timeout nor Ctrl-C cancels the task.
     """
     for what, value in (("NAME", name), ("--pool", pool)):
         if value == "":
@@ -139,13 +139,14 @@ def retry(task_ids: tuple[str, ...], wait: float | None, store: str | None) -> N
 def cancel(task_ids: tuple[str, ...], reason: str | None, store: str | None) -> None:
     """Cancel tasks. Their agents are told to stop, and tasks that depend on them fail.
 
-    The exit code is 1 when one of them has ended already.
+    The exit code is 1 when one of them has already ended.
     """
 
     def act(manager: TaskManager, task_id: str) -> None:
         if not manager.cancel_task(task_id, reason, agent_id=current_user()):
             ended = manager.get_task(task_id)
-            raise InvalidTransition(f"task {task_id} is {ended.state.value if ended else 'gone'} already", task_id)
+            state = ended.state.value if ended else "deleted"
+            raise InvalidTransition(f"task {task_id} has already ended ({state})", task_id)
         click.echo(f"Cancelled {printable(shorten_ids(task_id))}.")
 
     _for_each(task_ids, store, act)
@@ -177,7 +178,7 @@ def _age(context: click.Context, parameter: click.Parameter, text: str | None) -
 
 @click.command()
 @click.argument("task_ids", metavar="[ID]...", nargs=-1, shell_complete=complete_id)
-@click.option("--older-than", metavar="AGE", callback=_age, help="All that ended longer ago, such as 30d or 12h.")
+@click.option("--older-than", metavar="AGE", callback=_age, help="Delete all that ended more than AGE ago, such as 30d or 12h.")
 @store_option
 def forget(task_ids: tuple[str, ...], older_than: float | None, store: str | None) -> None:
     """Delete tasks that have ended, with their results. This cannot be undone; open tasks always stay."""
@@ -229,7 +230,7 @@ def _wait_for_agents(store: Store, capability: str, seconds: float) -> None:
             break
         time.sleep(_LOOK_INTERVAL_SEC)
     hint = did_you_mean(capability, offered)
-    click.echo(f"Warning: no agent that runs now offers {capability!r}; the task waits for one.{hint}", err=True)
+    click.echo(f"Warning: no running agent offers {capability!r}; the task waits for one.{hint}", err=True)
 
 
 def _report(manager: TaskManager, task_id: str, wait: float | None) -> None:
@@ -240,7 +241,7 @@ def _report(manager: TaskManager, task_id: str, wait: float | None) -> None:
     try:
         task = manager.wait(task_id, None if wait == float("inf") else wait)
     except TimeoutError:
-        fail(f"no result within {wait:g} s; {_stays(task_id)}", EXIT_TIMED_OUT)
+        fail(f"timed out after {wait:g} s; {_stays(task_id)}", EXIT_TIMED_OUT)
     except KeyboardInterrupt:
         fail(f"interrupted; {_stays(task_id)}", EXIT_INTERRUPTED)
     if task.state is TaskState.FAILED:
@@ -251,4 +252,4 @@ def _report(manager: TaskManager, task_id: str, wait: float | None) -> None:
 
 
 def _stays(task_id: str) -> str:
-    return f"the task stays; to cancel it: converge cancel {shorten_ids(task_id)}"
+    return f"the task is still open; to cancel it: converge cancel {shorten_ids(task_id)}"

@@ -167,9 +167,9 @@ class ApprovalRecord:
         if self.standing is ApprovalState.APPROVED:
             what = "it was approved, but not executed"
         elif self.approved_by:
-            what = f"only {len(self.approved_by)} of {self.needs} people allowed it"
+            what = f"only {len(self.approved_by)} of {self.needs} people approved it"
         else:
-            what = "nobody allowed it"
+            what = "nobody approved it"
         return self.withdrawn(f"{what} within {self.deadline - self.asked_at:.0f} s", now)
 
     def withdrawn(self, why: str, now: float) -> ApprovalRecord:

@@ -1,4 +1,4 @@
-"""Decisions of an agent that a person has to allow: they wait in the store, and are carried out when one has."""
+"""Decisions that need approval: they wait in the store, and are executed once they are approved."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ _log = logging.getLogger(__name__)
 
 
 class ApprovalGate:
-    """Holds back those decisions of one agent that `policy` asks a person about, and brings them back when answered.
+    """Holds the decisions of one agent for which `policy` requires approval, until they are answered.
 
-    `kinds` are the classes of decisions of the application's own that may wait, besides those of Converge. With
+    `kinds` are the custom decision classes that may wait, besides the built-in ones. With
     `tasks`, a decision belongs to the attempt in which it was made, and expires when that attempt is lost.
     """
 
@@ -45,8 +45,8 @@ class ApprovalGate:
         self._kinds = {**DECISIONS, **(kinds or {})}
         self._tasks = tasks
         self._attempts: set[tuple[str | None, int]] = set()  # the claims for which decisions wait
-        self._allowed: list[Decision] = []  # being carried out now, a person having allowed it
-        self._noticed = True  # after a start, whatever happened before it
+        self._allowed: list[Decision] = []  # approved, and being executed now
+        self._noticed = True  # answers may have arrived before the start
 
     @property
     def blocking(self) -> bool:
@@ -59,11 +59,11 @@ class ApprovalGate:
         self.policy.check_tools(tools)
 
     def allowed(self, decision: object) -> bool:
-        """Whether this very decision is being carried out because a person has allowed it."""
+        """Whether this decision object was approved and is being executed."""
         return any(decision is allowed for allowed in self._allowed)
 
     def needs(self, name: str, decision: Decision) -> bool:
-        """Whether a person has to allow `decision`, carried out as a `name`; yes when the policy fails to say."""
+        """Whether `decision`, handled as a `name`, needs approval; True if the policy raises."""
         if self.allowed(decision):
             return False
         try:
@@ -75,7 +75,7 @@ class ApprovalGate:
     def hold(self, name: str, decision: Decision) -> Outcome:
         """Let `decision` wait for a person from now on, or refuse it when it cannot wait."""
         if isinstance(decision, SendMessage) and decision.message.signature:
-            error = "a signed message would be too old when somebody has allowed it; send it unsigned"
+            error = "a signed message would expire while it waits for approval; send it unsigned"
             return Outcome(decision, "refused", error=error)
         try:
             task_id, attempt = self._attempt_of(name, decision)
@@ -127,9 +127,9 @@ class ApprovalGate:
     async def settle(
         self, execute: Callable[[Sequence[Decision]], Awaitable[Sequence[Outcome]]], on_store: Callable[..., Any]
     ) -> dict[str, Outcome]:
-        """Deal with what was answered, or not in time; the outcomes that the agent does not know of yet, by approval.
+        """Handle answered and expired requests, and return the new outcomes by approval id.
 
-        A decision that was allowed is carried out by `execute` now; `on_store` makes the calls that may block.
+        Approved decisions are passed to `execute`; `on_store` makes the calls that may block.
         """
         outcomes: dict[str, Outcome] = {}
         if self._attempts and self._tasks is not None:
@@ -159,15 +159,15 @@ class ApprovalGate:
             return None
         decision = self._decision(record)
         if record.standing is ApprovalState.APPROVED:
-            return await self._carried_out(record, decision, execute, on_store)
-        if record.standing is ApprovalState.STARTED:  # not by this call, so what did it was cut off
-            error = "it was approved and begun, and its process ended; nobody knows how far it came"
+            return await self._execute_approved(record, decision, execute, on_store)
+        if record.standing is ApprovalState.STARTED:  # by an earlier call, which was interrupted
+            error = "it was approved and started, but its process ended; nobody knows how far it got"
             await on_store(self.approvals.finish, record.id, self.agent_id, "failed", error)
             return None if decision is None else Outcome(decision, "failed", error=error)
         await on_store(self.approvals.tell, record.id, self.agent_id)
         return None if decision is None else Outcome(decision, "refused", error=_why(record))
 
-    async def _carried_out(
+    async def _execute_approved(
         self,
         record: ApprovalRecord,
         decision: Decision | None,
@@ -195,9 +195,9 @@ class ApprovalGate:
         try:
             decision = decision_from_plain(record.decision, self._kinds)
         except ValueError as error:
-            _log.error("approval %s of %s cannot be carried out: %s", record.id, self.agent_id, describe(error))
+            _log.error("approval %s of %s cannot be executed: %s", record.id, self.agent_id, describe(error))
             return None
-        if isinstance(decision, SendMessage):  # a receiver refuses one that is as old as the wait was long
+        if isinstance(decision, SendMessage):  # receivers reject old timestamps
             return SendMessage(decision.message.evolve(timestamp=int(time.time() * 1000)))
         return decision
 
@@ -220,4 +220,4 @@ def gate_of(
 def _why(record: ApprovalRecord) -> str:
     if record.standing is ApprovalState.EXPIRED:
         return record.error or "it has expired"
-    return f"{record.decided_by} has denied it" + (f": {record.reason}" if record.reason else "")
+    return f"{record.decided_by} denied it" + (f": {record.reason}" if record.reason else "")
