@@ -76,7 +76,7 @@ def printable(text: str, *, lines: bool = False) -> str:
 
 
 class _PrintableFormatter(logging.Formatter):
-    def formatMessage(self, record: logging.LogRecord) -> str:
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802  # the name in logging
         return printable(record.message)
 
 

@@ -224,8 +224,8 @@ class HttpServer:
                 request = await _request(connection, reader)
             if request is None:
                 raise ConnectionResetError("connection closed before a request arrived")
-            response = await self._dispatch(request, reader, partial(_body, connection, reader, writer))
-            return response, request.method == b"HEAD"
+            read_body = partial(_body, connection, reader, writer)
+            return await self._dispatch(request, reader, read_body), request.method == b"HEAD"
         except TimeoutError:
             return _error(408), False
         except h11.RemoteProtocolError as error:

@@ -178,7 +178,7 @@ def _age(context: click.Context, parameter: click.Parameter, text: str | None) -
 
 @click.command()
 @click.argument("task_ids", metavar="[ID]...", nargs=-1, shell_complete=complete_id)
-@click.option("--older-than", metavar="AGE", callback=_age, help="Delete all that ended more than AGE ago, such as 30d or 12h.")
+@click.option("--older-than", metavar="AGE", callback=_age, help="All that ended over AGE ago, such as 30d or 12h.")
 @store_option
 def forget(task_ids: tuple[str, ...], older_than: float | None, store: str | None) -> None:
     """Delete tasks that have ended, with their results. This cannot be undone; open tasks always stay."""
