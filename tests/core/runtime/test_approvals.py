@@ -362,3 +362,16 @@ def test_none_is_shown_in_a_custom_decision() -> None:
 
     (approvals := Approvals()).ask("a", Grant(limit=None))
     assert approvals.waiting()[0].text == "Grant(limit=None)"
+
+
+async def test_an_agent_is_not_idle_while_an_approved_tool_runs(
+    world: World, bank: Bank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("converge.runtime.loop._WORKING_SEC", 0.0)
+    TaskManager(store := MemoryStore()).submit(Task("rent"))
+    agent = Scripted([ClaimTask("rent"), InvokeTool("hang", {})])
+    runtime = await world.started(agent, **options(store, bank, "InvokeTool"))
+    await until(lambda: runtime.status().idle_since is not None)
+    Approvals(store).approve(Approvals(store).waiting()[0].id, by="carol")
+    await until(lambda: bool(bank.wired))
+    assert runtime.status().idle_since is None

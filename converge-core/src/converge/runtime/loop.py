@@ -267,7 +267,8 @@ class AgentRuntime:
         """What the agent is and does now. For the event loop."""
         task = min(self._held, key=lambda task: task.claimed_at or 0.0) if self._held else None
         idle_sec = 0.0
-        if task is not None and self.agent.state is not AgentState.BUSY:
+        is_busy = self.agent.state is AgentState.BUSY or (self._gate is not None and self._gate.is_executing)
+        if task is not None and not is_busy:
             idle_sec = loop_time() - max(self._worked_at.get(task.id, 0.0), self._active_at)
         return AgentStatus(
             id=self.agent.id,
@@ -886,6 +887,8 @@ class AgentRuntime:
             self._count("converge_approval_failures_total")
             _log.exception("%s: dealing with approvals failed", self.agent.name)
             return False
+        if outcomes:  # the wait for a person does not count as idle time
+            self._active_at = max(self._active_at, loop_time())
         await self._end_unreported(outcomes.values())
         others = [one for one in self.agent.outcomes if one.status != "waiting" or one.value not in outcomes]
         self.agent.outcomes = (*others, *outcomes.values())

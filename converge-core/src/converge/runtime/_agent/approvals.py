@@ -53,6 +53,11 @@ class ApprovalGate:
         """Whether `hold` may wait for a disk or a network."""
         return self.approvals.blocking
 
+    @property
+    def is_executing(self) -> bool:
+        """Whether an approved decision is being executed."""
+        return bool(self._allowed)
+
     def check_rules(self, tools: Collection[str]) -> None:
         """Raise `PolicyOptionError` for a rule that names no decision of the agent and none of its `tools`."""
         self.policy.check_decisions(self._kinds)
