@@ -17,7 +17,6 @@ from tests.docs.reader import PAGES, ROOT, Block, Reader, blocks_of, free_port
 
 OWN_TESTS = {
     "docs/first-hour.md": "tests/docs/test_first_hour_page.py",
-    "docs/write-a-plugin.md": "tests/packaging/test_new_plugins.py",
     "docs/write-a-store.md": "tests/core/testing/test_write_a_store_page.py",
     "docs/write-a-transport.md": "tests/core/testing/test_write_a_transport_page.py",
 }
@@ -25,6 +24,7 @@ OWN_TESTS = {
 NOT_RUN = {
     "converge mcp serve": "an MCP client starts it; see tests/mcp",
     "npm install": "it needs the npm registry",
+    "pip install -e": "it changes the environment; tests/packaging/test_new_plugins.py uses one of its own",
     "converge submit code": "it needs a coding agent with an account",
     "converge fence": "sample output of a claim that was lost",
     "--token-env TEAM_TOKEN": "it needs two machines and a certificate",
