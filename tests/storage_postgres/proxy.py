@@ -70,7 +70,7 @@ class Proxy:
             for due, data in iter(line.get, (0.0, b"")):
                 time.sleep(max(0.0, due - time.monotonic()))
                 target.sendall(data)
-        _shut(target)
+        _shut(target, socket.SHUT_WR)  # its answer may still come
 
 
 def _start(work: Callable[..., None], *args: object) -> threading.Thread:
@@ -79,6 +79,6 @@ def _start(work: Callable[..., None], *args: object) -> threading.Thread:
     return thread
 
 
-def _shut(connection: socket.socket) -> None:
+def _shut(connection: socket.socket, how: int = socket.SHUT_RDWR) -> None:
     with suppress(OSError):
-        connection.shutdown(socket.SHUT_RDWR)
+        connection.shutdown(how)

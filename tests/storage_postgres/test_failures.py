@@ -23,6 +23,7 @@ from tests.storage_postgres.proxy import Proxy
 
 def warmed(url: str, timeout_sec: float = 15.0) -> PostgresStore:
     """A store whose next put is one request: its statement is prepared."""
+    PostgresStore(url).close()  # creating the tables may take longer than `timeout_sec`
     store = PostgresStore(url, timeout_sec=timeout_sec)
     store.put("warm", 0)
     return store

@@ -7,6 +7,7 @@ import subprocess
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 
+import psycopg
 import pytest
 from local_postgres import LocalPostgres
 
@@ -64,6 +65,9 @@ def test_a_user_who_owns_a_schema_connects_with_a_password_and_tls(monkeypatch: 
     if not shutil.which("openssl"):
         pytest.skip("needs openssl to make a certificate")
     with LocalPostgres() as server:
+        with psycopg.connect(server.url) as connection:
+            if connection.execute("SHOW ssl_library").fetchone() == ("",):
+                pytest.skip("this PostgreSQL was built without TLS")
         data = server.folder / "data"
         execute(server, "CREATE USER anna PASSWORD 'hunter2'; CREATE SCHEMA converge AUTHORIZATION anna")
         url = f"postgresql://anna@localhost:{server.port}/postgres?sslmode=verify-full&sslrootcert={data}/server.crt"
