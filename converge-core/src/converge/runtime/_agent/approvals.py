@@ -30,9 +30,9 @@ _log = logging.getLogger(__name__)
 class ApprovalGate:
     """Holds the decisions of one agent for which `policy` requires approval, until they are answered.
 
-    `kinds` are the custom decision classes that may wait, besides the built-in ones. With
-    `tasks`, a decision belongs to the attempt in which it was made, and expires when that attempt is lost. `always`
-    are rules that hold besides those of `policy`.
+    `kinds` are the custom decision classes that may wait, besides the built-in ones. With `tasks`, a decision belongs
+    to the attempt in which it was made, and expires when that attempt is lost. `always` are rules that hold besides
+    those of `policy`.
     """
 
     def __init__(
