@@ -186,8 +186,9 @@ def test_the_transports_and_commands_that_are_found_are_those_of_the_installed_d
     brought = WEBSOCKET in environment.modes
     commands = [
         *["dashboard"] * (DASHBOARD in environment.modes),
+        *["fence"] * (MCP in environment.modes),
         *["hub"] * brought,
-        *["mcp"] * (MCP in environment.modes),
+        *["mcp", "work"] * (MCP in environment.modes),
     ]
     assert environment.evaluate(code) == [["local", "store", *["websocket"] * brought], commands]
 
