@@ -12,6 +12,7 @@ import sysconfig
 import threading
 import time
 from contextlib import suppress
+from functools import cache
 from traceback import FrameSummary, TracebackException, extract_tb
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
@@ -36,6 +37,7 @@ __all__ = [
     "describe_import",
     "traceback_of",
     "undo_cancel",
+    "wait_cancelled",
 ]
 
 GRACE_SEC = 0.25
@@ -176,6 +178,11 @@ async def cancel_all(tasks: Collection[asyncio.Task[Any]], seconds: float) -> No
     """Cancel `tasks` and wait up to `seconds` for their end; one that ignores it is abandoned and logged."""
     for task in tasks:
         task.cancel()
+    await wait_cancelled(tasks, seconds)
+
+
+async def wait_cancelled(tasks: Collection[asyncio.Task[Any]], seconds: float) -> None:
+    """As `cancel_all`, for tasks that were just cancelled: a second cancellation would interrupt their cleanup."""
     ended, left = await asyncio.wait(tasks, timeout=seconds)
     for task in left:
         _log.error("%r ignores cancellation and is abandoned", task.get_coro())
@@ -230,8 +237,12 @@ def _leave_libraries_out(trace: TracebackException) -> None:
 
 
 def _is_own(frame: FrameSummary) -> bool:
-    libraries = (*converge.__path__, *map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), "<frozen")
-    return not frame.filename.startswith(libraries)
+    return not frame.filename.startswith(_libraries())
+
+
+@cache
+def _libraries() -> tuple[str, ...]:
+    return (*converge.__path__, *map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), "<frozen")
 
 
 def backoff(failures: int, most: float) -> float:

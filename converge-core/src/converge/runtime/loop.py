@@ -28,6 +28,7 @@ from converge.core._user_code import (
     describe,
     traceback_of,
     undo_cancel,
+    wait_cancelled,
 )
 from converge.core.agent import Agent, AgentState, Outcome
 from converge.core.decisions import (
@@ -476,9 +477,9 @@ class AgentRuntime:
 
     async def _end_jobs(self) -> None:
         """End the loop, after a moment for what is being executed, and what runs beside it."""
-        if self._working is not None:
-            self._working.call.cancel()  # if it has just returned, its decisions are executed
-        if self._is_executing or self._working is not None:
+        if self._working is not None and self._working.call.cancel():  # at once, or it could return in between
+            self._working = None
+        if self._is_executing or self._working is not None:  # a `decide` has just returned
             await asyncio.wait(self._jobs[:1], timeout=_FINISH_SEC)
         await cancel_all(self._jobs, _LOOP_END_SEC)
         self._jobs = []
@@ -709,14 +710,14 @@ class AgentRuntime:
         if not claims or not (claims := claims & self._claims()):
             return await answer
         call, lost = asyncio.ensure_future(answer), _future()
-        self._working = _Work(call, claims, lost)
+        work = self._working = _Work(call, claims, lost)
         try:
             await asyncio.wait({call, lost}, return_when=asyncio.FIRST_COMPLETED)
             is_lost = not call.done()
         finally:
-            self._working = None
-            if not call.done():
-                await cancel_all([call], GRACE_SEC)
+            is_cancelled, self._working = self._working is not work, None
+            if is_cancelled or call.cancel():
+                await wait_cancelled([call], GRACE_SEC)
         if is_lost:
             raise _WorkLost(dict(claims - self._claims()))
         return await call
