@@ -33,12 +33,13 @@ def remote_entry(client: str, url: str, token_env: str | None) -> dict[str, Any]
     if client == "codex":
         return {"url": url, **_WAIT_FOR_US["codex"], **({"bearer_token_env_var": token_env} if token_env else {})}
     entry = {
-        "claude": {"type": "http", "url": url, **_WAIT_FOR_US["claude"]},
+        "claude": {"type": "http", "url": url},
         "gemini": {"httpUrl": url},
         "opencode": {"type": "remote", "url": url},
     }[client]
     token = f"{{env:{token_env}}}" if client == "opencode" else f"${{{token_env}}}"
-    return {**entry, **({"headers": {"Authorization": f"Bearer {token}"}} if token_env else {})}
+    headers = {"headers": {"Authorization": f"Bearer {token}"}} if token_env else {}
+    return {**entry, **headers, **_WAIT_FOR_US.get(client, {})}
 
 
 def settings_with(client: str, entry: dict[str, Any], existing: str = "") -> str:
