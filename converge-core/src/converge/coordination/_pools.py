@@ -255,7 +255,7 @@ class PoolPolicies:
     def _trust_table(self, pool_id: str, model: TrustModel | None) -> dict[str, object] | None:
         table = self._table(model)
         if table is not None and "use" in table and self._store is not None and _keeps_scores(model):
-            table.setdefault("name", pool_id)
+            table["name"] = table.get("name") or pool_id
         return table
 
     def _built(self, name: str, value: object) -> Any:  # noqa: ANN401  # of the class that _KINDS names, checked

@@ -84,7 +84,7 @@ class TrustModel:
     message.
     """
 
-    converge_options: ClassVar[type[TrustOptions]] = TrustOptions
+    converge_options: ClassVar[type] = TrustOptions
 
     def __init__(
         self,
