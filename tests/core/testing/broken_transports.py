@@ -46,6 +46,30 @@ class TellsEverybody(LocalTransport):
             deliver(self._registry, agent, message)
 
 
+class ExpandsWildcards(TellsEverybody):
+    """The recipient is read as a pattern."""
+
+    async def send(self, message: Message) -> None:
+        await (super().send(message) if message.recipient == "*" else LocalTransport.send(self, message))
+
+
+class AbortsTheBatch(LocalTransport):
+    """The first error ends `send_many`."""
+
+    async def send_many(self, messages: Sequence[Message]) -> list[Exception | None]:
+        for message in messages:
+            await self.send(message)
+        return [None] * len(messages)
+
+
+class OvercountsWaiting(LocalTransport):
+    """The runtime would wait for a message that is not there."""
+
+    @property
+    def waiting(self) -> int:
+        return super().waiting + 1
+
+
 class ComparesNamesOfTopics(LocalTransport):
     """Attributes and version of a topic do not count."""
 

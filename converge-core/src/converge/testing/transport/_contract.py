@@ -17,6 +17,7 @@ from attrs import frozen
 from converge.core import _wire as wire
 from converge.core.identity import Identity
 from converge.core.message import DEFAULT_FRAME_BYTES, Message, sign_batch
+from converge.core.plain import MAX_TEXT_BYTES
 from converge.core.topic import Topic
 from converge.network.errors import TransportClosed, Undeliverable
 from converge.network.identity_registry import IdentityRegistry
@@ -441,6 +442,31 @@ class TransportContract(TransportFixtures):
         assert await bob.numbers(1) == [1]
 
     @with_agents
+    async def test_a_recipient_is_never_read_as_a_path_or_a_pattern(self, agents: Agents) -> None:
+        alice, bob = await agents.start(2)
+        for recipient in ("*", "#", f"./{bob.id}", f"{bob.id}\0", "a b\r\n", "名前", "x" * MAX_TEXT_BYTES):
+            with pytest.raises(Undeliverable):
+                await alice.post(Message(recipient=recipient, payload={"n": 1}).sign(alice.identity))
+        assert await _heard(alice, bob) == [[]]
+
+    @with_agents
+    async def test_send_many_returns_each_error_and_sends_the_rest_in_order(self, agents: Agents) -> None:
+        alice, bob = await agents.start(2)
+        messages = [alice.message(1, bob), alice.message(2, agents.make()), alice.message(3, bob)]
+        first, second, third = await alice.within(alice.transport.send_many(messages))
+        assert (first, third) == (None, None)
+        assert isinstance(second, Undeliverable)
+        assert await bob.numbers(2) == [1, 3]
+
+    @with_agents
+    async def test_waiting_never_counts_more_than_can_be_received(self, agents: Agents) -> None:
+        alice, bob = await agents.start(2)
+        await alice.send(1, bob)
+        assert bob.transport.waiting <= 1
+        await bob.take()
+        assert bob.transport.waiting == 0
+
+    @with_agents
     async def test_a_topic_message_reaches_its_subscribers_only(self, agents: Agents) -> None:
         alice, bob, carol, dave = await agents.start(4)
         await bob.subscribe(_ENGLISH_NEWS)
@@ -796,7 +822,7 @@ class TransportContract(TransportFixtures):
         for index in range(2, len(frame), 7):
             await agents.medium.inject(bob.id, frame[:index] + bytes([frame[index] ^ 1]) + frame[index + 1 :])
         await agents.medium.inject(bob.id, Message(sender=alice.id, recipient=bob.id, payload={"n": 1}).to_bytes())
-        await alice.send(_END, bob)
+        await agents.medium.inject(bob.id, alice.message(_END, bob).to_bytes())  # alice could overtake the rest
         assert await bob.checked_until(_END) == []
         await agents.medium.inject(bob.id, frame)
         assert await bob.checked() is not None
