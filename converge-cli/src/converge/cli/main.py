@@ -22,7 +22,7 @@ _COMMANDS = {
     "doctor": "Find what is wrong with this installation.",
     "forget": "Delete tasks that have ended.",
     "init": "Create a project to start from.",
-    "plugins": "List and check the plugins that are installed.",
+    "plugins": "List and check the plugins, or create one.",
     "pools": "List the pools and their members.",
     "release": "Take running tasks from their agents.",
     "retry": "Submit failed tasks again.",

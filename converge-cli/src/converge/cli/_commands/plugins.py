@@ -1,7 +1,9 @@
-"""`converge plugins`: list the installed plugins, and check that they can be imported."""
+"""`converge plugins`: list and check the installed plugins, and create new ones."""
 
 from __future__ import annotations
 
+import tempfile
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import click
@@ -12,7 +14,7 @@ from converge.plugins import KINDS, PluginError, default_manager
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from converge.plugins import CheckResult, PluginInfo
+    from converge.plugins import CheckResult, Kind, PluginInfo
 
 __all__ = ["plugins"]
 
@@ -25,7 +27,7 @@ _as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON for 
 
 @click.group()
 def plugins() -> None:
-    """List the installed plugins, or check that they can be imported."""
+    """List and check the installed plugins, or create a new one."""
 
 
 @plugins.command("list")
@@ -65,6 +67,43 @@ def check_plugins(kind: str | None, as_json: bool, timeout: float) -> None:
         _print_table("time", [(each.plugin, f"{each.seconds:.1f} s", each.status, each.detail) for each in results])
     if not all(result.good for result in results):
         raise SystemExit(1)
+
+
+@plugins.command("new", epilog=f"KIND is one of: {', '.join(KINDS)}.")
+@click.argument("kind", type=click.Choice(KINDS), metavar="KIND")
+@click.argument("name")
+@click.pass_context
+def new_plugin(ctx: click.Context, kind: Kind, name: str) -> None:
+    """Create a working plugin, with tests, in a new folder.
+
+    NAME is what users will call it in converge.toml.
+    """
+    from converge.cli._templates import distribution_name, render
+
+    try:
+        files = render(kind, name)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="NAME") from None
+    taken = [plugin.name for plugin in _or_one_line(lambda: default_manager().list(kind))]
+    if kind == "command" and isinstance(root := ctx.find_root().command, click.Group):
+        taken += root.list_commands(ctx)
+    if name in taken:
+        raise click.ClickException(f"the {kind} {name!r} is already installed; choose another name")
+    folder = Path(distribution_name(kind, name))
+    if folder.exists():
+        raise click.ClickException(f"{folder} already exists; move it away, or choose another name")
+    try:
+        with tempfile.TemporaryDirectory(
+            prefix=".converge-", dir="."
+        ) as draft:  # the folder appears whole or not at all
+            for path, text in files.items():
+                file = draft / folder / path
+                file.parent.mkdir(parents=True, exist_ok=True)
+                file.write_text(text, "utf-8")
+            (draft / folder).rename(folder)
+    except OSError as error:
+        raise click.ClickException(f"cannot create {folder}: {error.strerror}; try in another folder") from None
+    click.echo(f'Created {folder}. Install and test it:\n  cd {folder}\n  pip install -e ".[test]"\n  pytest && mypy')
 
 
 def _or_one_line(action: Callable[[], list[_T]]) -> list[_T]:

@@ -1,0 +1,50 @@
+"""The packages that `converge plugins new` writes: `package.toml` has the files, `KIND.toml` what differs by kind."""
+
+from __future__ import annotations
+
+import json
+import re
+import tomllib
+from importlib import metadata, resources
+from string import Template
+from typing import TYPE_CHECKING, Any
+
+from converge.plugins._installed import GROUPS
+
+if TYPE_CHECKING:
+    from converge.plugins import Kind
+
+
+def distribution_name(kind: Kind, name: str) -> str:
+    """The prefix keeps a plugin called `redis` from hiding the library that it imports."""
+    return f"converge-{kind}-{name}".replace("_", "-")
+
+
+def render(kind: Kind, name: str) -> dict[str, str]:
+    """The text of each file, by path. `ValueError` for a name that cannot be used."""
+    if not re.fullmatch(r"[a-z][a-z0-9]*([-_][a-z0-9]+)*", name) or len(name) > 40:
+        raise ValueError(f"{name!r} is not valid; use up to 40 lowercase letters, digits and hyphens, as in my-plugin")
+    template, distribution = _read(kind), distribution_name(kind, name)
+    class_name = "".join(word.capitalize() for word in re.split("[-_]", name)) + kind.split("_")[-1].capitalize()
+    if re.search(rf"\b{class_name}\b", template["module"]):
+        raise ValueError(f"Converge already has a class {class_name}; choose another name")
+    major, minor = metadata.version("converge-core").split(".")[:2]
+    versions = f">={major}.{minor}," + (f"<0.{int(minor) + 1}" if major == "0" else f"<{int(major) + 1}")
+    values = {
+        "kind": kind,
+        "name": name,
+        "group": GROUPS[kind],
+        "distribution": distribution,
+        "package": distribution.replace("-", "_"),
+        "Class": class_name,
+        "target": class_name,
+        "dependencies": json.dumps(sorted([f"converge-core{versions}", *template.pop("requires", ["attrs>=24.2"])])),
+    }
+    values |= {key: Template(text).substitute(values) for key, text in template.items()}
+    return {
+        Template(path).substitute(values): Template(text).substitute(values) for path, text in _read("package").items()
+    }
+
+
+def _read(name: str) -> dict[str, Any]:
+    return tomllib.loads(resources.files(__name__).joinpath(f"{name}.toml").read_text("utf-8"))

@@ -1,0 +1,41 @@
+"""What `converge plugins new` writes passes its own CI, with our wheels and the dependencies that it declares."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from typing import TYPE_CHECKING
+
+import pytest
+
+from converge.plugins import KINDS
+from tests.packaging.conftest import _link_dependencies, clean_environ
+
+if TYPE_CHECKING:
+    from tests.packaging.conftest import Environment, Environments
+
+pytestmark = pytest.mark.soak
+
+
+@pytest.fixture(scope="module")
+def author(environments: Environments) -> Environment:
+    environment = environments.new(
+        "author", {"converge-core": "wheel", "converge-cli": "wheel", "converge-llm": "wheel"}, extras="[testing]"
+    )
+    _link_dependencies(["editables", "hatchling", "mypy"], {""}, environment.site_packages)
+    return environment
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_new_plugin_installs_and_passes_its_tests_and_mypy(author: Environment, kind: str) -> None:
+    author.run("converge", "plugins", "new", kind, "my-own")
+    folder = author.folder / "empty" / f"converge-{kind.replace('_', '-')}-my-own"
+    installed = author.pip("install", "--no-build-isolation", "--editable", f"{folder}[test]")
+    assert installed.returncode == 0, installed.stderr
+    for command in (
+        [str(author.python), "-m", "pytest", "-q", "-W", "error"],
+        [str(author.python), "-m", "mypy", f"--cache-dir={author.folder / 'mypy'}"],
+        [sys.executable, "-m", "ruff", "check", "--select=B,E,F,I,UP", "--line-length=120"],
+    ):
+        done = subprocess.run(command, cwd=folder, env=clean_environ(), capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout + done.stderr
