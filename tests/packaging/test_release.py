@@ -65,7 +65,9 @@ def test_the_distributions_accept_each_others_versions() -> None:
 
 def test_no_module_repeats_the_version_of_its_distribution() -> None:
     for name, project in projects(ROOT).items():
-        assert [file for file in ROOT.glob(f"{name}/src/**/*.py") if f'"{project["version"]}"' in file.read_text()] == []
+        assert [
+            file for file in ROOT.glob(f"{name}/src/**/*.py") if f'"{project["version"]}"' in file.read_text()
+        ] == []
 
 
 def test_every_fragment_reaches_the_changelog(monkeypatch: pytest.MonkeyPatch) -> None:
