@@ -140,6 +140,7 @@ async def test_wrong_requests_submit_nothing(url: str, tasks: TaskManager) -> No
         assert (await call(url, request))[0] == 404
     assert (await call(url, "DELETE /tasks/x"))[0] == 405
     assert (await call(url, "POST /tasks/add", " " * (MAX_BODY_BYTES + 1)))[0] == 413
+    assert (await call(url, "POST /tasks/add", '{"a": [' + "[]," * 50_000 + "[]]}"))[0] == 400
     assert (await call(url, "POST /tasks/add", Host="evil.example"))[0] == 403
     assert tasks.list_tasks() == []
 
@@ -163,3 +164,13 @@ async def test_a_client_learns_nothing_about_a_store_that_is_away(url: str, monk
 
     monkeypatch.setattr(MemoryStore, "get_versioned", away)
     assert await call(url, "POST /tasks/add") == (503, {"error": "the store is not available; try again"})
+
+
+async def test_a_client_that_disconnects_frees_its_slot(url: str, tasks: TaskManager) -> None:
+    for _ in range(4):
+        reader, writer = await asyncio.open_connection(*Address.parse(url.removeprefix("http://")))
+        writer.write(f"POST /tasks/add?wait=300 HTTP/1.0\r\nAuthorization: Bearer {TOKEN}\r\n\r\n".encode())
+        writer.write_eof()
+        assert (await asyncio.wait_for(reader.read(), 60)).startswith(b"HTTP/1.1 202")
+        writer.close()
+    assert tasks.progress().pending == 4

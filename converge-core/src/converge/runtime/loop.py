@@ -184,7 +184,7 @@ class AgentRuntime:
         executor_kwargs = dict(executor_kwargs or {})
         self._tools = AgentTools(executor_kwargs.get("tool_registry", tool_registry))
         self._tools.take(agent.tools)
-        self._gate = gate_of(agent.id, approvals, approval_policy, executor_kwargs.get("custom_handlers"), task_manager)
+        self._gate = gate_of(agent, approvals, approval_policy, executor_kwargs.get("custom_handlers"), task_manager)
         if self._gate is not None:
             executor_kwargs["approvals"] = self._gate
         make = StandardExecutor if executor_factory is None else executor_factory
@@ -267,7 +267,8 @@ class AgentRuntime:
         """What the agent is and does now. For the event loop."""
         task = min(self._held, key=lambda task: task.claimed_at or 0.0) if self._held else None
         idle_sec = 0.0
-        if task is not None and self.agent.state is not AgentState.BUSY:
+        is_busy = self.agent.state is AgentState.BUSY or (self._gate is not None and self._gate.is_executing)
+        if task is not None and not is_busy:
             idle_sec = loop_time() - max(self._worked_at.get(task.id, 0.0), self._active_at)
         return AgentStatus(
             id=self.agent.id,
@@ -886,6 +887,8 @@ class AgentRuntime:
             self._count("converge_approval_failures_total")
             _log.exception("%s: dealing with approvals failed", self.agent.name)
             return False
+        if outcomes:  # the wait for a person does not count as idle time
+            self._active_at = max(self._active_at, loop_time())
         await self._end_unreported(outcomes.values())
         others = [one for one in self.agent.outcomes if one.status != "waiting" or one.value not in outcomes]
         self.agent.outcomes = (*others, *outcomes.values())
