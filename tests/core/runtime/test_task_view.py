@@ -249,3 +249,12 @@ def test_an_agent_that_is_woken_again_and_again_sees_the_end_of_a_long_list() ->
             shown.view.decided(tasks, [])
             seen.update(ids(tasks))
     assert len(seen) == len(junk)
+
+
+def test_a_skipped_task_that_is_gone_does_not_keep_the_agent_awake() -> None:
+    now = 0.0
+    view = TaskView(ME, lambda: now)
+    view.skip(Task(), 1)  # another agent was faster
+    now = 2.0
+    view.look([], [])
+    assert view.due_in() is None

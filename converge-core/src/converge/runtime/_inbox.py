@@ -307,7 +307,7 @@ class TaskView:
 
         `place` is that of the last of `pending` if they come from behind those that the agent has left.
         """
-        if not (held or pending or self._known or self._calm_until):  # as for an agent that only answers messages
+        if not (held or pending or self._known) and self.due_in() is None:  # as for an agent that only answers messages
             is_new, self._known = self._known is None, ()
             self._trials.clear()
             self.is_trial = self._may_have_more = False
