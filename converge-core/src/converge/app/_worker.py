@@ -148,7 +148,7 @@ class Worker(BackgroundAgent):
     def decide(self, messages: list[Message], tasks: list[Task]) -> Sequence[Decision]:
         """Report the work that has ended, and claim as many tasks as there is room for."""
         held = {(task.id, task.attempt): task for task in tasks if task.assigned_to == self.id}
-        for lost in self._jobs.keys() - held.keys():
+        for lost in [key for key in self._jobs if key not in held]:
             self._jobs.pop(lost).cancel()
         self._reported &= held.keys()
         for key, task in held.items():

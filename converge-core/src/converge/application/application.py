@@ -128,17 +128,29 @@ class Application:
     """Runs the agents of process number `process` (from 0) of `config`.
 
     `watch` is entered before they start. `plugins` finds the plugins, by default the manager of the process; what the
-    configuration disables is disabled for this application only.
+    configuration disables is disabled for this application only. `agents` replace those whose keys are in the state
+    folder.
     """
 
     def __init__(
-        self, config: Config, process: int = 0, watch: Watch | None = None, *, plugins: PluginManager | None = None
+        self,
+        config: Config,
+        process: int = 0,
+        watch: Watch | None = None,
+        *,
+        plugins: PluginManager | None = None,
+        agents: Iterable[Member] | None = None,
     ) -> None:
         self._config, self._watch = config, watch
         self._plugins = ConfiguredPlugins(config, plugins)
-        self._members = members(config, process)
+        self._members = members(config, process) if agents is None else list(agents)
         self._until = {member.name for member in self._members if member.config.name == config.run.until}
         self._runtimes: dict[str, AgentRuntime] = {}  # once all have started
+
+    @property
+    def runtimes(self) -> Mapping[str, AgentRuntime]:
+        """The runtimes of the agents by name; empty until all have started."""
+        return self._runtimes
 
     async def run(self, on_progress: OnProgress | None = None, stop: asyncio.Event | None = None) -> bool:
         """Run until the agents named by `until` have ended (True) or `stop` is set (False).

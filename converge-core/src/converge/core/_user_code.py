@@ -10,13 +10,14 @@ import os
 import sys
 import sysconfig
 import threading
-import time
 from contextlib import suppress
+from functools import cache
 from traceback import FrameSummary, TracebackException, extract_tb
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
 import converge
 from converge.core._describe import error_text
+from converge.core.clock import SystemClock
 from converge.core.errors import CallFailed
 
 if TYPE_CHECKING:
@@ -168,7 +169,10 @@ async def call_in_thread(name: str, call: Callable[_P, _T], *args: _P.args, **kw
         with suppress(RuntimeError):  # the loop is closed: nobody waits any more
             loop.call_soon_threadsafe(settle, value, error)
 
-    threading.Thread(target=contextvars.copy_context().run, args=(work,), name=name, daemon=True).start()
+    if (simulate_thread := getattr(loop, "simulate_thread", None)) is not None:  # a real one could not be replayed
+        loop.call_soon(simulate_thread, work)
+    else:
+        threading.Thread(target=contextvars.copy_context().run, args=(work,), name=name, daemon=True).start()
     return await done
 
 
@@ -230,8 +234,12 @@ def _leave_libraries_out(trace: TracebackException) -> None:
 
 
 def _is_own(frame: FrameSummary) -> bool:
-    libraries = (*converge.__path__, *map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), "<frozen")
-    return not frame.filename.startswith(libraries)
+    return not frame.filename.startswith((*converge.__path__, *_library_folders(), "<frozen"))
+
+
+@cache
+def _library_folders() -> tuple[str, ...]:
+    return tuple(map(sysconfig.get_path, ("stdlib", "purelib", "platlib")))
 
 
 def backoff(failures: int, most: float) -> float:
@@ -242,7 +250,7 @@ def backoff(failures: int, most: float) -> float:
 class FailureStreak:
     """Counts how often in a row a repeated step has failed. `clock` returns seconds from any origin."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Callable[[], float] = SystemClock.monotonic) -> None:
         self.failures = 0
         self._clock, self._last = clock, 0.0
 

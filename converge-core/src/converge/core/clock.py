@@ -28,10 +28,20 @@ class Clock(Protocol):
 
 
 class SystemClock:
-    """The clock of this machine."""
+    """The clock of this machine.
 
-    monotonic = staticmethod(time.monotonic)
-    time = staticmethod(time.time)
+    As a default argument, write `SystemClock.time`: a simulation cannot replace a `time.time` that is already bound.
+    """
+
+    @staticmethod
+    def time() -> float:
+        """Unix seconds."""
+        return time.time()
+
+    @staticmethod
+    def monotonic() -> float:
+        """Seconds that never go backwards."""
+        return time.monotonic()
 
     @property
     def origin(self) -> str | None:

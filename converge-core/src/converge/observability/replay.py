@@ -9,12 +9,12 @@ from __future__ import annotations
 import json
 import os
 import threading
-import time
 from collections import deque
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final, NoReturn, TypedDict
 
+from converge.core.clock import SystemClock
 from converge.observability.errors import ReplayLogError
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ class ReplayLog:
         max_events: int = DEFAULT_MAX_EVENTS,
         *,
         max_bytes: int = DEFAULT_MAX_BYTES,
-        clock: Callable[[], float] = time.time,
+        clock: Callable[[], float] = SystemClock.time,
     ) -> None:
         for name, most in (("max_events", max_events), ("max_bytes", max_bytes)):
             if not _is_count(most) or most < 1:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 import threading
-import time
 from typing import TYPE_CHECKING, Any, Protocol
 
 from attrs import Attribute, field, fields, frozen
 
 from converge.core._store.records import update
+from converge.core.clock import SystemClock
 from converge.core.store import Store, versioned
 from converge.policy.errors import PolicyOptionError
 
@@ -233,7 +233,7 @@ class Limiter:
     """
 
     def __init__(
-        self, limits: Limits, owner: str, scope: str = "agent", *, clock: Callable[[], float] = time.monotonic
+        self, limits: Limits, owner: str, scope: str = "agent", *, clock: Callable[[], float] = SystemClock.monotonic
     ) -> None:
         self.limits, self.owner, self.scope, self._clock = limits, owner, scope, clock
         self._meters: dict[str, list[Meter]] = {name: [*limit.meters()] for name, limit in limits.by_name().items()}
@@ -299,7 +299,13 @@ class SharedLimiter(Limiter):
     """
 
     def __init__(
-        self, limits: Limits, owner: str, store: Store, scope: str = "pool", *, clock: Callable[[], float] = time.time
+        self,
+        limits: Limits,
+        owner: str,
+        store: Store,
+        scope: str = "pool",
+        *,
+        clock: Callable[[], float] = SystemClock.time,
     ) -> None:
         super().__init__(limits, owner, scope, clock=clock)
         self._store = versioned(store)

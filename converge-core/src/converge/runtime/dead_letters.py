@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import time
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from converge.core._user_code import describe
+from converge.core.clock import SystemClock
 from converge.core.errors import MessageDecodeError, StoreError
 from converge.core.message import Message
 
@@ -62,7 +62,7 @@ class DeadLetterQueue:
         store: Store | None = None,
         *,
         max_messages: int = DEFAULT_MAX_DEAD_LETTERS,
-        now: Callable[[], float] = time.time,
+        now: Callable[[], float] = SystemClock.time,
     ) -> None:
         if max_messages < 1:
             raise ValueError(f"max_messages is {max_messages!r}; it must be at least 1")

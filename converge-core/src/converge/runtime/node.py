@@ -409,7 +409,7 @@ class TaskService:
 
         def renew() -> dict[str, float | Exception]:
             pauses: dict[str, float | Exception] = {}
-            for agent_id in {*self._tasks.holders()} & agent_ids:
+            for agent_id in sorted({*self._tasks.holders()} & agent_ids):
                 try:
                     if (pause := self._tasks.renew_claims(agent_id)) is not None:
                         pauses[agent_id] = pause
@@ -420,7 +420,7 @@ class TaskService:
         try:
             pauses: dict[str, float | Exception] = await self._on_store(as_of_now(renew))
         except Exception as error:  # noqa: BLE001  # a store that is away; logged for each agent, tried again
-            return dict.fromkeys(agent_ids, error)
+            return dict.fromkeys(sorted(agent_ids), error)
         return pauses
 
     def _plan(self, agent_id: str, pause: float | Exception, streaks: dict[str, FailureStreak]) -> None:
@@ -488,7 +488,7 @@ class ApprovalService:
             await asyncio.sleep(backoff(failures, _MAX_APPROVAL_PAUSE_SEC) if failures else _APPROVAL_INTERVAL_SEC)
             try:
                 await self._on_store(approvals.poll)
-                for agent_id in approvals.due() & self._members.keys():
+                for agent_id in sorted(approvals.due() & self._members.keys()):
                     self._members[agent_id]()
                 failures = 0
             except Exception:  # noqa: BLE001  # a store that is away; tried again, more slowly

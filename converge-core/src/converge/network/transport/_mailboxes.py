@@ -14,6 +14,7 @@ from attrs import define, field
 
 from converge.core._store.notices import POLL_INTERVAL_SEC, Pace
 from converge.core._store.records import Follower
+from converge.core.clock import SystemClock
 from converge.core.message import new_id
 from converge.core.store import DELETED, versioned
 from converge.core.topic import Topic
@@ -92,7 +93,7 @@ class StoreMailboxes:
     `expired` by one of the transports here. `now` returns Unix seconds.
     """
 
-    def __init__(self, store: Store, now: Callable[[], float] = time.time) -> None:
+    def __init__(self, store: Store, now: Callable[[], float] = SystemClock.time) -> None:
         self.store = versioned(store)
         self._now = now
         self._follower = Follower(self.store, "mail")

@@ -6,12 +6,12 @@ import asyncio
 import hashlib
 import logging
 import sys
-import time
 from functools import partial
 from typing import TYPE_CHECKING, ClassVar
 
 from attrs import field, frozen, validators
 
+from converge.core.clock import SystemClock
 from converge.core.errors import ConvergeError, MessageDecodeError
 from converge.core.message import DEFAULT_FRAME_BYTES, Message
 from converge.network.errors import TransportClosed, Undeliverable
@@ -75,7 +75,7 @@ class StoreTransport(Transport):
         maxsize: int = 1024,
         max_bytes: int = 4 * 1024 * 1024,
         retention_sec: float = 3600.0,
-        now: Callable[[], float] = time.time,
+        now: Callable[[], float] = SystemClock.time,
         mailboxes: StoreMailboxes | None = None,
     ) -> None:
         super().__init__(agent_id)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-import time
 from collections import Counter
 from typing import TYPE_CHECKING, ClassVar, Final, Self
 
 from attrs import field, frozen, validators
 
+from converge.core.clock import SystemClock
 from converge.extensions.llm._providers.base import Provider, as_chat_provider, check_ready, takes_schema
 from converge.extensions.llm._providers.blocking import close
 from converge.extensions.llm.errors import (
@@ -192,7 +192,7 @@ class FallbackProvider(Provider):
     vendor: ClassVar[str] = "fallback"
 
     def __init__(
-        self, providers: Sequence[LLMProvider | ChatProvider], *, clock: Callable[[], float] = time.monotonic
+        self, providers: Sequence[LLMProvider | ChatProvider], *, clock: Callable[[], float] = SystemClock.monotonic
     ) -> None:
         if not providers:
             raise ValueError(

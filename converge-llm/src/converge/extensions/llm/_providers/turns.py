@@ -6,12 +6,13 @@ import asyncio
 import concurrent.futures
 import logging
 import threading
-import time
 import weakref
 from collections import deque
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
+
+from converge.core.clock import SystemClock
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
@@ -26,7 +27,7 @@ _clock: ContextVar[CallClock | None] = ContextVar("converge_llm_call_clock", def
 class CallClock:
     """How long a call has taken. It is paused while the call waits for its turn."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Callable[[], float] = SystemClock.monotonic) -> None:
         self._clock, self._started = clock, clock()
         self._waited = 0.0
         self._waiting_since: float | None = None
