@@ -36,7 +36,7 @@ PUBLIC = {
     "converge.plugins": ".",
     "converge.policy": ". admission approval errors governance limits safety trust",
     "converge.runtime": ". context dead_letters errors executor lifecycle limits loop node scheduler",
-    "converge.testing": ". executor llm store tool transport",
+    "converge.testing": ". executor llm simulation store tool transport",
 }
 """Package → its public modules; "." is the package itself. Users import from these. The list may only become shorter:
 a new module starts with an underscore, or lives in a folder that does. The target is about 60."""

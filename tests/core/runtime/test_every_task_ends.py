@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from random import Random
 from typing import TYPE_CHECKING, Any
 
@@ -23,9 +24,8 @@ from converge.network.transport.local import LocalTransport, LocalTransportRegis
 from converge.runtime._inbox import loop_time
 from converge.runtime.loop import AgentRuntime
 from converge.runtime.node import Node
-from tests import virtual_time
+from converge.testing.simulation import run_in_virtual_time
 from tests.thorough import examples
-from tests.virtual_time import VirtualClock
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -36,6 +36,19 @@ if TYPE_CHECKING:
 HOSTS, WORKERS_PER_HOST, TASKS = 3, 2, 25
 ACTS = ("done", "done", "done", "slow", "raise", "hang", "forget", "release", "unstorable", "block")
 LEASE_SEC, TIMEOUT_SEC, IDLE_SEC, LONGEST_SEC = 3.0, 15.0, 15.0, 1200.0
+
+
+class SkewedClock:
+    """The clock of a host, which is wrong by `offset` seconds."""
+
+    def __init__(self, offset: float) -> None:
+        self.offset = offset
+
+    def time(self) -> float:
+        return time.time() + self.offset
+
+    def monotonic(self) -> float:
+        return time.monotonic()
 
 
 class Line(MemoryStore):
@@ -98,7 +111,7 @@ class Host:
     """A process with two workers, which keep their identities when it starts again."""
 
     def __init__(self, store: MemoryStore, offset: float, reported: dict[str, Any]) -> None:
-        self._store, self.clock, self._reported = store, VirtualClock(offset), reported
+        self._store, self.clock, self._reported = store, SkewedClock(offset), reported
         self.identities = [Identity.generate() for _ in range(WORKERS_PER_HOST)]
         self._runtimes: list[AgentRuntime] = []
 
@@ -147,7 +160,7 @@ async def simulate(random: Random) -> None:
     hosts = [Host(store, random.choice((0, 0, -600, 600, 86_400)), reported) for _ in range(HOSTS)]
     for host in hosts:
         await host.start()
-    tasks = TaskManager(store, clock=VirtualClock(0))
+    tasks = TaskManager(store)
     ids = [f"t{number}" for number in range(TASKS)]
     for task_id in ids:
         acts: Any = random.choices(ACTS, k=random.randrange(1, 4))
@@ -184,4 +197,4 @@ async def simulate(random: Random) -> None:
 @pytest.mark.parametrize("seed", range(examples(80)))
 def test_every_task_ends_and_no_worker_stays_occupied(seed: int, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL)  # the logs of hundreds of failures take longer than the rest
-    virtual_time.run(simulate(Random(seed)))
+    run_in_virtual_time(simulate(Random(seed)))

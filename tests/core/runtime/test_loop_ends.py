@@ -21,7 +21,7 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.observability.logging import TextFormatter
 from converge.policy.safety import ActionPolicy
 from converge.runtime.loop import Inbox
-from tests import virtual_time
+from converge.testing.simulation import run_in_virtual_time
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, World, until
 
 if TYPE_CHECKING:
@@ -292,7 +292,7 @@ def test_a_busy_agent_ends_its_tasks_as_soon_as_there_is_room_on_the_disk() -> N
         ]
         await world.close()
 
-    virtual_time.run(work())
+    run_in_virtual_time(work())
 
 
 async def test_an_agent_gives_up_puts_back_and_cancels_by_decisions(world: World) -> None:
@@ -323,7 +323,7 @@ def test_a_task_that_its_agent_forgets_is_seen_to_be_idle_and_taken_from_it() ->
         assert runtime.status().task_id is None
         await world.close()
 
-    virtual_time.run(forget())
+    run_in_virtual_time(forget())
 
 
 def test_a_task_is_taken_from_an_agent_that_works_on_others_only() -> None:
@@ -345,7 +345,7 @@ def test_a_task_is_taken_from_an_agent_that_works_on_others_only() -> None:
         assert task.error == "held for 60 s without a sign of work"
         await world.close()
 
-    virtual_time.run(forget())
+    run_in_virtual_time(forget())
 
 
 async def test_work_in_the_background_wakes_its_agent_from_any_thread(world: World) -> None:

@@ -19,7 +19,7 @@ from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.runtime.node import Node
-from tests import virtual_time
+from converge.testing.simulation import run_in_virtual_time
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, World, until
 from tests.core.runtime.leases import WatchedLeases
 
@@ -354,7 +354,7 @@ async def test_an_agent_that_reports_a_task_that_does_not_exist_is_not_called_in
 def test_a_node_deletes_what_its_retention_does_not_keep() -> None:
     async def keep_for_an_hour() -> list[bool]:
         store = MemoryStore()
-        tasks = TaskManager(store, clock=virtual_time.VirtualClock())
+        tasks = TaskManager(store)
         async with Node(retention=Retention(completed_tasks_sec=3600)) as node:
             world, agent = World(), Worker()
             await world.started(agent, task_manager=tasks, node=node)
@@ -367,4 +367,4 @@ def test_a_node_deletes_what_its_retention_does_not_keep() -> None:
             await world.close()
         return kept
 
-    assert virtual_time.run(keep_for_an_hour()) == [True, False]
+    assert run_in_virtual_time(keep_for_an_hour()) == [True, False]

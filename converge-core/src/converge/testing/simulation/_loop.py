@@ -1,0 +1,216 @@
+"""An event loop that never waits, and the clocks, threads and random numbers that go with it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import selectors
+import threading
+import time
+from contextlib import ExitStack, contextmanager
+from contextvars import Context, ContextVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, TypeVarTuple
+
+from converge.app import _functions
+from converge.core import clock, message
+from converge.core._user_code import as_exception
+from converge.runtime.node import Node
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterator
+
+__all__ = ["Process", "VirtualLoop", "current_process", "run_in_virtual_time", "virtual_loop"]
+
+_START = 1_800_000_000.0  # Unix seconds: 15 January 2027, 08:00 UTC
+_STEP_SEC = 1e-6  # each pass of the loop takes some time, or a wait for a rounding error would never end
+_PROCESSORS = 4  # how many tasks the worker of a plain function takes must not depend on the machine
+_T = TypeVar("_T")
+_Args = TypeVarTuple("_Args")
+_in_use = threading.Lock()  # an interpreter has only one `time` and one `random`
+
+
+class Process:
+    """A simulated process, from its start to its end. It owns the tasks and callbacks that inherit its context."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.has_crashed = False
+        self.lost_store = False  # whether a call of the store has ever failed
+        self.suspended: list[tuple[Callable[..., object], tuple[Any, ...], Context | None]] | None = None
+        """The callbacks that are held back; None while the process runs."""
+
+
+current_process: ContextVar[Process | None] = ContextVar("converge_simulated_process", default=None)
+
+
+def _refuse(*_args: object, **_options: object) -> NoReturn:
+    raise RuntimeError("connections and child processes do not work in virtual time; use a fake in their place")
+
+
+class _Selector(selectors.DefaultSelector):
+    """Moves the clock forward instead of waiting."""
+
+    now = 0.0
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        events = super().select(0)
+        if len(events) > 1:  # notices of a store: in the order of registration, not in that of the kernel
+            order = list(self.get_map())
+            events.sort(key=lambda event: order.index(event[0].fd))
+        elif not events:
+            if timeout is None:
+                raise RuntimeError("deadlock: all tasks wait and no timer is set; real threads and I/O are not awaited")
+            self.now += timeout
+        self.now += _STEP_SEC
+        return events
+
+
+class VirtualLoop(asyncio.SelectorEventLoop):
+    """When nothing is ready, its clock jumps to the next timer. Work meant for a thread runs on the loop."""
+
+    def __init__(self) -> None:
+        self._clock = _Selector()
+        self._in_thread = False
+        self._busy_until: dict[object, float] = {}  # by executor: each makes its calls in order
+        self.executor_delay: Callable[[], float] = lambda: 0.0
+        super().__init__(self._clock)
+
+    def time(self) -> float:
+        return self._clock.now
+
+    def block(self, seconds: float) -> None:
+        """Let time pass without running anything, as `time.sleep` does."""
+        if not seconds >= 0:
+            raise ValueError(f"cannot sleep for {seconds!r} seconds")
+        self._clock.now += seconds
+
+    # -- processes
+
+    def call_soon(
+        self, callback: Callable[[*_Args], object], *args: *_Args, context: Context | None = None
+    ) -> asyncio.Handle:
+        return super().call_soon(_call_or_hold, callback, args, context, context=context)
+
+    def call_at(
+        self, when: float, callback: Callable[[*_Args], object], *args: *_Args, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        return super().call_at(when, _call_or_drop, callback, args, context=context)
+
+    def unwind(self, process: Process) -> None:
+        """Let the tasks of a crashed process run again, so that they can be cancelled."""
+        held, process.suspended = process.suspended or [], None
+        for callback, args, context in held:
+            if context is not None:  # a step of a task, or a callback of a future
+                self.call_soon(callback, *args, context=context)
+
+    # -- threads
+
+    def simulate_thread(self, work: Callable[[], object]) -> None:
+        """Call `work` in one step. Its sleeps delay what it passes to `call_soon_threadsafe`, and nothing else."""
+        began, self._in_thread = self._clock.now, True
+        try:
+            work()
+        finally:
+            self._clock.now, self._in_thread = began, False
+
+    def call_soon_threadsafe(
+        self, callback: Callable[[*_Args], object], *args: *_Args, context: Context | None = None
+    ) -> asyncio.Handle:
+        if self._in_thread:
+            return self.call_at(self.time(), callback, *args, context=context)
+        return self.call_soon(callback, *args, context=context)
+
+    def run_in_executor(self, executor: object, func: Callable[[*_Args], _T], *args: *_Args) -> asyncio.Future[_T]:
+        future: asyncio.Future[_T] = self.create_future()
+
+        def finish(setter: Callable[[Any], None], value: object) -> None:
+            if not future.cancelled():
+                setter(value)
+
+        def work() -> None:
+            if not future.cancelled():
+                try:
+                    self.call_soon_threadsafe(finish, future.set_result, func(*args))
+                except Exception as error:  # noqa: BLE001  # raised where the call is awaited
+                    self.call_soon_threadsafe(finish, future.set_exception, as_exception(error))
+
+        after = self._busy_until.get(executor, 0.0) + _STEP_SEC
+        when = self._busy_until[executor] = max(after, self.time() + self.executor_delay())
+        self.call_at(when, self.simulate_thread, work)
+        return future
+
+    # -- the real world
+
+    create_connection = create_unix_connection = sock_connect = subprocess_exec = subprocess_shell = _refuse
+
+
+def _call_or_hold(callback: Callable[..., object], args: tuple[Any, ...], context: Context | None) -> None:
+    process = current_process.get()
+    if process is None or process.suspended is None:
+        callback(*args)
+    else:
+        process.suspended.append((callback, args, context))
+
+
+def _call_or_drop(callback: Callable[..., object], args: tuple[Any, ...]) -> None:
+    process = current_process.get()
+    if process is None or process.suspended is None:
+        callback(*args)
+
+
+@contextmanager
+def virtual_loop(seed: int) -> Iterator[VirtualLoop]:
+    """A new loop. Within the block, this thread takes its time from that loop and its random numbers from `seed`."""
+    if asyncio._get_running_loop() is not None:
+        raise RuntimeError(
+            "a simulation has its own event loop and cannot run inside another; "
+            "put it in a plain function, and call that with `await asyncio.to_thread(function)`"
+        )
+    if not _in_use.acquire(blocking=False):
+        raise RuntimeError("another simulation is running in this process; end it first, or use one process for each")
+    with ExitStack() as stack:
+        stack.callback(_in_use.release)
+        stack.callback(random.setstate, random.getstate())
+        random.seed(seed)
+        message._random_digits.clear()  # ids that were drawn ahead must neither enter nor leave the simulation
+        stack.callback(message._random_digits.clear)
+        loop = VirtualLoop()
+        replacements: list[tuple[object, str, Callable[..., object]]] = [
+            (time, "time", lambda: _START + loop.time()),
+            (time, "time_ns", lambda: int((_START + loop.time()) * 1e9)),
+            (time, "monotonic", loop.time),
+            (time, "monotonic_ns", lambda: int(loop.time() * 1e9)),
+            (time, "sleep", loop.block),
+            (os, "urandom", random.Random(f"urandom {seed}").randbytes),
+            (clock, "_origin", lambda: None),  # as on separate hosts, whatever this machine is
+            (os, "cpu_count", lambda: _PROCESSORS),
+            (_functions, "reference_of", lambda _: None),  # plain task functions run in threads, not in processes
+            (Node, "tool_pool", _refuse),
+        ]
+        for replacement in replacements:
+            stack.enter_context(_replaced(*replacement))
+        stack.enter_context(asyncio.Runner(loop_factory=lambda: loop, debug=False))
+        yield loop
+
+
+@contextmanager
+def _replaced(module: object, name: str, virtual: Callable[..., object]) -> Iterator[None]:
+    """Replace a function for this thread and this block only, even for code that keeps a reference to it."""
+    real = getattr(module, name)
+    thread: int | None = threading.get_ident()
+    setattr(module, name, lambda *args: virtual(*args) if threading.get_ident() == thread else real(*args))
+    try:
+        yield
+    finally:
+        thread = None
+        setattr(module, name, real)
+
+
+def run_in_virtual_time(work: Coroutine[Any, Any, _T], *, seed: int = 0) -> _T:
+    """The result of `work`, as from `asyncio.run`, but its sleeps and timeouts take no real time.
+
+    Clocks, threads and random numbers behave as in a `Simulation`. Raises `RuntimeError` on a deadlock.
+    """
+    with virtual_loop(seed) as loop:
+        return loop.run_until_complete(work)
