@@ -1,0 +1,44 @@
+"""The programs of "Simulate a thousand agents" print what the page shows."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.core.testing.page import Page, run
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+PAGE = Page("simulation")
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    for name, text in PAGE.files.items():
+        (tmp_path / name).write_text(text)
+    return tmp_path
+
+
+@pytest.mark.soak
+def test_a_thousand_traders_end_as_on_the_page(folder: Path) -> None:
+    assert f"```text\n{run(folder, 'simulate.py')}```" in PAGE.text
+
+
+def test_a_small_market_accounts_for_every_coin(folder: Path) -> None:
+    (folder / "market.toml").write_text(PAGE.files["market.toml"].replace("1000", "20"))
+    *_, more, total = run(folder, "simulate.py").splitlines()
+    left, lost = (int(word) for word in total.split() if word.isdigit())
+    assert (more, left + lost) == ("... and 10 more", 200)
+    assert lost > 0
+    header, *rows = (folder / "market.csv").read_text().splitlines()
+    assert (header, len(rows)) == ("agent,process,sent,received,lost,coins", 20)
+
+
+def test_the_double_charge_is_found(folder: Path) -> None:
+    done = subprocess.run([sys.executable, "check_billing.py"], cwd=folder, capture_output=True, text=True, check=False)
+    failure = done.stderr[done.stderr.index("AssertionError") :]
+    assert failure.partition("(digest")[0] in PAGE.text  # the digest changes with the format of records
