@@ -14,6 +14,7 @@ from urllib.parse import quote
 from converge.coordination._view import StoreView
 from converge.coordination.errors import TaskConflict, UnknownTask
 from converge.coordination.task_manager import TaskManager
+from converge.core._footprint import has_too_many_values
 from converge.core._user_code import call_in_thread
 from converge.core.errors import StoreError
 from converge.core.plain import from_json, to_json
@@ -33,6 +34,7 @@ MAX_WAIT_SEC: Final = 300
 MAX_REQUESTS: Final = 100
 """How many requests may be in progress, including those that wait for a result."""
 
+_MAX_VALUES: Final = 50_000
 _STORE_TIMEOUT_SEC: Final = 30.0
 _OF_FUNCTIONS: Final = ("max_retries", "max_attempts", "retry_backoff_sec", "timeout_sec", "claim_ttl_sec")
 _PARAMETERS: Final = {"GET": ("wait",), "POST": ("wait", "pool", "priority")}
@@ -93,6 +95,8 @@ class TaskApi:
             return await self._answer(request, await request.read_body())
 
     async def _answer(self, request: Request, body: bytes) -> Response:
+        if has_too_many_values(body, _MAX_VALUES):
+            return _error(400, f"the body has more than {_MAX_VALUES} values; put them into a file, and pass its name")
         try:
             wait = _wait_of(request)
             async with asyncio.timeout(wait + _STORE_TIMEOUT_SEC):
@@ -100,8 +104,7 @@ class TaskApi:
                 if request.method == "POST":
                     task_id = await call_in_thread("converge-http", self._submit, request, body)
                 if wait:
-                    with suppress(TimeoutError):
-                        await self._tasks.wait_async(task_id, wait)
+                    await self._wait(request, task_id, wait)
                 return await call_in_thread("converge-http", self._show, task_id)
         except (StoreError, OSError) as error:
             _log.warning("cannot answer %s /tasks/%r: %r", request.method, request.path, error)
@@ -112,6 +115,20 @@ class TaskApi:
             return _error(409, "this Idempotency-Key was used for a different task; choose a new one")
         except (TypeError, ValueError) as error:
             return _error(400, str(error))
+
+    async def _wait(self, request: Request, task_id: str, seconds: float) -> None:
+        """Wait for the task to end, but only while the client is connected: it holds a slot."""
+        ended = asyncio.ensure_future(self._tasks.wait_async(task_id, seconds))
+        closed = asyncio.ensure_future(request.wait_closed())
+        try:
+            await asyncio.wait((ended, closed), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            ended.cancel()
+            closed.cancel()
+            await asyncio.gather(ended, closed, return_exceptions=True)
+        if not ended.cancelled():
+            with suppress(TimeoutError):
+                ended.result()
 
     def _submit(self, request: Request, body: bytes) -> str:
         try:

@@ -1,4 +1,4 @@
-"""Decisions of an agent that a person has to allow: they wait in the store, and are carried out when one has."""
+"""Decisions that need approval: they wait in the store, and are executed once they are approved."""
 
 from __future__ import annotations
 
@@ -6,19 +6,20 @@ import logging
 import time
 from typing import TYPE_CHECKING, Any
 
-from converge.coordination.approvals import DECISIONS, ApprovalState, decision_from_plain
+from converge.coordination.approvals import DECISIONS, Approvals, ApprovalState, decision_from_plain
 from converge.coordination.errors import ApprovalRefused
 from converge.core._user_code import describe
 from converge.core.agent import Outcome
 from converge.core.decisions import ClaimTask, Decision, FailTask, InvokeTool, ReleaseTask, ReportTask, SendMessage
 from converge.core.task import TaskState
+from converge.policy.approval import ApprovalPolicy
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
-    from converge.coordination.approvals import ApprovalRecord, Approvals
+    from converge.coordination.approvals import ApprovalRecord
     from converge.coordination.task_manager import TaskManager
-    from converge.policy.approval import ApprovalPolicy
+    from converge.core.agent import Agent
 
 __all__ = ["ApprovalGate", "gate_of"]
 
@@ -27,10 +28,11 @@ _log = logging.getLogger(__name__)
 
 
 class ApprovalGate:
-    """Holds back those decisions of one agent that `policy` asks a person about, and brings them back when answered.
+    """Holds the decisions of one agent for which `policy` requires approval, until they are answered.
 
-    `kinds` are the classes of decisions of the application's own that may wait, besides those of Converge. With
-    `tasks`, a decision belongs to the attempt in which it was made, and expires when that attempt is lost.
+    `kinds` are the custom decision classes that may wait, besides the built-in ones. With `tasks`, a decision belongs
+    to the attempt in which it was made, and expires when that attempt is lost. `always` are rules that hold besides
+    those of `policy`.
     """
 
     def __init__(
@@ -40,34 +42,42 @@ class ApprovalGate:
         policy: ApprovalPolicy,
         kinds: Mapping[str, type[Decision]] | None = None,
         tasks: TaskManager | None = None,
+        always: Collection[str] = (),
     ) -> None:
         self.agent_id, self.approvals, self.policy = agent_id, approvals, policy
         self._kinds = {**DECISIONS, **(kinds or {})}
-        self._tasks = tasks
+        self._tasks, self._always = tasks, ApprovalPolicy(always)
         self._attempts: set[tuple[str | None, int]] = set()  # the claims for which decisions wait
-        self._allowed: list[Decision] = []  # being carried out now, a person having allowed it
-        self._noticed = True  # after a start, whatever happened before it
+        self._allowed: list[Decision] = []  # approved, and being executed now
+        self._outcomes: dict[str, Outcome] = {}  # kept for the next `settle` when the store fails during one
+        self._noticed = True  # answers may have arrived before the start
 
     @property
     def blocking(self) -> bool:
         """Whether `hold` may wait for a disk or a network."""
         return self.approvals.blocking
 
+    @property
+    def is_executing(self) -> bool:
+        """Whether an approved decision is being executed."""
+        return bool(self._allowed)
+
     def check_rules(self, tools: Collection[str]) -> None:
         """Raise `PolicyOptionError` for a rule that names no decision of the agent and none of its `tools`."""
-        self.policy.check_decisions(self._kinds)
-        self.policy.check_tools(tools)
+        for policy in (self.policy, self._always):
+            policy.check_decisions(self._kinds)
+            policy.check_tools(tools)
 
     def allowed(self, decision: object) -> bool:
-        """Whether this very decision is being carried out because a person has allowed it."""
+        """Whether this decision object was approved and is being executed."""
         return any(decision is allowed for allowed in self._allowed)
 
     def needs(self, name: str, decision: Decision) -> bool:
-        """Whether a person has to allow `decision`, carried out as a `name`; yes when the policy fails to say."""
+        """Whether `decision`, handled as a `name`, needs approval; True if the policy raises."""
         if self.allowed(decision):
             return False
         try:
-            return self.policy.asks(name, decision) is not False
+            return self._always.asks(name, decision) or self.policy.asks(name, decision) is not False
         except BaseException:  # noqa: BLE001  # whatever a policy raises, it does not allow; nothing awaits here
             _log.warning("the approval policy failed on %s of %s, so it asks", name, self.agent_id, exc_info=True)
             return True
@@ -75,7 +85,7 @@ class ApprovalGate:
     def hold(self, name: str, decision: Decision) -> Outcome:
         """Let `decision` wait for a person from now on, or refuse it when it cannot wait."""
         if isinstance(decision, SendMessage) and decision.message.signature:
-            error = "a signed message would be too old when somebody has allowed it; send it unsigned"
+            error = "a signed message would expire while it waits for approval; send it unsigned"
             return Outcome(decision, "refused", error=error)
         try:
             task_id, attempt = self._attempt_of(name, decision)
@@ -127,17 +137,16 @@ class ApprovalGate:
     async def settle(
         self, execute: Callable[[Sequence[Decision]], Awaitable[Sequence[Outcome]]], on_store: Callable[..., Any]
     ) -> dict[str, Outcome]:
-        """Deal with what was answered, or not in time; the outcomes that the agent does not know of yet, by approval.
+        """Handle answered and expired requests, and return the new outcomes by approval id.
 
-        A decision that was allowed is carried out by `execute` now; `on_store` makes the calls that may block.
+        Approved decisions are passed to `execute`; `on_store` makes the calls that may block.
         """
-        outcomes: dict[str, Outcome] = {}
         if self._attempts and self._tasks is not None:
             held = {(claim.task_id, claim.attempt) for claim in self._tasks.claims_of(self.agent_id)}
             self._noticed |= not self._attempts <= held
             self._attempts &= held
         if not self._noticed:
-            return outcomes
+            return {}
         for found in await on_store(self.approvals.of_agent, self.agent_id):
             record, is_lost = found, await on_store(self._is_lost, found)
             if is_lost:
@@ -148,8 +157,8 @@ class ApprovalGate:
             outcome = await self._settled(record, execute, on_store)
             # A refused report fails its task, which may be in a later attempt by now.
             if outcome is not None and not (is_lost and isinstance(outcome.decision, _ENDINGS)):
-                outcomes[record.id] = outcome
-        self._noticed = False
+                self._outcomes[record.id] = outcome
+        outcomes, self._outcomes, self._noticed = self._outcomes, {}, False
         return outcomes
 
     async def _settled(
@@ -159,15 +168,15 @@ class ApprovalGate:
             return None
         decision = self._decision(record)
         if record.standing is ApprovalState.APPROVED:
-            return await self._carried_out(record, decision, execute, on_store)
-        if record.standing is ApprovalState.STARTED:  # not by this call, so what did it was cut off
-            error = "it was approved and begun, and its process ended; nobody knows how far it came"
+            return await self._execute_approved(record, decision, execute, on_store)
+        if record.standing is ApprovalState.STARTED:  # by an earlier call, which was interrupted
+            error = "it was approved and started, but its process ended; nobody knows how far it got"
             await on_store(self.approvals.finish, record.id, self.agent_id, "failed", error)
             return None if decision is None else Outcome(decision, "failed", error=error)
         await on_store(self.approvals.tell, record.id, self.agent_id)
         return None if decision is None else Outcome(decision, "refused", error=_why(record))
 
-    async def _carried_out(
+    async def _execute_approved(
         self,
         record: ApprovalRecord,
         decision: Decision | None,
@@ -195,29 +204,34 @@ class ApprovalGate:
         try:
             decision = decision_from_plain(record.decision, self._kinds)
         except ValueError as error:
-            _log.error("approval %s of %s cannot be carried out: %s", record.id, self.agent_id, describe(error))
+            _log.error("approval %s of %s cannot be executed: %s", record.id, self.agent_id, describe(error))
             return None
-        if isinstance(decision, SendMessage):  # a receiver refuses one that is as old as the wait was long
+        if isinstance(decision, SendMessage):  # receivers reject old timestamps
             return SendMessage(decision.message.evolve(timestamp=int(time.time() * 1000)))
         return decision
 
 
 def gate_of(
-    agent_id: str,
+    agent: Agent,
     approvals: Approvals | None,
     policy: ApprovalPolicy | None,
     handlers: Mapping[type[Decision], Any] | None,
     tasks: TaskManager | None,
 ) -> ApprovalGate | None:
-    """The gate of an agent that was given both; None without, `ValueError` with one of them."""
+    """The gate of an agent that was given both, or that `needs_approval`; else None. `ValueError` with only one."""
     if (approvals is None) is not (policy is None):
         raise ValueError("approvals and approval_policy go together: where to wait, and what for")
     if approvals is None or policy is None:
-        return None
-    return ApprovalGate(agent_id, approvals, policy, {kind.__name__: kind for kind in handlers or ()}, tasks)
+        if not agent.needs_approval:
+            return None
+        if tasks is None:
+            raise ValueError(f"{agent.name} needs approvals; give its runtime approvals and an approval_policy")
+        approvals, policy = Approvals(tasks.store), ApprovalPolicy(())
+    kinds = {kind.__name__: kind for kind in handlers or ()}
+    return ApprovalGate(agent.id, approvals, policy, kinds, tasks, agent.needs_approval)
 
 
 def _why(record: ApprovalRecord) -> str:
     if record.standing is ApprovalState.EXPIRED:
         return record.error or "it has expired"
-    return f"{record.decided_by} has denied it" + (f": {record.reason}" if record.reason else "")
+    return f"{record.decided_by} denied it" + (f": {record.reason}" if record.reason else "")
