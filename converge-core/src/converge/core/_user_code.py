@@ -10,7 +10,6 @@ import os
 import sys
 import sysconfig
 import threading
-import time
 from contextlib import suppress
 from functools import cache
 from traceback import FrameSummary, TracebackException, extract_tb
@@ -18,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
 import converge
 from converge.core._describe import error_text
+from converge.core.clock import SystemClock
 from converge.core.errors import CallFailed
 
 if TYPE_CHECKING:
@@ -170,7 +170,10 @@ async def call_in_thread(name: str, call: Callable[_P, _T], *args: _P.args, **kw
         with suppress(RuntimeError):  # the loop is closed: nobody waits any more
             loop.call_soon_threadsafe(settle, value, error)
 
-    threading.Thread(target=contextvars.copy_context().run, args=(work,), name=name, daemon=True).start()
+    if (simulate_thread := getattr(loop, "simulate_thread", None)) is not None:  # a real one could not be replayed
+        loop.call_soon(simulate_thread, work)
+    else:
+        threading.Thread(target=contextvars.copy_context().run, args=(work,), name=name, daemon=True).start()
     return await done
 
 
@@ -253,7 +256,7 @@ def backoff(failures: int, most: float) -> float:
 class FailureStreak:
     """Counts how often in a row a repeated step has failed. `clock` returns seconds from any origin."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Callable[[], float] = SystemClock.monotonic) -> None:
         self.failures = 0
         self._clock, self._last = clock, 0.0
 
