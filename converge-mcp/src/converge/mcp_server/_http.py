@@ -85,7 +85,6 @@ async def serve_http(
         access_log=False,
         ws="none",
         lifespan="on",
-        ws="none",
         ssl_certfile=cert,
         ssl_keyfile=key,
         timeout_graceful_shutdown=_SHUTDOWN_SEC,
