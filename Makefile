@@ -51,7 +51,7 @@ bench: $(VENV)/developing  ## run the benchmarks
 build: $(VENV)/developing  ## build every distribution into dist/, and check it
 	$(BIN)/python -m pip install --quiet --group release
 	rm -rf dist
-	for name in $(DISTRIBUTIONS); do $(BIN)/python -m build --outdir dist $$name || exit 1; done
+	for name in $(DISTRIBUTIONS); do $(BIN)/python -m build --no-isolation --outdir dist $$name || exit 1; done
 	$(BIN)/twine check --strict dist/*
 
 clean:  ## remove what the targets made
