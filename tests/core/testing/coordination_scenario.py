@@ -51,10 +51,12 @@ class Claimant(Agent):
             with suppress(ConnectionError, ClaimLost):
                 pending = await run(tasks.list_pending_tasks_for_agent, self.id, [], ["by-hand"])
                 if pending and (claim := await run(tasks.claim, self.id, random.choice(pending).id)):
-                    await asyncio.sleep(random.uniform(0, 10))
                     result: Plain = [self.id, claim.attempt]
-                    await run(tasks.report, self.id, claim.task_id, result, claim=claim)
-                    acknowledged.append((claim.task_id, result))
+                    while (claim.task_id, result) not in acknowledged:
+                        await asyncio.sleep(random.uniform(0, 10))
+                        with suppress(ConnectionError):
+                            await run(tasks.report, self.id, claim.task_id, result, claim=claim)
+                            acknowledged.append((claim.task_id, result))
 
 
 class Sleeper(Worker):

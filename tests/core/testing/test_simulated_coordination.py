@@ -31,7 +31,6 @@ def test_no_fault_breaks_a_guarantee(seed: int) -> None:
 @pytest.mark.soak
 def test_a_claim_without_its_epoch_check_is_found_and_replayed() -> None:
     seed, failure = next((seed, failure) for seed in range(300) if (failure := failure_with_bug(seed)))
-    print(failure)
     assert "a stale claim has reported" in failure
     assert f"seed={seed} (digest " in failure
     assert failure_with_bug(seed) == failure
