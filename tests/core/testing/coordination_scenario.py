@@ -13,7 +13,7 @@ from unittest.mock import patch
 from converge.app import Worker
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination.ballots import PoolBallots
-from converge.coordination.bidding import BiddingProtocol
+from converge.coordination.bidding import AuctionType, BiddingProtocol
 from converge.coordination.errors import ClaimLost
 from converge.coordination.pool_manager import PoolManager
 from converge.core.agent import Agent
@@ -93,7 +93,7 @@ def simulate(seed: int) -> Simulation:
         citizens = {agent.id: name for name, agent in simulation.agents.items() if isinstance(agent, Citizen)}
         ballots, auction = (
             PoolBallots(pools),
-            BiddingProtocol("first_price_sealed_bid", store=simulation.store, auction_id="auction"),
+            BiddingProtocol(AuctionType.FIRST_PRICE_SEALED_BID, store=simulation.store, auction_id="auction"),
         )
         ballot = ballots.open("all", [*citizens.values()], deadline=time.time() + 3600, ballot_id="ballot")
         assert len(ballot.electorate) == 6, "a member of the pool was lost"
