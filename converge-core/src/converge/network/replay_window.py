@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import time
 from math import inf
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from attrs import define, field
 
-from converge.core.clock import SystemClock
 from converge.core.errors import StoreCorruption
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ class ReplayWindow:
         max_age_sec: float = 120.0,
         max_ahead_sec: float = 30.0,
         capacity: int = 1_000_000,
-        now: Callable[[], float] = SystemClock.time,
+        now: Callable[[], float] = lambda: time.time(),  # looked up at each call, for simulations
         started_at: float | None = None,
     ) -> None:
         if not (0 <= max_age_sec < inf and 0 <= max_ahead_sec < inf):
@@ -195,7 +195,7 @@ class StoredReplayWindow(ReplayWindow):
         max_age_sec: float = 120.0,
         max_ahead_sec: float = 30.0,
         capacity: int = 100_000,
-        now: Callable[[], float] = SystemClock.time,
+        now: Callable[[], float] = lambda: time.time(),  # looked up at each call, for simulations
     ) -> None:
         self._store, self._prefix = store, f"replay:{agent_id}:"
         super().__init__(max_age_sec, max_ahead_sec, capacity, now, started_at=self._first_start(now()))
