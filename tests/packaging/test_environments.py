@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
     from tests.packaging.conftest import Built, Environment, Environments, Mode
 
+POSTGRES = "converge-storage-postgres"
 CORE, CLI, FILE, SQLITE = "converge-core", "converge-cli", "converge-storage-file", "converge-storage-sqlite"
 WEBSOCKET, OTEL, LLM, MCP = "converge-websocket", "converge-otel", "converge-llm", "converge-mcp"
 DASHBOARD = "converge-dashboard"
@@ -80,7 +81,7 @@ DOCUMENTED: dict[str, dict[str, str]] = {
     },
     CLI: {"converge.cli.main": "cli main"},
     FILE: {"converge.extensions.storage.file": "FileStore"},
-    "converge-storage-postgres": {"converge.extensions.storage.postgres": "PostgresStore"},
+    POSTGRES: {"converge.extensions.storage.postgres": "PostgresStore"},
     SQLITE: {"converge.extensions.storage.sqlite": "SQLiteStore"},
     WEBSOCKET: {"converge.network.transport.websocket": "WebSocketHub WebSocketTransport"},
     LLM: {"converge.extensions.llm": "Budget ChatProvider DecisionRules LLMAgent LLMProvider MemoryWindow"},
@@ -161,7 +162,7 @@ def test_the_plugins_that_are_found_are_those_of_the_installed_distributions(env
         "import json\nfrom converge.plugins import default_manager as manager\n"
         "print(json.dumps([[each.distribution, each.name] for each in manager().list('store')]))"
     )
-    offers = {CORE: [CORE, "memory"], FILE: [FILE, "file"], SQLITE: [SQLITE, "sqlite"]}
+    offers = {CORE: [CORE, "memory"], FILE: [FILE, "file"], SQLITE: [SQLITE, "sqlite"], POSTGRES: [POSTGRES, "postgres"]}
     found = environment.evaluate(code)
     assert isinstance(found, list)
     assert sorted(found) == sorted(offers[name] for name in environment.modes if name in offers)
