@@ -58,3 +58,22 @@ def test_no_secret_is_written(client: str, monkeypatch: pytest.MonkeyPatch) -> N
     remote = install(client, "--url", "https://team.example/mcp", "--token-env", "DOOR").output
     local = install(client, "--store", "postgres://ann:sesame@db/team").output
     assert ("DOOR" in remote, "config file" in local, "sesame" in remote + local) == (True, True, False)
+
+
+def test_a_file_whose_other_settings_would_change_is_left_alone() -> None:
+    mine = 'mcp_servers.other.command = "x"\nsandbox_mode = "read-only"\n'
+    FILES["codex"].parent.mkdir()
+    FILES["codex"].write_text(mine)
+    install("codex", "--write")
+    assert tomllib.loads(FILES["codex"].read_text())["sandbox_mode"] == "read-only"
+
+
+def test_a_second_install_keeps_what_the_user_added_unless_the_server_is_another() -> None:
+    install("codex", "--write")
+    mine = FILES["codex"].read_text() + 'env_vars = ["PGPASSWORD"]\n\n# mine\n[tui]\n'
+    FILES["codex"].write_text(mine)
+    install("codex", "--write", "--pool", "shop")
+    assert FILES["codex"].read_text() == mine.replace('"team"', '"shop"')
+    install("codex", "--write", "--url", "https://one.example/mcp", "--token-env", "ONE")
+    install("codex", "--write", "--url", "https://two.example/mcp")
+    assert [*tomllib.loads(FILES["codex"].read_text())["mcp_servers"]["converge"]] == ["url", "required"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import tempfile
+import tomllib
 from pathlib import Path
 from typing import Any, Final
 
@@ -50,11 +51,25 @@ def settings_with(client: str, entry: dict[str, Any], existing: str = "") -> str
     settings: Any = tomlkit.parse(existing) if is_toml else json.loads(existing.strip() or "{}")
     if not isinstance(settings, dict) or not isinstance(settings.get(section, {}), dict):
         raise ValueError(f"expected a table of servers under {section!r}")
-    if section in settings:
+    _add_entry(settings, section, entry)
+    if not is_toml:
+        return json.dumps(settings, indent=2, ensure_ascii=False, allow_nan=False) + "\n"
+    text, expected = tomlkit.dumps(settings), tomllib.loads(existing)
+    _add_entry(expected, section, entry)
+    if tomllib.loads(text) != expected:  # after a dotted key, tomlkit's new table swallows the keys that follow
+        raise ValueError("adding the entry would change other settings")
+    return text
+
+
+def _add_entry(settings: dict[str, Any], section: str, entry: dict[str, Any]) -> None:
+    """Keep what the user has added to an earlier entry, unless its URL differs: a token must not go elsewhere."""
+    old = settings.get(section, {}).get("converge")
+    if isinstance(old, dict) and all(old.get(key) == entry.get(key) for key in ("url", "httpUrl")):
+        old.update(entry)
+    elif section in settings:
         settings[section]["converge"] = entry
     else:
         settings[section] = {"converge": entry}
-    return tomlkit.dumps(settings) if is_toml else json.dumps(settings, indent=2, ensure_ascii=False) + "\n"
 
 
 def write_settings(client: str, entry: dict[str, Any]) -> None:
