@@ -77,6 +77,14 @@ async def test_the_command_does_not_outlive_a_killed_fence() -> None:
         await eventually(lambda: not is_alive(int(pid)))
 
 
+async def test_the_command_does_not_go_on_while_the_fence_is_suspended() -> None:
+    with fenced("echo $$; sleep 200") as (process, (pid,)):
+        process.send_signal(signal.SIGSTOP)
+        await eventually(lambda: not is_alive(int(pid)))
+        process.send_signal(signal.SIGCONT)
+        assert process.wait(60) == 75
+
+
 @pytest.mark.soak
 async def test_a_claim_that_cannot_be_confirmed_counts_as_lost() -> None:
     async with program("work", "--http", "127.0.0.1:0") as server:

@@ -4,6 +4,9 @@ As a script, `python -I -S _reaper.py LIFELINE COMMAND…` runs a command until 
 LIFELINE is closed, which also happens when its holder is killed. It writes two lines to the socket: the process id of
 the command, and its exit code once nothing is left (0 if it was stopped). To start fast, it imports nothing of ours.
 
+The holder may send heartbeats: each byte is the number of seconds to wait for the next one. When that is late, the
+command is stopped, and the script exits with `EXIT_NO_HEARTBEAT`.
+
 Only on Linux does this reach the processes that have left the process group of the command.
 """
 
@@ -24,13 +27,14 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Container
 
+EXIT_NO_HEARTBEAT = 75
 _TERM_GRACE_SEC = 0.5  # well within the time that a runtime gives `on_stop`
 _ORPHANS_TIMEOUT_SEC = 2.0  # for processes that fork as fast as they are killed
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _IS_LINUX = sys.platform == "linux"
 
 
-def main(lifeline: int, command: list[str]) -> None:
+def main(lifeline: int, command: list[str]) -> int:
     """Run `command` with the standard streams and the environment of this process."""
     signals, wakeup = os.pipe()
     os.set_blocking(wakeup, False)
@@ -45,10 +49,7 @@ def main(lifeline: int, command: list[str]) -> None:
     except OSError as error:
         sys.exit(f"cannot run {command[0]}: {error.strerror}")
     _report(lifeline, process.pid)
-    while process.poll() is None and lifeline not in select.select([lifeline, signals], [], [])[0]:
-        os.read(signals, 4096)
-        for orphan in {*child_processes()} - {process.pid} if _IS_LINUX else ():
-            os.waitpid(orphan, os.WNOHANG)
+    in_time = _wait(process, lifeline, signals)
     exit_code = process.poll() or 0
     signal_group(process.pid, signal.SIGTERM)
     with suppress(subprocess.TimeoutExpired):
@@ -58,6 +59,27 @@ def main(lifeline: int, command: list[str]) -> None:
     if _IS_LINUX:
         end_orphans()
     _report(lifeline, exit_code)
+    return 0 if in_time else EXIT_NO_HEARTBEAT
+
+
+def _wait(process: subprocess.Popen[bytes], lifeline: int, signals: int) -> bool:
+    """Wait until the command exits or the lifeline is closed; False when a heartbeat is late."""
+    deadline: float | None = None
+    with suppress(ConnectionError):  # the holder was killed before it had read our report
+        while process.poll() is None:
+            timeout = None if deadline is None else max(0, deadline - time.monotonic())
+            ready = select.select([lifeline, signals], [], [], timeout)[0]
+            if lifeline in ready:
+                if not (heartbeats := os.read(lifeline, 4096)):
+                    break
+                deadline = time.monotonic() + heartbeats[-1]
+            elif timeout == 0:
+                return False
+            if signals in ready:
+                os.read(signals, 4096)
+                for orphan in {*child_processes()} - {process.pid} if _IS_LINUX else ():
+                    os.waitpid(orphan, os.WNOHANG)
+    return True
 
 
 def _report(lifeline: int, number: int) -> None:
@@ -133,4 +155,4 @@ def _prctl(option: int, value: int) -> None:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), sys.argv[2:])
+    sys.exit(main(int(sys.argv[1]), sys.argv[2:]))

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from converge.mcp_server._work.claims import ClaimName
 
 _CHECK_INTERVAL_SEC: Final = 0.1
-_UNCONFIRMED_SEC: Final = 5.0
+_UNCONFIRMED_SEC: Final = 5
 
 
 def run_fenced(claim: ClaimName, why_lost: Callable[[], str | None], command: Sequence[str]) -> int:
@@ -35,6 +35,7 @@ def run_fenced(claim: ClaimName, why_lost: Callable[[], str | None], command: Se
     signal.signal(signal.SIGTSTP, signal.SIG_IGN)  # a suspended fence guards nothing
     lifeline, theirs = socket.socketpair()  # closed also by kill -9, and then the reaper ends the command
     with lifeline, lifeline.makefile() as reports:
+        _send_heartbeat(lifeline)
         with theirs:
             reaper = subprocess.Popen(  # noqa: S603  # the user's own command
                 [sys.executable, "-I", "-S", _reaper.__file__, str(theirs.fileno()), *command],
@@ -46,13 +47,18 @@ def run_fenced(claim: ClaimName, why_lost: Callable[[], str | None], command: Se
         watcher.start()
         try:
             while reaper.poll() is None and not (reason := watcher.reason()):
+                _send_heartbeat(lifeline)
                 time.sleep(_CHECK_INTERVAL_SEC / 5)
         finally:
             with suppress(OSError):  # the reaper has ended
                 lifeline.shutdown(socket.SHUT_WR)
             reaper.wait()
             watcher.stop()
-        reported = [*map(int, reports)]
+        reported: list[int] = []
+        with suppress(ConnectionResetError):  # instead of the end of file, when a heartbeat was left unread
+            reported.extend(map(int, reports))
+    if reaper.returncode == _reaper.EXIT_NO_HEARTBEAT:
+        reason = f"it could not be confirmed for {_UNCONFIRMED_SEC} s (fence was suspended)"
     if reason:
         raise ClaimLost(f"{claim} is no longer held: {reason}. The command was stopped.", claim.task_id)
     match reported:
@@ -62,6 +68,12 @@ def run_fenced(claim: ClaimName, why_lost: Callable[[], str | None], command: Se
             _reaper.signal_group(group, signal.SIGKILL)
             return 128 + signal.SIGKILL
     return 127  # the command could not be started, and the reaper has said why
+
+
+def _send_heartbeat(lifeline: socket.socket) -> None:
+    """Without these the reaper ends the command, so that SIGSTOP for this process does not leave it unguarded."""
+    with suppress(OSError):  # the reaper has ended, or is not reading
+        lifeline.send(bytes([_UNCONFIRMED_SEC]), socket.MSG_DONTWAIT)
 
 
 class _Watcher(threading.Thread):
