@@ -352,3 +352,25 @@ async def test_a_session_belongs_to_its_token_and_ends_with_its_stream(url: str,
         await eventually(lambda: (pool := team.pools.get_pool("team")) and not pool.agents)
         assert await ping() == 404
         assert "not found" in (await http.get(f"{url}/claim", params={"claim": "t#1"})).json()["lost"]
+
+
+@pytest.mark.parametrize("tokens", [{"ann": "a", "bob": "b"}])
+async def test_a_name_and_its_tasks_never_pass_to_another_token(url: str, team: Team, tasks: TaskManager) -> None:
+    async def visit(token: str, tool: str, **arguments: str) -> Any:
+        async def send(data: bytes) -> bytes:
+            response = await http.post(url, json=json.loads(data))
+            http.headers["mcp-session-id"] = response.headers["mcp-session-id"]
+            return response.content
+
+        async with httpx2.AsyncClient(headers={"authorization": f"Bearer {token}"}, timeout=60) as http:
+            client = Client(send)
+            await client.request("initialize", **HELLO)
+            answer = await client(tool, **arguments)
+            await http.delete(url)
+        await eventually(lambda: (pool := team.pools.get_pool("team")) and not pool.agents)
+        return answer
+
+    tasks.submit(Task("t"))
+    await visit("a", "next_task")
+    assert "another agent holds it" in str(await visit("b", "report", claim="t#1", result="forged"))
+    assert "stored" in await visit("a", "report", claim="t#1", result="ok")

@@ -130,7 +130,8 @@ class TeamServer(Server[dict[str, Any]]):
             raise HTTPException(429, f"this client has {MAX_SESSIONS} sessions; end one first")
         token = ("--token-env", owner.partition("-")[0]) if owner else ()  # a client is named after its variable
         fence = ("converge", "fence", "--url", str(request.url.replace(query="")), *token)
-        session = _RemoteSession(evolve(self._team, fence=fence), owner)
+        state = self._team.state / "clients" / owner  # with keys of its own, no token inherits the tasks of another
+        session = _RemoteSession(evolve(self._team, fence=fence, state=state), owner)
         self._sessions[session.id] = session
         self._jobs.add(job := asyncio.create_task(self._keep(session)))
         job.add_done_callback(self._jobs.discard)
