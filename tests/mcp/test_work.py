@@ -18,6 +18,7 @@ import mcp
 import pytest
 from attrs import evolve
 
+from converge.coordination._view import StoreView
 from converge.coordination.ballots import PoolBallots
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
@@ -265,6 +266,16 @@ async def test_blocked_and_invalid_tasks_do_not_hide_a_free_one(join: Join, task
     assert [(await client("next_task"))["claim"] for _ in range(2)] == ["t0#1", "free#1"]
     assert "39 more wait for paths" in (await client("next_task"))["note"]
     assert "relative to the repository" in str(tasks.wait("invalid", 0).error)
+
+
+async def test_why_names_the_task_that_has_the_paths(join: Join, tasks: TaskManager) -> None:
+    await join()
+    tasks.submit_many(Task(name, inputs={"paths": [path]}) for name, path in {"a": "x", "b": "x/1", "c": "y"}.items())
+    tasks.claim("an agent that has crashed", "a")
+    view = StoreView(tasks.store)
+    await eventually(lambda: any(node.agents for node in view.nodes()))
+    sentences = [*map(view.sentence, view.tasks_by_id(["b", "c"]))]
+    assert sentences == ["Waits for paths that a is using.", "Waits to be claimed by codex-1."]
 
 
 @pytest.mark.parametrize(("workers", "total"), [(2, 20), pytest.param(4, 200, marks=pytest.mark.soak)])

@@ -51,9 +51,9 @@ _log = logging.getLogger(__name__)
 class StoreView:
     """What is going on in `store`, as of the last `refresh`. It never writes, and is for one thread at a time.
 
-    Nothing is read before it is needed. Explaining one task reads that task and those it waits for. The first listing
-    reads all open tasks and about `history` of the latest ones in each final state; after that it follows the change
-    feed. `names` are those of agents that may have stopped, by id.
+    Nothing is read before it is needed. Explaining one task reads that task and those it waits for; one with `paths`
+    may need a listing. The first listing reads all open tasks and about `history` of the latest ones in each final
+    state; after that it follows the change feed. `names` are those of agents that may have stopped, by id.
     """
 
     def __init__(
@@ -199,6 +199,7 @@ class StoreView:
             asking={each.agent_id: each for each in waiting},
             topics=cache(self._topics),
             contract=lambda task_id: self._contracts_now.get(task_id),  # read only when needed
+            held=cache(lambda: self.tasks("running")),
         )
 
     @cached_property

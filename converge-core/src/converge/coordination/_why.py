@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
 
 from attrs import field, frozen
 
+from converge.coordination._paths import find_overlap
 from converge.coordination._protocols.approval_record import ApprovalRecord
 from converge.coordination._tasks.cache import Filter
 from converge.coordination._tasks.record import TaskRecord, retry_id
@@ -103,6 +104,7 @@ class Facts:
     """The oldest unanswered request of each agent, by agent id."""
     topics: Callable[[str], Collection[Topic]] = lambda _agent_id: ()
     contract: Callable[[str], Contract | None] = lambda _task_id: None
+    held: Callable[[], Collection[TaskRecord]] = tuple
     _offers: dict[object, Reason] = field(factory=dict, init=False)  # by what a task requires
     _clauses: dict[str, Reason] = field(factory=dict, init=False)  # of dependencies, by id
 
@@ -174,7 +176,7 @@ def _explain_dependencies(task: TaskRecord, facts: Facts) -> None:
 
 
 _CYCLE = Reason("cycle", Level.STUCK, ("its dependencies form a cycle",))  # possible when a forgotten id is used again
-_WITHOUT_SUBJECT = frozenset({"overdue", "dependency_failed", "paused", "bidding", "award", "ready", "queued"})
+_WITHOUT_SUBJECT = frozenset({"overdue", "dependency_failed", "paused", "bidding", "award", "ready", "queued", "paths"})
 
 
 def _dependency(needed: Sequence[TaskRecord], facts: Facts) -> Reason:
@@ -213,7 +215,10 @@ def _offer(task: TaskRecord, facts: Facts) -> Reason:
     key = task.pool_id, repr(task.topic), *task.required_capabilities
     if key not in facts._offers:
         facts._offers[key] = _find_offer(task, facts)
-    return facts._offers[key]
+    offer = facts._offers[key]
+    if offer.code == "ready" and "paths" in task.inputs and (other := find_overlap(task, facts.held())):
+        return Reason("paths", Level.WAITING, ("waits for paths that ", _task(other), " is using"))
+    return offer
 
 
 def _find_offer(task: TaskRecord, facts: Facts) -> Reason:

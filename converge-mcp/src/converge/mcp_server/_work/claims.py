@@ -7,23 +7,19 @@ the other, so they never both start. This depends on no clock, and a crash leave
 
 from __future__ import annotations
 
-import posixpath
 import random
-import unicodedata
 from contextlib import suppress
-from itertools import takewhile
 from typing import TYPE_CHECKING, NamedTuple, Self
 
+from converge.coordination._paths import find_overlap, paths_of
 from converge.coordination.errors import ClaimLost
 from converge.core._store.notices import as_of_now
 from converge.core.task import Task, TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
     from converge.coordination.task_manager import TaskManager
-
-_WILDCARDS = frozenset("*?[{")
 
 
 class ClaimName(NamedTuple):
@@ -67,7 +63,7 @@ def claim_next(tasks: TaskManager, agent_id: str, candidates: Callable[[], list[
         held = _held(tasks)
         untried = (each for each in candidates() if each.id not in tried)
         # A task that the agent already holds, by an award for example, has to be either started or released.
-        return next((each for each in untried if each.assigned_to == agent_id or not _overlaps(each, held)), None)
+        return next((each for each in untried if each.assigned_to == agent_id or not find_overlap(each, held)), None)
 
     while (task := as_of_now(first_free)()) is not None:
         tried.add(task.id)
@@ -80,37 +76,12 @@ def claim_next(tasks: TaskManager, agent_id: str, candidates: Callable[[], list[
             except ValueError as error:
                 tasks.fail_task(task.id, str(error), agent_id=agent_id, claim=claim, retry=False)
                 continue
-            if not paths or not _overlaps(task, as_of_now(_held)(tasks)):
+            if not paths or not find_overlap(task, as_of_now(_held)(tasks)):
                 return task
             pause = random.uniform(0.01, 0.1)  # noqa: S311  # both workers may back off, and must not meet again
             tasks.release_task(agent_id, task.id, after_sec=pause, claim=claim)
     return None
 
 
-def paths_of(task: Task) -> list[tuple[str, ...]]:
-    """The parts of each path in `inputs["paths"]`, up to its first wildcard; `ValueError` for an invalid one."""
-    given = task.inputs.get("paths") or []
-    paths = []
-    for path in given if isinstance(given, list) else [given]:
-        # On macOS and Windows, names that differ in case are one file.
-        text = unicodedata.normalize("NFC", str(path)).casefold().replace("\\", "/")
-        parts = posixpath.normpath(text).split("/")
-        if not isinstance(path, str) or parts[0] in ("", ".."):
-            raise ValueError(f'paths must be relative to the repository, such as ["src/billing/"], not {path!r:.100}')
-        paths.append(() if parts == ["."] else tuple(takewhile(_WILDCARDS.isdisjoint, parts)))
-    return paths
-
-
 def _held(tasks: TaskManager) -> list[Task]:
     return [task for holder in [*tasks.holders()] for task in tasks.list_held_tasks(holder) if "paths" in task.inputs]
-
-
-def _overlaps(task: Task, held: Iterable[Task]) -> bool:
-    """Whether a path of `task` is, contains or lies in a path of another task. Different pools never overlap."""
-    for other in held:
-        if other.id != task.id and len({task.pool_id, other.pool_id} - {None}) < 2:
-            with suppress(ValueError):  # invalid paths block nothing
-                mine, theirs = paths_of(task), paths_of(other)
-                if any(one[: len(two)] == two[: len(one)] for one in mine for two in theirs):
-                    return True
-    return False

@@ -1,0 +1,42 @@
+"""The files and folders that a task changes, and which tasks overlap."""
+
+from __future__ import annotations
+
+import posixpath
+import unicodedata
+from contextlib import suppress
+from itertools import takewhile
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.core.task import Task
+
+_WILDCARDS = frozenset("*?[{")
+
+
+def paths_of(task: Task | TaskRecord) -> list[tuple[str, ...]]:
+    """The parts of each path in `inputs["paths"]`, up to its first wildcard; `ValueError` for an invalid one."""
+    given = task.inputs.get("paths") or []
+    paths = []
+    for path in given if isinstance(given, list) else [given]:
+        # On macOS and Windows, names that differ in case are one file.
+        text = unicodedata.normalize("NFC", str(path)).casefold().replace("\\", "/")
+        parts = posixpath.normpath(text).split("/")
+        if not isinstance(path, str) or parts[0] in ("", ".."):
+            raise ValueError(f'paths must be relative to the repository, such as ["src/billing/"], not {path!r:.100}')
+        paths.append(() if parts == ["."] else tuple(takewhile(_WILDCARDS.isdisjoint, parts)))
+    return paths
+
+
+def find_overlap(task: Task | TaskRecord, held: Iterable[Task | TaskRecord]) -> str | None:
+    """The id of another task with a path that is, contains or lies in one of `task`. Different pools never overlap."""
+    for other in held:
+        if other.id != task.id and len({task.pool_id, other.pool_id} - {None}) < 2:
+            with suppress(ValueError):  # invalid paths block nothing
+                mine, theirs = paths_of(task), paths_of(other)
+                if any(one[: len(two)] == two[: len(one)] for one in mine for two in theirs):
+                    return other.id
+    return None
