@@ -95,7 +95,7 @@ async def test_stopping_at_a_denial_fails_the_task_for_good(team: Team) -> None:
     await team.add()
     task_id = team.submit("ask execute silently", max_retries=3)
     team.approvals.deny((await team.request()).id, by="ann", reason="not today")
-    assert "without permission for 'Push': ann has denied it: not today" in str((await team.ended(task_id)).error)
+    assert "without permission for 'Push': ann denied it: not today" in str((await team.ended(task_id)).error)
 
 
 async def test_nothing_is_allowed_for_ever(team: Team) -> None:
