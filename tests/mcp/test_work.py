@@ -18,6 +18,7 @@ import mcp
 import pytest
 from attrs import evolve
 
+from converge.coordination._view import StoreView
 from converge.coordination.ballots import PoolBallots
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
@@ -267,6 +268,16 @@ async def test_blocked_and_invalid_tasks_do_not_hide_a_free_one(join: Join, task
     assert "relative to the repository" in str(tasks.wait("invalid", 0).error)
 
 
+async def test_why_names_the_task_that_has_the_paths(join: Join, tasks: TaskManager) -> None:
+    await join()
+    tasks.submit_many(Task(name, inputs={"paths": [path]}) for name, path in {"a": "x", "b": "x/1", "c": "y"}.items())
+    tasks.claim("an agent that has crashed", "a")
+    view = StoreView(tasks.store)
+    await eventually(lambda: any(node.agents for node in view.nodes()))
+    sentences = [*map(view.sentence, view.tasks_by_id(["b", "c"]))]
+    assert sentences == ["Waits for paths that a is using.", "Waits to be claimed by codex-1."]
+
+
 @pytest.mark.parametrize(("workers", "total"), [(2, 20), pytest.param(4, 200, marks=pytest.mark.soak)])
 async def test_processes_never_work_on_the_same_path(
     tasks: TaskManager, tmp_path: Path, workers: int, total: int
@@ -352,3 +363,25 @@ async def test_a_session_belongs_to_its_token_and_ends_with_its_stream(url: str,
         await eventually(lambda: (pool := team.pools.get_pool("team")) and not pool.agents)
         assert await ping() == 404
         assert "not found" in (await http.get(f"{url}/claim", params={"claim": "t#1"})).json()["lost"]
+
+
+@pytest.mark.parametrize("tokens", [{"ann": "a", "bob": "b"}])
+async def test_a_name_and_its_tasks_never_pass_to_another_token(url: str, team: Team, tasks: TaskManager) -> None:
+    async def visit(token: str, tool: str, **arguments: str) -> Any:
+        async def send(data: bytes) -> bytes:
+            response = await http.post(url, json=json.loads(data))
+            http.headers["mcp-session-id"] = response.headers["mcp-session-id"]
+            return response.content
+
+        async with httpx2.AsyncClient(headers={"authorization": f"Bearer {token}"}, timeout=60) as http:
+            client = Client(send)
+            await client.request("initialize", **HELLO)
+            answer = await client(tool, **arguments)
+            await http.delete(url)
+        await eventually(lambda: (pool := team.pools.get_pool("team")) and not pool.agents)
+        return answer
+
+    tasks.submit(Task("t"))
+    await visit("a", "next_task")
+    assert "another agent holds it" in str(await visit("b", "report", claim="t#1", result="forged"))
+    assert "stored" in await visit("a", "report", claim="t#1", result="ok")
