@@ -2,6 +2,8 @@
 
 They need pytest (`pip install converge-core[testing]`). The contracts of stores, transports, executors, tools and LLM
 providers have modules of their own: `from converge.testing.store import StoreContract`. The others are here.
+
+`converge.testing.simulation` is for authors of agents, and does not need pytest.
 """
 
 from typing import TYPE_CHECKING
