@@ -162,7 +162,12 @@ def test_the_plugins_that_are_found_are_those_of_the_installed_distributions(env
         "import json\nfrom converge.plugins import default_manager as manager\n"
         "print(json.dumps([[each.distribution, each.name] for each in manager().list('store')]))"
     )
-    offers = {CORE: [CORE, "memory"], FILE: [FILE, "file"], SQLITE: [SQLITE, "sqlite"], POSTGRES: [POSTGRES, "postgres"]}
+    offers = {
+        CORE: [CORE, "memory"],
+        FILE: [FILE, "file"],
+        SQLITE: [SQLITE, "sqlite"],
+        POSTGRES: [POSTGRES, "postgres"],
+    }
     found = environment.evaluate(code)
     assert isinstance(found, list)
     assert sorted(found) == sorted(offers[name] for name in environment.modes if name in offers)

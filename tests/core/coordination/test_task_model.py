@@ -232,7 +232,7 @@ class TaskLife(RuleBasedStateMachine):
             self.model[task_id].requeue()
             self.moved(task_id)
             record: Any = self.store.get("task:" + task_id)
-            self.model[task_id].ready_at = record["not_before"] or 0.0
+            self.model[task_id].ready_at = record.get("not_before", 0.0)  # a task without attempts left has none
 
     @precondition(lambda self: self.model)
     @rule(number=managers_drawn, agent=agents_drawn)
