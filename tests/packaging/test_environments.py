@@ -36,8 +36,8 @@ WAYS: dict[str, dict[str, Mode]] = {
     "all, only core editable": dict.fromkeys(NAMES, WHEEL) | {CORE: EDITABLE},
     "all, only core a wheel": dict.fromkeys(NAMES, EDITABLE) | {CORE: WHEEL},
 }
-RARE = ("core alone, editable", "all, wheels", "all, editable", "all, only core editable")
-"""What the other ways cover, too, except for combinations: in the soak only."""
+QUICK = ("core alone, wheel", "core and cli, wheels", "all, only core a wheel")
+"""The ways of `make test`; the soak tries the others."""
 DOCUMENTED: dict[str, dict[str, str]] = {
     CORE: {
         "converge.core.agent": "Agent AgentState Outcome",
@@ -113,7 +113,7 @@ def test_every_distribution_has_documented_names() -> None:
 def ways(having: str = CORE) -> list[ParameterSet]:
     """The ways with that distribution in them."""
     return [
-        pytest.param(way, marks=[pytest.mark.soak] if way in RARE else [], id=way)
+        pytest.param(way, marks=[] if way in QUICK else [pytest.mark.soak], id=way)
         for way, modes in WAYS.items()
         if having in modes
     ]

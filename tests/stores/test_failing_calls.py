@@ -123,12 +123,14 @@ def test_a_failing_disk_is_an_oserror_and_is_not_called_damage(kind: str, what: 
     ],
     ids=["swallows_errors", "remembers_too_early", "puts_one_by_one", "reads_nothing_for_an_error"],
 )
+@pytest.mark.soak
 def test_the_sweeps_catch_a_store_that(what: str, mistake: str, name: str, seen: str) -> None:
     wrong = sweep(what, "once", mistake, name).wrong
     assert any(seen in sentence for sentence in wrong), wrong
 
 
 @pytest.mark.parametrize(("kind", "_"), cases("histories", variants=["few"]))
+@pytest.mark.soak
 def test_random_histories_with_failing_calls_are_those_of_a_dict(kind: str, _: str, root: Path) -> None:
     outcome = run_or_skip([HISTORIES, kind, str(root), "60", "40"], root, 120.0)
     assert json.loads(outcome.out)["faults"] > 10
@@ -144,6 +146,7 @@ def test_many_random_histories_with_failing_calls_are_those_of_a_dict(kind: str,
 
 
 @pytest.mark.parametrize("mistake", ["SwallowsErrors", "RemembersTooEarly"])
+@pytest.mark.soak
 def test_the_histories_catch_a_store_that(mistake: str, root: Path) -> None:
     with pytest.raises(AssertionError, match=r"state\.put"):
         run_or_skip([HISTORIES, mistake, str(root), "200", "50"], root, 120.0)

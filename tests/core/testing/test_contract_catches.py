@@ -144,6 +144,7 @@ def test_a_race_is_lost_by_a_store_that_checks_and_then_writes(
         KILLS,
     ],
 )
+@pytest.mark.soak
 def test_a_shared_store_of_four_methods_passes_what_it_can_do(test: str, tmp_path: Path) -> None:
     run(FourMethods(), f"test_{test}", partial(broken.FourMethods, tmp_path / "s"))
 

@@ -159,12 +159,14 @@ FOUND = (AssertionError, TimeoutError, Undeliverable, RuntimeError, KeyError, Tr
 
 
 @pytest.mark.parametrize(("transport", "test"), MISTAKES)
+@pytest.mark.soak
 def test_a_mistake_is_found(transport: type[LocalTransport], test: str) -> None:
     with pytest.raises(FOUND):
         getattr(Impatient(), f"test_{test}")(lambda: local_medium(transport))
 
 
 @pytest.mark.parametrize(("transport", "test"), MISTAKES_IN_STORES)
+@pytest.mark.soak
 def test_a_mistake_of_a_transport_that_delivers_at_least_once_is_found(
     transport: type[StoreTransport], test: str, tmp_path: Path
 ) -> None:
@@ -173,11 +175,13 @@ def test_a_mistake_of_a_transport_that_delivers_at_least_once_is_found(
 
 
 @pytest.mark.parametrize("test", sorted({test for _, test in MISTAKES}))
+@pytest.mark.soak
 def test_a_sound_transport_passes_the_same_tests(test: str) -> None:
     getattr(Contract(), f"test_{test}")(lambda: local_medium(LocalTransport))
 
 
 @pytest.mark.parametrize("test", sorted({test for _, test in MISTAKES_IN_STORES}))
+@pytest.mark.soak
 def test_a_sound_transport_that_delivers_at_least_once_passes_the_same_tests(test: str, tmp_path: Path) -> None:
     getattr(AtLeastOnce(), f"test_{test}")(lambda: stored_medium(StoreTransport, tmp_path / "store"))
 

@@ -49,6 +49,7 @@ class TestOnSQLite(StoreTransportContract):
     kind = "sqlite"
 
 
+@pytest.mark.soak
 class TestOnFiles(StoreTransportContract):
     kind = "file"
 
