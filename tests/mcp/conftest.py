@@ -39,7 +39,7 @@ def is_alive(pid: int) -> bool:
     """Whether the process runs; one that is only waiting to be reaped does not."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
+    except (FileNotFoundError, ProcessLookupError):  # the second, if it ends during the read
         return False
 
 
