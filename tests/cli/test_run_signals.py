@@ -16,6 +16,7 @@ from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.network.discovery import DiscoveryQuery, DiscoveryService
+from tests.e2e.conftest import is_alive, wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -49,6 +50,21 @@ class Holder(Agent):
             say("holds", self)
             return []
         return [ClaimTask(task.id) for task in tasks[:1]]
+
+
+class Talker(Holder):
+    def decide(self, messages, tasks):
+        decisions = super().decide(messages, tasks)
+        if tasks and not decisions and not pathlib.Path("printed").exists():
+            while not pathlib.Path("go").exists():
+                time.sleep(0.005)
+            try:
+                for _ in range(int(os.environ["LINES_TO_PRINT"])):
+                    print("x" * 1000)
+            except OSError:
+                pathlib.Path("failed").touch()
+            pathlib.Path("printed").touch()
+        return decisions
 
 
 class Slow(Agent):
@@ -116,7 +132,7 @@ class Run:
         """Its exit code, and no process of it is left."""
         code = self.process.wait(PATIENCE_SEC)
         deadline = time.monotonic() + PATIENCE_SEC
-        while left := [pid for pid in self.pids if alive(pid)]:
+        while left := [pid for pid in self.pids if is_alive(pid)]:
             assert time.monotonic() < deadline, f"still there: {left}"
             time.sleep(0.02)
         return code
@@ -131,14 +147,6 @@ class Run:
         self.process.wait(PATIENCE_SEC)
         assert self.process.stdout is not None
         self.process.stdout.close()
-
-
-def alive(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    return True
 
 
 @pytest.fixture
@@ -258,6 +266,26 @@ def test_a_run_that_is_killed_takes_its_processes_along_and_the_next_one_starts(
     again.process.send_signal(signal.SIGTERM)
     assert again.ended() == 130
     assert left_behind(project) == ([], [])
+
+
+@pytest.mark.parametrize(("gone", "lines"), [("parent", 1), ("reader", 500)])
+def test_printing_does_not_fail_when_nobody_reads_the_output(
+    project: Path, runs: list[Run], monkeypatch: pytest.MonkeyPatch, gone: str, lines: int
+) -> None:
+    monkeypatch.setenv("LINES_TO_PRINT", str(lines))
+    submit(project)
+    run = Run(project, "run.processes=2", "agents.0.class=holders:Talker", "agents.0.count=1")
+    runs.append(run)
+    (child,) = run.until("holds")
+    assert run.process.stdout is not None
+    run.process.stdout.close()
+    if gone == "parent":
+        run.process.kill()
+        run.process.wait()
+    (project / "go").touch()
+    wait_for(lambda: (project / "printed").exists() or not is_alive(child), "the agent to print")
+    assert not (project / "failed").exists()
+    assert gone == "parent" or run.errors.count("dropping output of process 0") == 1
 
 
 @pytest.mark.parametrize("processes", [1, 2])

@@ -73,6 +73,8 @@ class ChildOptions:
     reports: int
     lifeline: int
     debug: bool
+    output_readers: list[int]
+    """The read ends of its output pipes. While it holds them, `print` cannot fail a task when the parent is killed."""
 
     def to_json(self) -> str:
         """The options as the value of `OPTIONS_VARIABLE`."""
@@ -83,7 +85,7 @@ def main(request: StopRequest) -> int:
     """Run the agents of one process; 0 when they ended by themselves, `EXIT_TERMINATED` after a SIGTERM."""
     options = ChildOptions(**json.loads(os.environ.pop(OPTIONS_VARIABLE)))
     try:
-        with private(options.lock, options.reports, options.lifeline):
+        with private(options.lock, options.reports, options.lifeline, *options.output_readers):
             config = load_config(options.config, options.settings)
             log_as_configured(config)
             check(config)  # imports the user's modules, which may use an event loop of their own

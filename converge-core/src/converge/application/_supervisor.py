@@ -251,7 +251,7 @@ class _Process:
         try:
             with child_lifeline, client.child_socket as reports:  # open here, they would outlive the child
                 child = await self._start(
-                    options(process=self.number, reports=reports.fileno(), lifeline=child_lifeline.fileno())
+                    partial(options, process=self.number, reports=reports.fileno(), lifeline=child_lifeline.fileno())
                 )
             self.child, self._client = child, client
             if stopping.is_set():  # since this process was being started
@@ -272,9 +272,10 @@ class _Process:
         if self._outputs:
             await asyncio.wait(self._outputs)
 
-    async def _start(self, options: ChildOptions) -> asyncio.subprocess.Process:
+    async def _start(self, make_options: Callable[..., ChildOptions]) -> asyncio.subprocess.Process:
         # With pipes of its own, asyncio would wait until everybody who has inherited them has ended, too.
         pipes = [os.pipe(), os.pipe()]
+        options = make_options(output_readers=[read for read, _ in pipes])
         for is_error, (read, _) in enumerate(pipes):
             output = asyncio.create_task(self._forward(read, bool(is_error)))
             self._outputs.add(output)
@@ -287,7 +288,7 @@ class _Process:
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=pipes[0][1],
                 stderr=pipes[1][1],
-                pass_fds=(options.lock, options.reports, options.lifeline),
+                pass_fds=(options.lock, options.reports, options.lifeline, *options.output_readers),
             )
         finally:
             for _, written in pipes:
@@ -298,6 +299,7 @@ class _Process:
         transport, _ = await asyncio.get_running_loop().connect_read_pipe(
             lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(descriptor, "rb", buffering=0)
         )
+        has_warned = False
         try:
             while True:
                 try:
@@ -309,7 +311,12 @@ class _Process:
                 text = line.decode(errors="replace").rstrip("\n")
                 if is_error and text.strip():
                     self._last_line = text.strip()[:_MAX_LAST_LINE]
-                self._on_output(text, is_error)
+                try:
+                    self._on_output(text, is_error)
+                except (OSError, ValueError) as error:  # keep reading, or the process would block on a full pipe
+                    if not has_warned:
+                        _log.warning("dropping output of process %d: %s", self.number, error)
+                    has_warned = True
         finally:
             transport.close()
 
