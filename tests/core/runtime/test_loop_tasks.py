@@ -12,12 +12,13 @@ import pytest
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.retention import Retention
 from converge.coordination.task_manager import TaskManager
-from converge.core.decisions import ClaimTask, CreatePool, JoinPool, ReportTask, SubmitTask
+from converge.core.decisions import ClaimTask, CreatePool, Decision, JoinPool, ReportTask, SubmitTask
 from converge.core.message import Message
 from converge.core.store import Store
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
+from converge.policy.safety import ResourceLimits
 from converge.runtime.node import Node
 from converge.testing.simulation import run_in_virtual_time
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, World, until
@@ -368,3 +369,20 @@ def test_a_node_deletes_what_its_retention_does_not_keep() -> None:
         return kept
 
     assert run_in_virtual_time(keep_for_an_hour()) == [True, False]
+
+
+def test_an_agent_whose_claim_is_refused_goes_on_although_no_task_changes() -> None:
+    class FirstComeFirstServed(Scripted):
+        async def decide(self, messages: list[Message], tasks: list[Task]) -> list[Decision]:
+            return [ReportTask(task.id, 1) if task.assigned_to else ClaimTask(task.id) for task in tasks[:1]]
+
+    async def work() -> list[str]:
+        world, tasks = World(), TaskManager()
+        tasks.submit_many([*(Task(constraints={"cpu": 1000}) for _ in range(4)), Task(id="small")])
+        options = {"safety_policy": (ResourceLimits(), None)}
+        await world.started(FirstComeFirstServed(), task_manager=tasks, executor_kwargs=options)
+        await asyncio.sleep(1)
+        await world.close()
+        return [task.id for task in tasks.list_tasks(TaskState.COMPLETED)]
+
+    assert run_in_virtual_time(work()) == ["small"]

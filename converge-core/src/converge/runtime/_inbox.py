@@ -56,6 +56,7 @@ _SHORT_BACKOFF_SEC = 1.0  # where it may be the fault of one sender, or of a tas
 _UNSIGNED = "unsigned"
 _SKIP_SEC = 60.0  # for a pending task that `decide` failed on
 _MAX_REFUSED_SEC = 3600.0  # for one that the agent was not allowed to claim; the first pause is a second
+_AFTER_REFUSAL_SEC = 0.1  # until the agent is shown the other tasks
 _MAX_CALM_SEC = 30.0  # between calls of an agent that answers tasks with more tasks
 _MAX_LEFT = 1024
 _BUSY_PAGE_SEC = 0.25  # before an agent that holds a task is shown what is behind a full list that it has left
@@ -264,6 +265,7 @@ class TaskView:
         self._place, self.passed = 0, 0
         self._resume_at, self._has_seen_all = 0, False  # the place to go on from after a refresh
         self._page_at = 0.0  # when a busy agent is shown what is behind
+        self._look_at = 0.0  # after a refused claim, which changes no task and so wakes nobody
         self._passed_while_busy = False
         self._may_have_more = self._is_full = False
         self._news: list[Task] = []  # what was new at the last look
@@ -281,7 +283,7 @@ class TaskView:
         if not (self._skipped or self._calm_until or self._page_at):
             return None
         times = [until for _, until in self._skipped.values()]
-        times += [at for at in (self._calm_until, self._page_at) if at]
+        times += [at for at in (self._calm_until, self._page_at, self._look_at) if at]
         return max(min(times) - self._clock(), 0.0)
 
     def refresh(self) -> None:
@@ -312,7 +314,7 @@ class TaskView:
             self._trials.clear()
             self.is_trial = self._may_have_more = False
             return [], is_new
-        now = self._clock()
+        now, self._look_at = self._clock(), 0.0
         self._may_have_more, self._is_full, self._place = False, len(pending) >= MAX_TASKS_SHOWN, place
         if self._skipped:
             self._skipped = {task_id: skipped for task_id, skipped in self._skipped.items() if skipped[1] > now}
@@ -416,6 +418,7 @@ class TaskView:
                 continue
             if (task := shown.get(outcome.decision.task_id)) is None:
                 continue
+            self._look_at = self._clock() + _AFTER_REFUSAL_SEC
             if outcome.status == "waiting" and not outcome.is_temporary:
                 self.skip(task, math.inf)
                 continue
