@@ -45,6 +45,17 @@ async def test_a_run_forgets_tasks_as_its_configuration_says(tmp_path: Path, mon
         assert tasks.get_task("failed") is not None
 
 
+async def test_a_short_run_saves_its_times_and_one_without_the_table_leaves_them(tmp_path: Path) -> None:
+    for config in (CONFIG, CONFIG.partition("[retention]")[0]):
+        (tmp_path / "converge.toml").write_text(f'{config}\n[[agents]]\nclass = "converge.core.agent:Agent"\n')
+        stop = asyncio.Event()
+        await Application(load_config(tmp_path / "converge.toml")).run(lambda _: stop.set(), stop)  # noqa: B023  # awaited here
+        with SQLiteStore(tmp_path / "state.db") as store:
+            times = store.get("retention:times")
+        assert isinstance(times, dict)
+        assert times["failed_tasks_sec"] == float("inf")
+
+
 @pytest.mark.parametrize(
     ("line", "error"),
     [

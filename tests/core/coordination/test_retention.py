@@ -246,3 +246,22 @@ def test_other_records_are_deleted_some_time_after_their_end(clock: ManualClock)
     sweep(sweeper, clock)
     assert [len(store.list(kind)) for kind in kinds] == [1, 1, 1, 1, 1, 0]
     assert store.list("ballot-open:") == ["ballot-open:b"]
+
+
+def test_every_process_follows_the_times_that_were_saved_last(clock: ManualClock) -> None:
+    store = MemoryStore()
+    manager, client = TaskManager(store, clock=clock), Sweeper(store, clock=clock)
+    finish(manager, manager.submit(Task(id="done")))
+    Sweeper(store, Retention(completed_tasks_sec=math.inf), clock=clock).save()
+    clock.advance(100 * DAY)
+    sweep(client, clock)
+    assert stored_tasks(store) == ["done"]
+
+    store.put("retention:times", "garbage")
+    with pytest.raises(ValueError, match="retention:times is invalid"):
+        sweep(client, clock)
+    assert stored_tasks(store) == ["done"]
+
+    Sweeper(store, Retention(), clock=clock).save()
+    sweep(client, clock)
+    assert stored_tasks(store) == []

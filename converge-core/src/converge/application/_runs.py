@@ -185,7 +185,8 @@ def _digests(config: Config) -> dict[str, str]:
     agents = (*config.agents, *config.agents_elsewhere)
     parts: dict[str, object] = {
         "[transport]": ConfiguredPlugins(config).transport_table()["use"],  # the address of a hub may differ
-        **{f"[{name}]": attrs.asdict(getattr(config, name)) for name in ("limits", "approvals", "retention")},
+        **{f"[{name}]": attrs.asdict(getattr(config, name)) for name in ("limits", "approvals")},
+        **({} if config.retention is None else {"[retention]": attrs.asdict(config.retention)}),
         **{f"pool {pool.id}": attrs.asdict(pool) for pool in config.pools},
         **{f"agent {agent.name}": attrs.asdict(attrs.evolve(agent, count=1, place="")) for agent in agents},
     }

@@ -167,7 +167,7 @@ class Config:
     plugins: PluginsConfig = field(factory=PluginsConfig)
     http: HttpConfig = field(factory=HttpConfig)
     log: LogConfig = field(factory=LogConfig)
-    retention: Retention = field(factory=Retention)
+    retention: Retention | None = None
     approvals: ApprovalsConfig = field(factory=ApprovalsConfig)
     limits: Limits = field(factory=Limits)
     pools: list[PoolConfig] = field(factory=list)
@@ -300,7 +300,7 @@ def _config(file: Path, data: _Table) -> Config:
         plugins=_structured(file, PluginsConfig, data.get("plugins", {}), "[plugins]"),
         http=_structured(file, HttpConfig, data.get("http", {}), "[http]"),
         log=_structured(file, LogConfig, data.get("log", {}), "[log]"),
-        retention=_structured(file, Retention, data.get("retention", {}), "[retention]"),
+        retention=_structured(file, Retention, data["retention"], "[retention]") if "retention" in data else None,
         approvals=_structured(file, ApprovalsConfig, data.get("approvals", {}), "[approvals]"),
         limits=_structured(file, Limits, data.get("limits", {}), "[limits]"),
         pools=_pools(file, data),

@@ -6,7 +6,7 @@ import math
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
-from attrs import field, frozen
+from attrs import asdict, field, fields_dict, frozen
 
 from converge.coordination.task_manager import TaskManager
 from converge.core.clock import Clock, SystemClock
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 __all__ = ["Retention", "Sweeper"]
 
 _DAY = 86_400.0
-_TURN, _SEARCHED = "retention:turn", "retention:searched"
+_TIMES, _TURN, _SEARCHED = "retention:times", "retention:turn", "retention:searched"
 _TURN_SEC = 60.0
 _JUMP_SEC = 2 * _DAY
 _AT_ONCE = 100  # records that are read in one step
@@ -63,7 +63,10 @@ class Retention:
 
 
 class Sweeper:
-    """Deletes from `store` what `retention` does not keep, in small steps.
+    """Deletes expired records from `store`, in small steps.
+
+    The retention times are kept in the store, so all processes use the same ones. `retention` replaces them; without it
+    the stored times apply, or the defaults if there are none.
 
     Call `step` about once a minute, and again soon when it returns True. Any number of processes may do so: they take
     turns. `tasks` is the task manager of this process, if it has one. Not thread-safe; the store may block.
@@ -81,18 +84,36 @@ class Sweeper:
         self._clock: Clock = SystemClock() if clock is None else clock
         self._store = versioned(store)
         self._tasks = TaskManager(store, clock=clock) if tasks is None else tasks
-        self._retention = Retention() if retention is None else retention
+        self._unsaved, self._retention = retention, Retention()
         self._search: Iterator[None] | None = None
         self._due: dict[str, float] = {}  # when the other records are to be deleted, by key
         self._unread: list[str] = []
         self._listed_at = -math.inf
+
+    def save(self) -> None:
+        """Write `retention` to the store now, rather than at the first step. Raises what the store raises."""
+        if self._unsaved is not None:
+            self._store.put(_TIMES, asdict(self._unsaved))
+            self._unsaved = None
 
     def step(self) -> bool:
         """Delete at most some hundred records; whether there is more to do now. Raises what the store raises.
 
         A process that dies in the middle loses nothing that is to be kept.
         """
-        return self._has_turn() and (self._forget_tasks() or self._search_tasks() or self._forget_records())
+        self.save()
+        if not self._has_turn():
+            return False
+        if (retention := self._stored_retention()) != self._retention:
+            self._retention, self._due = retention, {}
+        return self._forget_tasks() or self._search_tasks() or self._forget_records()
+
+    def _stored_retention(self) -> Retention:
+        times: Any = self._store.get(_TIMES) or {}
+        try:  # a newer version may have added fields
+            return Retention(**{name: times[name] for name in times.keys() & fields_dict(Retention)})
+        except (AttributeError, TypeError, ValueError) as error:
+            raise ValueError(f"the record {_TIMES} is invalid; start a run with [retention] to replace it") from error
 
     def _has_turn(self) -> bool:
         """Whether no other process has had its turn within the last minute.

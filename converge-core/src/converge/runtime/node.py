@@ -70,15 +70,15 @@ class Node:
     discovery service that `announce` was given. The record is renewed every third of `ttl_sec` seconds, and soon after
     a change. When that stops, the agents of this node disappear from discovery.
 
-    In small steps, it deletes from the stores of its task managers what ended longer ago than `retention` says. All
-    processes that share a store take turns at that.
+    It deletes expired records from the stores of its task managers, taking turns with the other processes. `retention`
+    replaces the times that are saved in these stores.
     """
 
     def __init__(
         self, node_id: str | None = None, *, ttl_sec: float = HEARTBEAT_TTL_SEC, retention: Retention | None = None
     ) -> None:
         self.id, self._ttl_sec = str(uuid4()) if node_id is None else node_id, ttl_sec
-        self._retention = Retention() if retention is None else retention
+        self._retention = retention
         self.awaited: dict[asyncio.Task[Any], dict[object, Task]] = {}
         """The tasks that work of the agents here waits for: one for each wait, by what does the work."""
         self._started_at = 0.0
@@ -273,7 +273,7 @@ class TaskService:
     def __init__(
         self, tasks: TaskManager, on_store: Callable[..., Awaitable[Any]], retention: Retention | None = None
     ) -> None:
-        self._retention = retention
+        self._sweeper = Sweeper(tasks.store, retention, tasks=tasks)
         self.batcher = TaskBatcher(tasks, on_store)
         self._tasks, self._on_store = tasks, on_store
         self._members: dict[str, _Member] = {}
@@ -298,12 +298,13 @@ class TaskService:
         ]
 
     async def watch(self) -> None:
-        """Listen to the notices of the store from now on, instead of polling it. Raises what the store raises."""
+        """Save the retention times, and start to use the notices of the store. Raises what the store raises."""
         if not self._is_watching:
             await self._on_store(self._watch)
 
     def _watch(self) -> None:
         if not self._is_watching:  # many agents may have asked at once
+            self._sweeper.save()
             self._pace.watch(self._tasks.notices)
             self._is_watching = True
 
@@ -377,12 +378,11 @@ class TaskService:
 
     async def _sweep(self) -> None:
         """Delete what ended long ago, a little every minute."""
-        sweeper = Sweeper(self._tasks.store, self._retention, tasks=self._tasks)
         pause = _SWEEP_INTERVAL_SEC
         while True:
             await asyncio.sleep(pause)
             try:
-                pause = _SWEEP_PAUSE_SEC if await self._on_store(sweeper.step) else _SWEEP_INTERVAL_SEC
+                pause = _SWEEP_PAUSE_SEC if await self._on_store(self._sweeper.step) else _SWEEP_INTERVAL_SEC
             except Exception:  # noqa: BLE001  # a store that is away; tried again in a minute
                 pause = _SWEEP_INTERVAL_SEC
                 _log.exception("deleting what ended long ago failed")
