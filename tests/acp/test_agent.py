@@ -25,7 +25,8 @@ from converge.extensions.storage.sqlite import SQLiteStore
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry
 from converge.runtime.errors import ConfigError
 from converge.runtime.loop import AgentRuntime
-from tests.mcp.conftest import eventually, is_alive
+from tests.e2e.conftest import is_alive
+from tests.mcp.conftest import eventually
 from tests.mcp.serving import command
 
 STUB = ["-I", "-S", str(Path(__file__).with_name("stub_agent.py"))]

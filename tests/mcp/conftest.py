@@ -35,14 +35,6 @@ def pids(folder: Path) -> list[int]:
     return [int(line) for line in (folder / "starts").read_text().split()]
 
 
-def is_alive(pid: int) -> bool:
-    """Whether the process runs; one that is only waiting to be reaped does not."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):  # the second, if it ends during the read
-        return False
-
-
 async def eventually(holds: Callable[[], object | Awaitable[object]]) -> None:
     """Wait until what `holds` returns, or what awaiting that gives, is true."""
     async with asyncio.timeout(60):

@@ -18,7 +18,8 @@ from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.plugins import default_manager
 from converge.runtime.errors import ConfigError
-from tests.mcp.conftest import FAKE, eventually, is_alive, pids
+from tests.e2e.conftest import is_alive
+from tests.mcp.conftest import FAKE, eventually, pids
 from tests.mcp.serving import CONFIG, command, program, serving_http, write_config
 from tests.mcp.test_serve import call, stdio
 

@@ -16,7 +16,8 @@ from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.mcp_server._work.commands import fence
-from tests.mcp.conftest import eventually, is_alive
+from tests.e2e.conftest import is_alive
+from tests.mcp.conftest import eventually
 from tests.mcp.serving import command, program
 
 STUBBORN = "trap '' TERM; setsid sleep 200 & echo $$ $!; wait"

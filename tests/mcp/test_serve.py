@@ -28,7 +28,8 @@ from converge.extensions.storage.sqlite import SQLiteStore
 from converge.mcp_server import TaskTools, server_of
 from converge.mcp_server._command import mcp
 from converge.runtime._tools.calls import ToolCalls
-from tests.mcp.conftest import FAKE, eventually, is_alive, pids
+from tests.e2e.conftest import is_alive
+from tests.mcp.conftest import FAKE, eventually, pids
 from tests.mcp.serving import command, program, serving_http, write_config
 
 

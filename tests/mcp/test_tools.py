@@ -17,7 +17,8 @@ from converge.core.tools import Tool, ToolRegistry, ToolSource
 from converge.extensions.mcp import MCPServerUnavailable, MCPTool, MCPToolError, MCPTools, MCPToolsUnusable, _transports
 from converge.plugins import PluginOptionsError, default_manager
 from converge.runtime.executor import StandardExecutor
-from tests.mcp.conftest import Fake, eventually, fake_options, is_alive, pids
+from tests.e2e.conftest import is_alive
+from tests.mcp.conftest import Fake, eventually, fake_options, pids
 
 
 def by_name(tools: list[MCPTool]) -> dict[str, MCPTool]:

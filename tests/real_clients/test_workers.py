@@ -22,7 +22,8 @@ import pytest
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
-from tests.mcp.conftest import eventually, is_alive
+from tests.e2e.conftest import is_alive
+from tests.mcp.conftest import eventually
 from tests.mcp.serving import command, program
 from tests.real_clients.model import Script, scripted_model
 

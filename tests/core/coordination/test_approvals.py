@@ -123,7 +123,6 @@ def test_an_agent_is_told_once_of_what_was_not_allowed(approvals: Approvals, clo
     approvals.poll()
     assert approvals.due() == set()
     approvals.deny(denied, by="carol")
-    assert approvals.may_have_changed()
     approvals.poll()
     assert approvals.due() == {"alice"}
     approvals.tell(denied, "alice")

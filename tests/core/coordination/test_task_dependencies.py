@@ -160,9 +160,9 @@ def test_a_failed_attempt_is_tried_again_after_a_pause_that_doubles(manager: Tas
         clock.advance(pause - 1)
         assert listed(manager) == []
         assert manager.claim("b", "t") is False
-        assert not manager.may_have_changed() or not manager.sync()
+        assert not manager.sync()
         clock.advance(1)
-        assert manager.may_have_changed()
+        assert manager.sync()
         assert listed(manager) == ["t"]
     assert manager.claim("a", "t")
     manager.fail_task("t", "broken", agent_id="a")

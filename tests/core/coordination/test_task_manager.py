@@ -433,7 +433,6 @@ def test_listeners_hear_of_changes_and_their_failures_stay_theirs(
     assert manager.counters["listener_failed"] == 1
     assert open_manager().claim("a", "t")
     assert heard == ["x"]
-    assert manager.may_have_changed()
     assert manager.poll()
     assert not manager.poll()
     assert heard == ["x", "x"]
@@ -451,10 +450,9 @@ def test_listeners_hear_of_what_another_reader_has_seen_first(
     manager.poll()
     open_manager().submit(Task(id="t"))
     assert manager.progress().pending == 1
-    assert manager.may_have_changed()
     assert manager.poll()
     assert heard == ["x", "x"]
-    assert not manager.may_have_changed()
+    assert not manager.poll()
 
 
 def test_a_listener_may_use_the_manager(manager: TaskManager) -> None:

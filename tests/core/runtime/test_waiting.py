@@ -273,24 +273,25 @@ async def test_a_watch_of_a_silent_store_asks_hardly_ever_and_is_told_of_what_co
     asked = 0
 
     class Asked(TaskManager):
-        def may_have_changed(self) -> bool:
+        def poll(self) -> bool:
             nonlocal asked
             asked += 1
-            return super().may_have_changed()
+            return super().poll()
 
     tasks, elsewhere, woken = Asked(stores[0]), TaskManager(stores[1]), asyncio.Event()
     async with Node() as node:
+        await node.tasks(tasks).watch()
         node.tasks(tasks).add(Agent(Identity.generate()), woken.set, lambda: None)
         for number in range(1, 4):
-            await asyncio.sleep(0.3)
-            before = asked
-            await asyncio.sleep(0.1)
-            assert asked - before < 5, "nearly twenty by the clock"
+            asked = 0
+            await asyncio.sleep(0.4)
+            assert asked < 40, "without notices it would be nearly 80"
             woken.clear()
             await asyncio.to_thread(elsewhere.submit, Task())
             async with asyncio.timeout(PATIENCE_SEC):
                 await woken.wait()
             assert len(tasks.list_pending_tasks()) == number
+    assert asked
 
 
 async def test_a_task_whose_pause_is_over_is_noticed_though_nobody_writes(
@@ -300,6 +301,7 @@ async def test_a_task_whose_pause_is_over_is_noticed_though_nobody_writes(
     tasks, agent, shown = TaskManager(stores[0]), Agent(Identity.generate()), list[int]()
     async with Node() as node:
         look = lambda: shown.append(len(tasks.list_pending_tasks()))  # noqa: E731  # it reads better than a function here
+        await node.tasks(tasks).watch()
         node.tasks(tasks).add(agent, look, lambda: None)
         task_id = tasks.submit(Task(constraints={"max_retries": 1, "retry_backoff_sec": 0.5}))
         assert tasks.claim(agent.id, task_id)

@@ -73,10 +73,6 @@ class Approvals:
         """Whether calls may wait for a disk or a network."""
         return self._records.store.blocking
 
-    def may_have_changed(self) -> bool:
-        """Whether `poll` may find something new. Cheap; False is always right."""
-        return self._follower.may_have_changed()
-
     def approve(self, approval_id: str, *, by: str, reason: str | None = None) -> ApprovalRecord:
         """Allow the decision. When as many people have as it `needs`, its agent executes it once."""
         return self._answer(approval_id, approve=True, by=by, reason=reason)

@@ -723,10 +723,6 @@ class TaskManager:
         with self._cache.synced() as index:
             return index.changes_after(place)
 
-    def may_have_changed(self) -> bool:
-        """Whether `poll` could find a change; cheap, never waits for a writer, and never False by mistake."""
-        return self._cache.generation != self._polled or self._cache.may_have_changed()
-
     def tick(self) -> None:
         """Say that this process is awake. Call it about once a second, as the runtime does, or never.
 
