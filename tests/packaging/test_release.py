@@ -14,16 +14,20 @@ from tests.packaging.conftest import NAMES, ROOT
 
 FIXED_IN = {
     "anyio": ("4.14.2", "CVE-2026-63374"),
+    "apsw": ("3.53.2.0", "CVE-2026-11824, in the SQLite of its wheels"),
     "click": ("8.3.3", "PYSEC-2026-2132"),
-    "cryptography": ("50", "CVE-2026-69247"),
+    "cryptography": ("50.0.1", "CVE-2026-75803, in the OpenSSL of its wheels"),
     "h11": ("0.16", "CVE-2025-43859"),
+    "httpx2": ("2.18.2", "DigestAuth resends a request after a redirect to another origin"),
     "jinja2": ("3.1.6", "CVE-2025-27516"),
     "msgpack": ("1.2.1", "GHSA-6v7p-g79w-8964"),
     "pynacl": ("1.6.2", "CVE-2025-69277"),
     "pytest": ("9.0.3", "CVE-2025-71176"),
-    "starlette": ("1.3.1", "CVE-2026-54283"),
+    "starlette": ("1.5.1", "FileResponse serves any number of ranges"),
+    "tomlkit": ("0.15.1", "unbounded recursion on nested input"),
+    "websockets": ("16.1.1", "credentials follow a redirect to another origin"),
 }
-"""The latest advisory that we know of for each dependency. The audit before a release finds new ones."""
+"""The latest security fix that we know of for each dependency. The audit before a release finds new ones."""
 
 
 @pytest.fixture
