@@ -1,4 +1,4 @@
-"""Functions as tasks and as agents: the shortest way from a function to work that survives.
+"""Turn ordinary functions into durable tasks and agents.
 
 ```python
 from converge.app import App

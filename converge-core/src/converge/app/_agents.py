@@ -34,12 +34,12 @@ __all__ = ["AgentFunction", "AppAgent", "FunctionAgent"]
 P = ParamSpec("P")
 C_co = TypeVar("C_co", covariant=True)
 R_co = TypeVar("R_co", covariant=True)
-_STARTING_SEC = (0.1, 0.2, 0.5, 1.0, 2.0, 0.0)  # pauses in which an agent may appear that was started a moment ago
+_STARTING_SEC = (0.1, 0.2, 0.5, 1.0, 2.0, 0.0)  # retry delays while waiting for an agent that is still starting
 _log = logging.getLogger(__name__)
 
 
 class AgentFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
-    """A function that is an agent, made by `App.agent`: `await clerk.ask("x")` has it answer, wherever it runs."""
+    """An agent created from a function by `App.agent`. `await clerk.ask("x")` calls it, wherever it runs."""
 
     def __init__(self, client: Client, function: Callable[P, C_co], *, timeout: float | None) -> None:
         super().__init__(function)
@@ -47,11 +47,11 @@ class AgentFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         self._here: FunctionAgent | None = None
 
     def ask(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R_co]:
-        """The answer of the agent, to be awaited. It is asked by the agent whose work this is, or else by the app.
+        """Ask the agent and return an awaitable of its answer. The sender is the calling agent, or else the app.
 
-        Raises `TypeError` at once for an argument that does not fit, and `RuntimeError` in a plain function that works,
-        as it cannot await the answer. Awaiting it raises `AnswerFailed` with what the function raised, `Undeliverable`
-        when no such agent runs, and `TimeoutError`.
+        Raises `TypeError` at once for an invalid argument, and `RuntimeError` inside a synchronous task or agent, which
+        cannot await the answer. Awaiting it raises `AnswerFailed` if the function raised, `Undeliverable` when no such
+        agent runs, and `TimeoutError`.
         """
         self._client.check_can_await(f"{self.name}.ask")
         return self._ask(self.typed.to_inputs(args, kwargs))
@@ -77,7 +77,7 @@ class AgentFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         raise Undeliverable(self.name, "no such agent runs; start it with `converge run`")
 
     def agent(self, identity: Identity) -> FunctionAgent:
-        """The agent, with this identity."""
+        """Create the agent with this identity."""
         self._here = FunctionAgent(identity, self.typed, self._timeout)
         return self._here
 
@@ -86,9 +86,9 @@ class FunctionAgent(BackgroundAgent):
     """Answers signed messages by calling `function`.
 
     The payload of a question has the arguments by name; that of the answer is `{"result": …}` or `{"error": text}`.
-    Questions to a coroutine function are answered at the same time. A plain function runs in a thread, and is asked one
-    question after the other, so that it may keep what it knows in the variables of its module. One that takes longer
-    than `timeout` seconds, after which nobody waits for the answer, is left behind.
+    Questions to a coroutine function are answered concurrently. A plain function runs in a thread and handles one
+    question at a time, so it can keep state in module variables. A call is abandoned after `timeout` seconds, when its
+    caller has stopped waiting.
     """
 
     def __init__(self, identity: Identity, function: TypedFunction, timeout: float | None = None) -> None:
@@ -98,7 +98,7 @@ class FunctionAgent(BackgroundAgent):
         self._function, self._timeout, self._one_at_a_time = function, timeout, asyncio.Lock()
 
     def decide(self, messages: list[Message], tasks: list[Task]) -> Sequence[Decision]:
-        """Send the answers that are ready, and begin with the next ones."""
+        """Send the answers that are ready, and start on the new questions."""
         for message in messages:
             if message.recipient == self.id and message.is_signed:
                 self.start_job(message.id, self._answer(message))
@@ -107,7 +107,7 @@ class FunctionAgent(BackgroundAgent):
     async def _answer(self, question: Message) -> Decision:
         try:
             answer = {"result": await self._call(question.payload)}
-        except Exception as error:  # noqa: BLE001  # told to who asked
+        except Exception as error:  # noqa: BLE001  # sent to the caller
             reason, call = reason_of(error), call_text(self.name, question.payload, self.capabilities.names())
             log_with_details(_log, logging.ERROR, f"{call} failed: {reason}", details_of(error))
             answer = {"error": reason}
@@ -122,19 +122,19 @@ class FunctionAgent(BackgroundAgent):
 
 
 class AppAgent:
-    """An agent of a class of its own, added with `App.add`, which can be given tasks."""
+    """A class-based agent added with `App.add`, to which tasks can be submitted."""
 
     def __init__(self, client: Client, name: str, make: Callable[[Identity], Agent]) -> None:
         self.name, self._client, self._make = name, client, make
 
     def submit(self, objective: Plain, /, **inputs: Plain) -> Handle[Any]:
-        """Give it a task. The result is plain data; errors as those of a function's `submit`."""
+        """Submit a task to this agent. Its result is plain data. Raises the same errors as a function's `submit`."""
         task = Task(objective=objective, inputs=inputs, required_capabilities=[self.name])
         self._client.submit(task)
         return Handle(self._client, task, lambda result: result)
 
     def ask(self, objective: Plain, /, **inputs: Plain) -> Coroutine[Any, Any, Any]:
-        """Give it a task, and wait for the result: what `await submit(…)` does, for who asks other agents, too."""
+        """Submit a task and wait for its result. Equivalent to `await submit(…)`; mirrors `AgentFunction.ask`."""
         self._client.check_can_await(f"{self.name}.ask")
         return self._ask(objective, inputs)
 
@@ -142,7 +142,7 @@ class AppAgent:
         return await self.submit(objective, **inputs)
 
     def agent(self, identity: Identity) -> Agent:
-        """The agent, with this identity. It can do what others call by its name."""
+        """Create the agent with this identity, and its name as a capability."""
         agent = self._make(identity)
         agent.capabilities.add(self.name)
         return agent

@@ -56,15 +56,15 @@ class _AgentDecorator(Protocol):
 
 
 class App:
-    """Functions that do tasks and answer questions, on one store.
+    """A set of task functions and agents that share one store.
 
-    `store` is a Store, or its name, such as `"sqlite:converge.db"`. Without one it is that of the variable
-    CONVERGE_STORE, or of the `converge.toml` beside the file that makes the app, or else the memory of this process. It
-    is opened when it is first needed.
+    `store` is a Store, or its name, such as `"sqlite:converge.db"`. By default it comes from the variable
+    CONVERGE_STORE, then from the `converge.toml` beside the file that creates the app; otherwise it is in memory. It is
+    opened when it is first needed.
 
-    `async with app:` lets an event loop, such as that of a web application, submit tasks and ask agents. They are done
-    by the workers that `converge run` has started; with a store in memory, which no other process sees, they are done
-    here. `async with app.workers():` does them here in any case.
+    `async with app:` lets an event loop, such as that of a web application, submit tasks and ask agents. The workers
+    started by `converge run` do the work. With an in-memory store, which no other process can see, workers run in this
+    process. `async with app.workers():` always runs them here.
     """
 
     def __init__(self, store: Store | str | None = None) -> None:
@@ -72,12 +72,12 @@ class App:
         self._config = (Path(file).parent if file else Path()) / "converge.toml"
         self._client = Client(partial(_open_store, store, self._config))
         self.agents: dict[str, AppFunction[Any, Any] | AppAgent] = {}
-        """What runs with this app, by name."""
+        """The app's task functions and agents, by name."""
         self._opened, self._is_open = AsyncExitStack(), False
 
     @property
     def tasks(self) -> TaskManager:
-        """All tasks in the store of this app. Its methods may wait for the store: call them from a thread, if any."""
+        """The app's task manager. Its methods may block on the store, so async code should call them in a thread."""
         return self._client.tasks
 
     # -- functions
@@ -90,7 +90,7 @@ class App:
     def task(self, function: None = None, /, **options: Unpack[TaskOptions]) -> _TaskDecorator: ...
 
     def task(self, function: Callable[..., Any] | None = None, /, **options: Unpack[TaskOptions]) -> Any:
-        """A decorator, with or without options: calls of the function can be submitted as tasks.
+        """Decorate a function so that its calls can be submitted as tasks. Use it with or without options.
 
         Raises `TypeError` for a function with a type hint that cannot be stored.
         """
@@ -100,13 +100,13 @@ class App:
     def every(
         self, when: str | float | timedelta, *, timezone: str = "UTC", **options: Unpack[TaskOptions]
     ) -> _TaskDecorator:
-        """A decorator: the function is called again and again, once for each period in the whole system.
+        """Decorate a function to run on a schedule, once per period across all processes.
 
         `when` is a cron expression, such as `"*/5 * * * *"`, read in `timezone`; or an interval, in seconds or as a
-        timedelta, counted from midnight UTC. Each call is a task, as with `task`. What was missed while no worker ran
-        is made up for once.
+        timedelta, counted from midnight UTC. Each call is a task, as with `task`. Periods missed while no worker ran
+        result in a single catch-up call.
 
-        Raises `ValueError` for what is no schedule, and `TypeError` for a function that needs arguments.
+        Raises `ValueError` for an invalid schedule, and `TypeError` for a function that needs arguments.
         """
         return cast("_TaskDecorator", partial(self._task_function, options, Schedule(when, timezone)))
 
@@ -127,9 +127,9 @@ class App:
     def agent(self, function: None = None, /, *, timeout: float | None = 60.0) -> _AgentDecorator: ...
 
     def agent(self, function: Any = None, /, *, timeout: float | None = 60.0) -> Any:
-        """A decorator: the function is an agent, with an identity of its own, which can be asked.
+        """Decorate a function to make it an agent that has its own identity and answers questions.
 
-        `timeout`: how many seconds who asks waits for the answer.
+        `timeout` is how long callers wait for an answer, in seconds.
         """
 
         def decorate(function: Callable[..., Any]) -> AgentFunction[Any, Any, Any]:
@@ -142,9 +142,9 @@ class App:
     def add(
         self, name: str, kind: Callable[Concatenate[Identity, P], Agent], /, *args: P.args, **kwargs: P.kwargs
     ) -> AppAgent:
-        """Run an agent of the class `kind`, such as a `Worker`, too: made with these arguments, and an identity.
+        """Add an agent of class `kind`, such as a `Worker`. It is created with an identity and these arguments.
 
-        It has the capability `name`, by which it is given tasks.
+        The agent gets the capability `name`, which routes tasks to it.
         """
         made = AppAgent(self._client, name, lambda identity: kind(identity, *args, **kwargs))
         self._add(made)
@@ -152,7 +152,7 @@ class App:
 
     def _add(self, made: AppFunction[Any, Any] | AppAgent) -> None:
         if self.agents.setdefault(made.name, made) is not made:
-            raise ValueError(f"this app has {made.name!r} already; choose another name")
+            raise ValueError(f"this app already has {made.name!r}; choose another name")
 
     # -- running
 
@@ -162,10 +162,10 @@ class App:
     def run(self, wanted: Awaitable[R]) -> R: ...
 
     def run(self, wanted: Awaitable[R] | None = None) -> R | None:
-        """Work until `wanted` is there, such as `add.submit(1, 2)` or `main()`, and return it.
+        """Run workers until `wanted`, such as `add.submit(1, 2)` or `main()`, completes, and return its result.
 
-        Without it, work until Ctrl-C or SIGTERM, in the main thread. Ctrl-C cancels no task: those in a store that
-        processes share are done by the next workers. Raises `RuntimeError` in an event loop.
+        Without `wanted`, run until Ctrl-C or SIGTERM (main thread only). Ctrl-C does not cancel tasks: those in a
+        shared store are picked up by the next workers. Raises `RuntimeError` in an event loop.
         """
         if in_event_loop():
             if inspect.iscoroutine(wanted):
@@ -174,7 +174,7 @@ class App:
         if wanted is not None:
             if not inspect.isawaitable(wanted):
                 raise TypeError(
-                    f"app.run() takes what can be awaited, such as main() or add.submit(1, 2), not {wanted!r:.80}"
+                    f"app.run() takes an awaitable, such as main() or add.submit(1, 2), not {wanted!r:.80}"
                 )
             try:
                 return asyncio.run(self._result_of(wanted))
@@ -222,7 +222,7 @@ class App:
         await self._opened.aclose()
 
     def workers(self) -> AbstractAsyncContextManager[Self]:
-        """As `async with app:`, with workers in this process, whatever the store is."""
+        """Open the app like `async with app:`, but always run workers in this process."""
         return self._running(works=True)
 
     @asynccontextmanager
@@ -233,7 +233,7 @@ class App:
         own = Agent(Identity.generate())
         own.name = "app"
         if self._is_open:
-            raise RuntimeError("this app is open already")
+            raise RuntimeError("this app is already open")
         self._is_open, client.keeps_tasks = True, False
         try:
             await client.open()
@@ -256,7 +256,7 @@ class App:
 
 
 async def _ended(wanted: Awaitable[R]) -> tuple[R] | SystemExit | KeyboardInterrupt:
-    """The result of `wanted`, or its wish to end the process: raised by a task, that would stop the loop at once."""
+    """Await `wanted`. Return an exit exception instead of raising it, which would stop the loop at once."""
     try:
         return (await wanted,)
     except (SystemExit, KeyboardInterrupt) as end:

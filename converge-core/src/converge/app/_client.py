@@ -36,13 +36,13 @@ _log = logging.getLogger(__name__)
 
 
 class NotOpen(ConvergeError, RuntimeError):
-    """The app does not run where its tasks would have to be done. The text says what to write."""
+    """The operation needs a running app, and there is none here. The message says how to start it."""
 
 
 class Client:
-    """What submits the tasks of an app, and waits for them.
+    """Submits an app's tasks and waits for them.
 
-    In the work of an agent it uses the managers of that agent, else those of `agent`, which runs while the app is open.
+    Inside an agent's job it uses the managers of that agent, else those of `agent`, which runs while the app is open.
     When there is neither, as in a plain script, it uses the store directly, and blocks.
 
     `open_store` is called when the store is first needed. Methods may be called from any thread.
@@ -62,7 +62,7 @@ class Client:
 
     @property
     def store(self) -> Store:
-        """The store of the app, opened now if it is not yet."""
+        """The app's store, opened on first use."""
         with self._opening:
             if self._store is None:
                 self._store = self._open_store()
@@ -90,7 +90,7 @@ class Client:
             await call_in_thread("converge-open", lambda: self.tasks)
 
     def submit(self, task: Task) -> None:
-        """Store `task`; in an event loop, that is done by the time somebody has waited for its result."""
+        """Store `task`. In an event loop the write happens in the background, and `wait` awaits it."""
         check_main_guard()
         if _in_tool():
             inherit_budgets(task, current_call().budgets)
@@ -110,9 +110,9 @@ class Client:
             tasks.submit(task)
 
     async def wait(self, task: Task) -> Task:
-        """The task once it has ended."""
+        """Wait for the task to end, and return it."""
         if (write := self._writes.get(task.id)) is not None:
-            await asyncio.shield(asyncio.wrap_future(write))  # what is written can be cancelled in its turn
+            await asyncio.shield(asyncio.wrap_future(write))  # finish the write, so the task can be cancelled
         agent = self.speaker()
         tasks, node = self._tasks_of(agent), agent.context.node
         if asyncio.get_running_loop() is not node.loop:  # a plain `work` may run one of its own, in its thread
@@ -127,7 +127,7 @@ class Client:
             return await asyncio.shield(ended)
 
     def wait_blocking(self, task: Task, timeout: float | None) -> Task:
-        """The task once it has ended; `TimeoutError` after `timeout` seconds."""
+        """Block until the task ends, and return it. Raises `TimeoutError` after `timeout` seconds."""
         if in_event_loop():
             raise RuntimeError("result() would block the event loop; write `await handle` instead")
         agent = self._agent_here()
@@ -154,14 +154,14 @@ class Client:
             raise TimeoutError(f"timed out after {timeout} s: task {task.id} has not ended") from None
 
     def state_of(self, task: Task) -> TaskState:
-        """The state of a task that was submitted here; in an event loop as last seen."""
+        """Return the state of a task submitted here. In an event loop, this is the last known state."""
         if not in_event_loop():
             found = self._tasks_of(self._agent_here()).get_task(task.id)
             return task.state if found is None else found.state
         return task.state
 
     def cancel(self, task: Task, reason: str | None = None) -> None:
-        """Cancel a task; in an event loop soon."""
+        """Cancel a task. In an event loop the write happens in the background."""
         agent = self._agent_here()
         tasks = self._tasks_of(agent)
         cancel = partial(tasks.cancel_task, task.id, reason, agent_id=current_user() if agent is None else agent.id)
@@ -176,12 +176,12 @@ class Client:
             self.cancel(task, "cancelled, as nobody waits for it any more")
 
     def check_can_await(self, call: str) -> None:
-        """Raise `RuntimeError` in the work of a plain function, which would take a coroutine for the answer."""
+        """Raise `RuntimeError` inside a synchronous job, which would mistake the coroutine for the answer."""
         if not in_event_loop() and (current_agent.get() is not None or _in_tool()):
             raise RuntimeError(f"a plain function cannot wait for {call}(…); write `async def`, and `await {call}(…)`")
 
     def speaker(self) -> Agent:
-        """The agent in whose name questions are asked here; `NotOpen` when there is none."""
+        """Return the agent that sends questions from this context. Raises `NotOpen` if there is none."""
         agent = self._agent_here()
         if agent is None:
             raise NotOpen(_NOT_OPEN)
@@ -195,7 +195,7 @@ class Client:
             for write in left:
                 write.cancel()
             if left:
-                _log.error("the app ends, and %d of its tasks could not be written", len(left))
+                _log.error("the app is closing, and %d of its tasks could not be written", len(left))
         if self._results is not None:
             self._results.close()
 
@@ -249,7 +249,7 @@ class Client:
 
 
 async def _stored(task: Task, batcher: TaskBatcher) -> None:
-    """Submit `task`; again and again while the store is full or away."""
+    """Submit `task`, retrying while the store is full or unavailable."""
     streak = FailureStreak()
     while True:
         try:
@@ -266,7 +266,7 @@ async def _stored(task: Task, batcher: TaskBatcher) -> None:
 
 
 class _Results:
-    """Waits for any number of tasks with one look at the open ones for each change. For the event loop of `node`."""
+    """Waits for many tasks, checking the open ones once per change. Use it on the event loop of `node`."""
 
     def __init__(self, tasks: TaskManager, node: Node) -> None:
         self.served_by = tasks, node
@@ -276,7 +276,7 @@ class _Results:
         self._job: asyncio.Task[None] | None = None  # while somebody waits
 
     def ended(self, task_id: str) -> asyncio.Future[Task]:
-        """The task once it has ended; shared by all who wait for it."""
+        """Return a future for the finished task, shared by all waiters."""
         loop = asyncio.get_running_loop()
         if self._job is None or self._job.done():
             self._waiting = {}
@@ -285,7 +285,7 @@ class _Results:
         return self._waiting.setdefault(task_id, loop.create_future())
 
     def close(self) -> None:
-        """Raise `NotOpen` where somebody still waits."""
+        """Fail all remaining waiters with `NotOpen`."""
         if self._job is not None:
             self._job.cancel()
         while self._waiting:
@@ -303,7 +303,7 @@ class _Results:
                 try:
                     found: dict[str, Task | None] = await self._on_store(self._ended_among, [*self._waiting])
                     streak.succeeded()
-                except Exception as error:  # noqa: BLE001  # a store that is away; tried again
+                except Exception as error:  # noqa: BLE001  # the store may be down; retry
                     streak.failed()
                     _log.warning("reading results failed (%d in a row): %s", streak.failures, error)
                     await asyncio.sleep(streak.pause)
@@ -326,7 +326,7 @@ class _Results:
 
 
 async def _after(write: Future[object] | None, call: Callable[..., Awaitable[object]], *args: object) -> object:
-    """What `call` returns, called once `write` is done."""
+    """Wait for `write`, then call `call` and return its result."""
     if write is not None:
         await asyncio.wrap_future(write)
     return await call(*args)

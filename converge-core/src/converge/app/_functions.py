@@ -48,13 +48,13 @@ class TaskOptions(TypedDict, total=False):
     """The options of `App.task` and `App.every`."""
 
     retries: int
-    """Further attempts after one that failed. By default none."""
+    """How many times to retry a failed task. Default: 0."""
     backoff: float
-    """Seconds before the first of them; each next pause is twice as long. By default 1."""
+    """Seconds before the first retry, doubled for each further one. Default: 1."""
     timeout: float | timedelta | None
-    """How long an attempt may take, in seconds or as a timedelta. By default for ever."""
+    """How long an attempt may take, in seconds or as a timedelta. Default: no limit."""
     concurrency: int | None
-    """How many tasks a worker does at a time: by default 100 of a coroutine function, else one for each processor."""
+    """How many tasks a worker runs at a time. Default: 100 for a coroutine function, otherwise one per CPU."""
     budget: dict[str, float] | None
     """The `requests`, `tokens` and `money` that language models may spend on each task, subtasks included."""
 
@@ -82,7 +82,7 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         self._constraints: dict[str, Plain] = {"claim_ttl_sec": _CLAIM_TTL_SEC}
         self._check("retries", retries, 0, int)
         self._check("backoff", backoff, 0)
-        if retries:  # for failures: those attempts that end with their worker, in a deploy, do not use them up
+        if retries:  # only failures use up retries; attempts lost with their worker, as in a deploy, do not
             attempts = retries + DEFAULT_MAX_ATTEMPTS
             self._constraints |= {"max_retries": retries, "max_attempts": attempts, "retry_backoff_sec": backoff}
         if timeout is not None:
@@ -100,24 +100,24 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
             self._timetable = Timetable(self.name, schedule, lambda key: self._task({}, key))
 
     def submit(self, *args: P.args, **kwargs: P.kwargs) -> Handle[R_co]:
-        """Have a worker call it with these arguments.
+        """Submit a task that calls the function with these arguments, and return its handle.
 
-        In an event loop this does not wait for the store: the id of the task is known at once, and it is written soon.
-        Raises `TypeError` for an argument that does not fit or cannot be stored, and `NotOpen` where nobody would ever
-        do the task.
+        In an event loop this does not wait for the store: the id of the task is known at once, and it is written in the
+        background. Raises `TypeError` for an argument that is invalid or cannot be stored, and `NotOpen` if no worker
+        could ever run the task.
         """
         task = self._task(self.typed.to_inputs(args, kwargs))
         self._client.submit(task)
         return Handle(self._client, task, self.typed.from_result)
 
     def agent(self, identity: Identity) -> FunctionWorker:
-        """A worker for this function, which tells others with what constraints to submit tasks for it."""
+        """Create a worker for this function. It publishes the constraints that its tasks should have."""
         worker = FunctionWorker(identity, self, self.typed, self._concurrency, self._timetable)
         worker.capabilities = [Capability(self.name, constraints=self._constraints)]
         return worker
 
     def _check(self, option: str, value: object, least: float, *kinds: type) -> None:
-        """Refuse an option now with which no task could ever be submitted or done."""
+        """Validate an option early, rather than when a task is submitted or run."""
         is_number = isinstance(value, kinds or (int, float)) and not isinstance(value, bool)
         if not is_number or not least <= cast("float", value) < math.inf:
             what = "an int" if kinds else "a finite number of seconds"
@@ -141,18 +141,18 @@ class FunctionOptions:
 
 
 class FunctionWorker(Worker):
-    """Does the tasks of one function.
+    """Runs the tasks of one function.
 
     A coroutine function runs on the event loop, 100 tasks at a time unless `concurrency` says otherwise. A plain one
-    runs in processes, as many as there are processors. There it is found as `source`, a global of its module; what no
-    process can import runs in threads. With a `timetable` it submits the tasks that are due, too.
+    runs in processes, as many as there are processors. They import it as `source`, a global of its module; a function
+    that cannot be imported runs in threads. With a `timetable` it submits the tasks that are due, too.
     """
 
     converge_options: ClassVar[type[FunctionOptions]] = FunctionOptions
 
     @classmethod
     def from_options(cls, options: FunctionOptions, *, identity: Identity, function: Callable[..., object]) -> Agent:
-        """The plugin "function": the agent of any function, whether it has a decorator of `App` or not."""
+        """Build the "function" plugin: an agent for any function, with or without an `App` decorator."""
         if isinstance(function, AppFunction | AppAgent):
             agent = function.agent(identity)
         else:
@@ -179,18 +179,18 @@ class FunctionWorker(Worker):
         self._following: asyncio.Task[None] | None = None
 
     async def on_start(self) -> None:
-        """Begin to follow the timetable."""
+        """Start submitting scheduled tasks."""
         if self._timetable is not None:
             self._following = asyncio.create_task(self._timetable.follow(self.context))
 
     async def on_stop(self) -> None:
-        """End all that runs."""
+        """Cancel the schedule and all running jobs."""
         if self._following is not None:
             self._following.cancel()
         await super().on_stop()
 
     async def work(self, task: Task) -> Plain:
-        """The result of the function for the inputs of `task`."""
+        """Call the function with the inputs of `task`, and return its result."""
         function = self._function
         call = ToolCall(
             function.function.__name__,

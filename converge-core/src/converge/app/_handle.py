@@ -1,4 +1,4 @@
-"""Tasks that were submitted by calling a function, and how their results come back."""
+"""Handles for the results of submitted tasks."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ class TaskFailed(ConvergeError, RuntimeError):
 
 
 class AnswerFailed(ConvergeError, RuntimeError):
-    """An agent that was asked has failed; the text has the type and the text of what it raised."""
+    """The agent that was asked raised an exception. The message has its type and text."""
 
 
 class Handle(Generic[R_co]):
-    """A task that was submitted. Awaiting it gives the result, in whatever process it is done.
+    """A submitted task. Await it to get the result, whichever process runs it.
 
-    When the one who awaits it is cancelled, so is the task; `asyncio.shield(handle)` prevents that. In code without an
+    Cancelling the awaiting coroutine also cancels the task; `asyncio.shield(handle)` prevents that. In code without an
     event loop, `result` waits. Both raise `TaskFailed` for a task that failed or was cancelled.
     """
 
@@ -60,18 +60,18 @@ class Handle(Generic[R_co]):
             raise
 
     def result(self, timeout: float | None = None) -> R_co:
-        """The result; waits for it, `timeout` seconds at most, then raises `TimeoutError`, and the task goes on.
+        """Wait for the result and return it. Raises `TimeoutError` after `timeout` seconds; the task continues.
 
         Blocks the thread: in a coroutine, await the handle instead.
         """
         return self._value_of(self._client.wait_blocking(self._task, timeout))
 
     def status(self) -> TaskState:
-        """The state of the task: in an event loop as last seen here, which never waits, else as it is in the store."""
+        """Return the task's state from the store or, in an event loop, the last known state without blocking."""
         return self._client.state_of(self._task)
 
     def cancel(self) -> None:
-        """Cancel the task, and the work on it; one that has ended stays as it is."""
+        """Cancel the task and any work on it. Does nothing if it has already ended."""
         self._client.cancel(self._task)
 
     def _value_of(self, task: Task) -> R_co:

@@ -1,4 +1,4 @@
-"""Plain functions in processes of their own, which can be killed: the processes that run tools."""
+"""Running synchronous functions in the tool worker processes, which can be killed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _NO_LIMITS = ToolLimits(memory_mb=None, cpu_sec=None, open_files=None, file_mb=N
 
 
 class NotImportable(Exception):
-    """The process could not import the function; nothing of it has run."""
+    """The process could not import the function, so it was not called."""
 
 
 def reference_of(function: object) -> ToolReference | None:
@@ -45,7 +45,7 @@ def reference_of(function: object) -> ToolReference | None:
 async def call_in_process(
     reference: ToolReference, inputs: dict[str, Plain], call: ToolCall, context: AgentContext
 ) -> Plain:
-    """The result of the function for `inputs`, as plain data. When this is cancelled, its process is killed.
+    """Call the function in a process and return its result as plain data. Cancellation kills the process.
 
     Importing the module, which may load a model, does not count towards the timeout of the task.
 
@@ -84,7 +84,7 @@ async def call_in_process(
 
 
 def _begin_in(seconds: float, call: ToolCall, context: AgentContext) -> None:
-    """Count the timeout of the task from then on."""
+    """Start the task's timeout `seconds` from now."""
     if context.tasks is not None and call.task_id is not None:
         context.tasks.begin_in(call.agent_id, call.task_id, seconds)
         context.node.tasks(context.tasks).look_at_claims(call.agent_id)
@@ -99,7 +99,7 @@ class _Runner:
         self._functions: dict[ToolReference, TypedFunction] = {}
 
     def run(self, params: dict[str, Any]) -> list[Plain]:
-        """What `call_in_process` expects as an answer."""
+        """Import or call a function, and return the reply for `call_in_process`."""
         if isinstance(sys.stdout, TextIOWrapper):  # what is printed must not be lost when the process is killed
             sys.stdout.reconfigure(line_buffering=True)
         _log.setLevel(params["log_level"])
@@ -115,7 +115,7 @@ class _Runner:
             return ["give up", str(error)]
         except Retry as error:
             return ["retry", float(error.after)]
-        except BaseException as raised:  # noqa: BLE001  # whatever a function raises is the reason of its failure
+        except BaseException as raised:  # noqa: BLE001  # reported as the reason for the failure
             failure = as_exception(raised)
             return ["failed", reason_of(failure), details_of(failure)]
 

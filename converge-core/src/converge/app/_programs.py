@@ -63,7 +63,7 @@ def _imported(file: Path) -> ModuleType:
         )
         raise ConfigError(file.name, text) from error
     except Exception as error:
-        raise ConfigError(file.name, f"importing it fails: {describe_import(error)}") from error
+        raise ConfigError(file.name, f"importing it failed: {describe_import(error)}") from error
     if module.__file__ is None or not file.samefile(module.__file__):
         raise ConfigError(file.name, f"there is another module of this name, {module.__file__}; rename the file")
     return module

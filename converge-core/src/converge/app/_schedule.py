@@ -1,4 +1,4 @@
-"""Functions that are due again and again: one task for each period, however many processes run."""
+"""Scheduled functions: one task for each period, however many processes run."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Schedule:
             raise ValueError(f"an interval is at least {_MIN_INTERVAL_SEC:g} s, not {when!r}")
 
     def latest(self, now: float) -> float:
-        """The last time up to `now`, in Unix seconds."""
+        """Return the last scheduled time up to `now`, in Unix seconds."""
         if self._interval:
             return now // self._interval * self._interval
         # a microsecond makes it begin with this very second
@@ -71,7 +71,7 @@ class Schedule:
         return next(CronSim(self._expression, start, reverse=True)).timestamp()
 
     def following(self, now: float) -> float:
-        """The first time after `now`."""
+        """Return the first scheduled time after `now`."""
         if self._interval:
             return self.latest(now) + self._interval
         return next(CronSim(self._expression, datetime.fromtimestamp(int(now), self._zone))).timestamp()
@@ -80,9 +80,9 @@ class Schedule:
 class Timetable:
     """Submits the tasks of one function when they are due.
 
-    Every process that works for the function does so. The id of a task comes from its period, so that there is one for
-    each, and the store keeps the last period: what was missed while nobody ran is made up for once. While a task waits
-    for a worker, no further one is submitted.
+    Every process with a worker for the function does this. The id of a task comes from its period, so that there is one
+    for each, and the store keeps the last period: periods missed during downtime result in one catch-up task. While a
+    task waits for a worker, no further one is submitted.
 
     `make_task` returns the task for an idempotency key.
     """
@@ -120,6 +120,6 @@ class Timetable:
             now = time.time()
             try:
                 await context.run(self.submit_due, context.tasks, context.store, now)
-            except Exception:  # noqa: BLE001  # a store that is away; tried again at the next look
-                _log.exception("the schedule of %s could not be followed", self.name)
+            except Exception:  # noqa: BLE001  # the store may be down; the next iteration retries
+                _log.exception("failed to submit the scheduled task of %s", self.name)
             await asyncio.sleep(min(self._schedule.following(now) - time.time(), _MAX_SLEEP_SEC))

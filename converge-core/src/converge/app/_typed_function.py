@@ -1,4 +1,4 @@
-"""Functions whose arguments and results are stored as plain data, and what decorators of `App` make of them."""
+"""Functions whose arguments and results are stored as plain data, and the base of `App`'s wrappers."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ class TypedFunction:
         }
         self._result = self._type(hints.get("return", Any), "the result")
 
-    def _type(self, hint: Any, what: str) -> ValueType:  # noqa: ANN401  # a hint is no class
+    def _type(self, hint: Any, what: str) -> ValueType:  # noqa: ANN401  # a hint is not a class
         try:
             return ValueType(hint)
         except TypeError as error:
             raise TypeError(f"{self.name}: the type of {what} cannot be stored: {error}") from None
 
     def to_inputs(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> dict[str, Plain]:
-        """These arguments as plain data, by name; `TypeError` with the name of the one that does not fit."""
+        """Convert arguments to plain data, by name. Raises `TypeError` naming an invalid argument."""
         try:
             arguments = self._signature.bind(*args, **kwargs).arguments
         except TypeError as error:
@@ -61,9 +61,9 @@ class TypedFunction:
         return inputs
 
     def call(self, inputs: Mapping[str, Plain]) -> Any:  # noqa: ANN401  # what the function returns
-        """What the function returns for `inputs`: of a coroutine function, a coroutine.
+        """Call the function with `inputs`. For a coroutine function, this returns a coroutine.
 
-        Inputs that do not fit are a `GiveUp`, as they would not fit the next time either.
+        Invalid inputs raise `GiveUp`, because a retry would not help.
         """
         arguments: dict[str, Any] = {}
         for name, data in inputs.items():
@@ -81,14 +81,14 @@ class TypedFunction:
         return self.function(**arguments)
 
     def to_result(self, value: object) -> Plain:
-        """What the function returned, as plain data; `GiveUp` if it cannot be stored."""
+        """Convert a return value to plain data. Raises `GiveUp` if it cannot be stored."""
         try:
             return self._result.to_plain(value)
         except TypeError as error:
             raise GiveUp(f"the result of {self.name}() cannot be stored: {error}") from None
 
     def from_result(self, data: Plain) -> Any:  # noqa: ANN401  # what the function returned
-        """The value that `to_result` gave as `data`; `TypeError` if it does not fit the function that is here."""
+        """Restore a value from `to_result`. Raises `TypeError` if it does not match the local return type."""
         return self._result.from_plain(data)
 
 
@@ -103,11 +103,11 @@ class AppFunction(Generic[P, C_co]):
         self._function = function
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> C_co:
-        """What the function returns, called here and now."""
+        """Call the function directly."""
         return self._function(*args, **kwargs)
 
     def agent(self, identity: Identity) -> Agent:
-        """The agent that runs the function for others."""
+        """Create the agent that runs this function."""
         raise NotImplementedError
 
     def __reduce__(self) -> str:

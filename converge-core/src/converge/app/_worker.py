@@ -1,4 +1,4 @@
-"""`Worker`, an agent that does tasks beside its `decide`, and what its work may raise."""
+"""`Worker`, an agent that runs tasks in the background, and the exceptions that control retries."""
 
 from __future__ import annotations
 
@@ -43,26 +43,26 @@ __all__ = [
 ]
 
 current_agent: ContextVar[Agent | None] = ContextVar("converge_current_agent", default=None)
-"""The agent whose job this is: what a job submits and asks is in the name of its agent."""
+"""The agent running the current job. Tasks and questions from the job are sent on its behalf."""
 
 current_task: ContextVar[Task | None] = ContextVar("converge_current_task", default=None)
 """The task that this job works on: what the job submits spends from its budgets."""
 
 _current_job: ContextVar[asyncio.Task[Any] | None] = ContextVar("converge_current_job", default=None)
 
-_SIGN_OF_WORK_SEC = 60.0  # how often a busy worker is called, so that its runtime does not take it for an idle one
-_AWAITED_SEC = 0.25  # how often one whose work waits looks for tasks that others wait for
+_SIGN_OF_WORK_SEC = 60.0  # how often a busy worker is called, so that its runtime does not consider it idle
+_AWAITED_SEC = 0.25  # how often a worker with waiting jobs looks for awaited tasks
 
 
 class GiveUp(Exception):
-    """Raised by work that cannot succeed: the task is FAILED with this text, whatever retries it has left."""
+    """Raise this from a task that cannot succeed. It is FAILED with this message, even if retries are left."""
 
 
 class Retry(Exception):
-    """Raised by work that has to wait: the task is put back, for any worker, which counts as no attempt.
+    """Raise this from a task that has to wait. It is requeued for any worker, without using up an attempt.
 
-    `after` is the pause in seconds. Without it, a task that is put back again and again waits longer each time, up to
-    30 s. Raises `ValueError` for what is no pause.
+    `after` is the pause in seconds. Without it, a task that is requeued repeatedly waits longer each time, up to 30 s.
+    Raises `ValueError` if `after` is negative or not finite.
     """
 
     def __init__(self, after: float = 0.0) -> None:
@@ -85,7 +85,7 @@ class BackgroundAgent(Agent):
         task.add_done_callback(self._wake)
 
     def ended_jobs(self) -> dict[Hashable, Decision]:
-        """What the jobs have decided that have ended since the last call, by their keys."""
+        """Return the decisions of the jobs that have finished since the last call, by key."""
         ended = {key: job.result() for key, job in self._jobs.items() if job.done()}
         for key in ended:
             del self._jobs[key]
@@ -97,7 +97,7 @@ class BackgroundAgent(Agent):
             await cancel_all(self._jobs.values(), GRACE_SEC)
 
     def bind(self, context: AgentContext | None) -> None:
-        """As `Agent.bind`; without a context no job goes on."""
+        """Set the context like `Agent.bind`. Removing it cancels all jobs."""
         super().bind(context)
         if context is None:
             for job in self._jobs.values():
@@ -117,12 +117,12 @@ class BackgroundAgent(Agent):
 class Worker(BackgroundAgent):
     """An agent that does tasks: subclass it and override `work`.
 
-    It claims up to `concurrency` tasks that fit its `capabilities`, and works on them at the same time. What `work`
-    returns is the result of the task, and what it raises is the reason why this attempt failed. When a task is
-    cancelled, times out or is lost to another worker, the work on it is cancelled.
+    It claims up to `concurrency` tasks that match its `capabilities`, and works on them concurrently. The return value
+    of `work` is the task's result, and an exception fails the attempt. When a task is cancelled, times out or is lost
+    to another worker, the work on it is cancelled.
 
-    Work that awaits other tasks keeps its place. When all places are taken, those of such work are used once more, for
-    tasks that some work of this process waits for: so tasks can await tasks of the same kind, however many there are.
+    A job that awaits other tasks keeps its slot. When all slots are taken, waiting jobs lend theirs to tasks that are
+    awaited in this process. So any number of tasks can await tasks of the same kind without a deadlock.
     """
 
     concurrency: int = 1
@@ -138,8 +138,8 @@ class Worker(BackgroundAgent):
     def work(self, task: Task) -> Plain | Awaitable[Plain]:
         """Do `task`, and return its result, which is plain data.
 
-        A coroutine function runs on the event loop. A plain one runs in a thread, which cannot be ended: when the task
-        is cancelled, it goes on, and nobody waits for it.
+        A coroutine function runs on the event loop. A plain one runs in a thread, which cannot be interrupted: if the
+        task is cancelled, the thread keeps running and is abandoned.
 
         Raise `GiveUp` when no retry can help, and `Retry` to put the task back.
         """
@@ -166,7 +166,7 @@ class Worker(BackgroundAgent):
         return [*ended.values(), *(ClaimTask(task.id) for task in islice(pending, max(0, free)))]
 
     def _awaited_tasks(self) -> Iterator[Task]:
-        """What it could do of the tasks that work in this process waits for, the latest first."""
+        """Yield the tasks awaited in this process that this worker could run, newest first."""
         for awaited in reversed(self.context.node.awaited.values()):
             for task in awaited.values():
                 if task.state is TaskState.PENDING and all(
@@ -188,12 +188,12 @@ class Worker(BackgroundAgent):
             return ReleaseTask(task.id, after_sec=error.after)
         except Exception as error:  # noqa: BLE001  # the task has failed, not the worker
             return FailTask(task.id, reason_of(error), details=details_of(error))
-        return ReportTask(task.id, result)  # what cannot be stored fails the task; the runtime sees to that
+        return ReportTask(task.id, result)  # the runtime fails the task if this cannot be stored
 
 
 @contextmanager
 def awaiting(task: Task) -> Iterator[None]:
-    """While the block runs, the job that runs it, if any, waits for `task`."""
+    """Mark the current job, if any, as waiting for `task` during the block."""
     agent, job = current_agent.get(), _current_job.get()
     if agent is None or job is None:
         yield
@@ -211,7 +211,7 @@ def awaiting(task: Task) -> Iterator[None]:
 
 
 def reason_of(error: Exception) -> str:
-    """The type and the text of what user code raised, here, in a process of its own, or for another agent."""
+    """Describe an error from user code, whether raised here, in a worker process or in another agent."""
     if isinstance(error, TaskFailed):
         return f"task {shorten_ids(error.task_id)} failed: {error.reason}"
     return str(error) if isinstance(error, ToolFailed | AnswerFailed) else describe(error)

@@ -1,4 +1,4 @@
-"""What keeps an event loop from going on, for logs and `/health`."""
+"""Detecting what blocks an event loop, for logs and `/health`."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ __all__ = ["BLOCKED_CHECKS", "CHECK_INTERVAL_SEC", "place_in", "watch_loop"]
 
 CHECK_INTERVAL_SEC: Final = 5.0
 BLOCKED_CHECKS: Final = 2
-"""After so many checks without an answer, the log says so.
+"""The number of missed checks after which a warning is logged.
 
-The checks are counted, not the time: that goes on while the whole machine is suspended.
+We count checks rather than time, because time also passes while the machine is suspended.
 """
 
 _log = logging.getLogger(__name__)
 
 
 def place_in(stack: str) -> str:
-    """The latest call that is not one of a library, for a sentence. `stack` has the latest call first."""
+    """Describe the innermost frame outside libraries. `stack` lists the innermost frame first."""
     calls = re.findall(r'File "(.+)", line (\d+),? in (.+)', stack)
     own = [call for call in calls if not call[0].startswith((sys.prefix, sys.base_prefix, "<"))]
     return "; it is at {}:{} in {}".format(*(own or calls)[0]) if calls else ""
@@ -50,7 +50,7 @@ def _watch(loop: asyncio.AbstractEventLoop, thread_id: int, interval_sec: float,
     while not ended.wait(interval_sec):
         if answer.is_set():
             if missed >= BLOCKED_CHECKS:
-                _log.warning("the event loop goes on")
+                _log.warning("the event loop is no longer blocked")
             answer.clear()
             missed = 0
             with suppress(RuntimeError):  # it is closed

@@ -47,13 +47,13 @@ __all__ = [
 EXIT_CONFIG: Final = 78
 """The exit code for errors that a restart cannot fix; EX_CONFIG of BSD's sysexits.h."""
 EXIT_NOT_STARTED: Final = 70
-"""The exit code for an error before all agents have started; EX_SOFTWARE of the same."""
+"""The exit code for an error before all agents have started; EX_SOFTWARE of sysexits.h."""
 EXIT_TERMINATED: Final = 128 + signal.SIGTERM
 """The exit code after a SIGTERM, as in shells: these agents have not ended by themselves."""
 STACK_SIGNAL: Final[int] = getattr(signal, "SIGURG", 0)  # Windows has neither this signal nor these processes
-"""Has the process write the stack of its event loop to the lifeline, even while something blocks it.
+"""Makes the process write the stack of its event loop to the lifeline, even while something blocks it.
 
-It is a signal that does nothing to a process which has no handler yet, or no longer.
+This signal is harmless to a process that has no handler for it.
 """
 
 OPTIONS_VARIABLE: Final = "CONVERGE_CHILD"
@@ -80,7 +80,7 @@ class ChildOptions:
 
 
 def main(request: StopRequest) -> int:
-    """Run the agents of one process; 0 when they ended by themselves, `EXIT_TERMINATED` after a SIGTERM."""
+    """Run one process's agents. Return 0 if they ended by themselves, or `EXIT_TERMINATED` after SIGTERM."""
     options = ChildOptions(**json.loads(os.environ.pop(OPTIONS_VARIABLE)))
     try:
         with private(options.lock, options.reports, options.lifeline):
@@ -90,8 +90,8 @@ def main(request: StopRequest) -> int:
             asyncio.run(_run(options, config, request))
     except Exception as error:
         if options.debug or not isinstance(error, (ConvergeError, OSError)):
-            logging.getLogger(__name__).exception("this process ends")
-        print(f"Error: {error}", file=sys.stderr)  # noqa: T201  # the parent shows it, and says that it came last
+            logging.getLogger(__name__).exception("this process is exiting")
+        print(f"Error: {error}", file=sys.stderr)  # noqa: T201  # the parent shows it, and quotes it as the last line
         if isinstance(error, (ConfigError, PluginError)):
             return EXIT_CONFIG
         return 1 if isinstance(error, AgentFailed) else EXIT_NOT_STARTED

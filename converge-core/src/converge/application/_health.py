@@ -50,7 +50,7 @@ __all__ = [
 ]
 
 MAX_NAMED: Final = 50
-"""The most agents that a report names as unhealthy or not ready."""
+"""The maximum number of agents that a report names as unhealthy or not ready."""
 
 REPORT_TIMEOUT_SEC: Final = 0.8
 """A child process that takes longer to report counts as hanging."""
@@ -59,7 +59,7 @@ GetReport: TypeAlias = "Callable[[], Awaitable[Report]]"
 """Returns the report of the whole run."""
 
 _OF_THE_STORE = frozenset({"converge_tasks", "converge_task_oldest_pending_seconds"})
-"""Metrics of which each process reports the same: one is enough for a run."""
+"""Store-wide metrics. Every process reports the same values, so a run shows them once."""
 _PROGRESS_TIMEOUT_SEC = 0.5
 _OLDEST_INTERVAL_SEC = 10.0
 _MAX_LINE_BYTES = 4 * 1024 * 1024
@@ -70,7 +70,7 @@ _log = logging.getLogger(__name__)
 
 @frozen
 class Health:
-    """Whether all of `agents` agents are well; if not, `problems` names at most `MAX_NAMED` that are not."""
+    """Whether all of `agents` agents are healthy; if not, `problems` names at most `MAX_NAMED` that are not."""
 
     ok: bool
     agents: int
@@ -95,7 +95,7 @@ class Report:
 
     @classmethod
     def from_plain(cls, data: Any) -> Report:  # noqa: ANN401  # JSON of our own child
-        """The report that `to_plain` has converted."""
+        """Create a report from the output of `to_plain`."""
         health, ready = (Health(ok, agents, tuple(names)) for ok, agents, names in (data["health"], data["ready"]))
         families = [
             Family(name, kind, [(tuple((key, text) for key, text in labels), value) for labels, value in series])
@@ -249,7 +249,7 @@ async def answer_reports(descriptor: int, monitor: ProcessMonitor) -> None:
 
 
 def merge_reports(answers: Mapping[int, Report | str], extra: Iterable[Family] = ()) -> Report:
-    """One report of those of several processes, by their numbers; a text says why a process has none."""
+    """Merge the reports of several processes, keyed by number. A str explains a missing report."""
     reports = {number: answer for number, answer in answers.items() if isinstance(answer, Report)}
     missing = [f"process {number} {answer}" for number, answer in answers.items() if isinstance(answer, str)]
     families: dict[str, Family] = {family.name: family for family in extra}

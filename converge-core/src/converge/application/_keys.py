@@ -100,7 +100,7 @@ def run_lock(
             if waited >= timeout_sec:
                 holder = os.read(descriptor, 20).decode(errors="replace") or "unknown"
                 raise AlreadyRunning(
-                    f"these agents run already, in process {holder}; for more of them, stop it, "
+                    f"these agents are already running, in process {holder}; for more of them, stop it, "
                     "and start it again with --processes N"
                 )
             sleep(0.05)

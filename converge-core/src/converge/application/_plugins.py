@@ -98,7 +98,7 @@ class ConfiguredPlugins:
                 manager.check_options("tool", tool, where=f"{agent.place} tools {index}")
 
     def store_is(self, what: Literal["shared", "networked"]) -> bool:
-        """What the plugin of `[store]` says about itself; see `Store`."""
+        """Return this attribute of the `[store]` plugin; see `Store`."""
         return bool(getattr(self._find("store", self._config.store, self._config.place("[store]")), what, False))
 
     def transport_table(self) -> dict[str, object]:
@@ -107,7 +107,7 @@ class ConfiguredPlugins:
         return self._config.transport or {"use": default}
 
     def open_store(self) -> Store:
-        """The store of `[store]`; a relative `path` is relative to the folder of the config file."""
+        """Open the store of `[store]`; a relative `path` is relative to the folder of the config file."""
         table, place = dict(self._config.store), self._config.place("[store]")
         if isinstance(table.get("path"), str):
             table["path"] = str(self._config.folder / str(table["path"]))
@@ -117,7 +117,7 @@ class ConfiguredPlugins:
         return store
 
     def transport(self, identity: Identity, store: Store, mailboxes: StoreMailboxes) -> Transport:
-        """The transport of one agent; those that use mailboxes in the store share them."""
+        """Build the transport of one agent; those that use mailboxes in the store share them."""
         place = self._config.place("[transport]")
         transport = self.manager.build(
             "transport",
@@ -133,7 +133,7 @@ class ConfiguredPlugins:
         return transport
 
     def agent(self, member: Member) -> Agent:
-        """The agent `member`, with its name and the capabilities of its entry."""
+        """Build the agent `member`, with its name and the capabilities of its entry."""
         config, found = member.config, self._agent_driver(member.config)
         if config.kind == "function":
             table = {"use": "function", **config.options}
@@ -152,7 +152,7 @@ class ConfiguredPlugins:
         return agent
 
     def tools(self, agent: AgentConfig, agent_id: str, sources: ToolSources) -> ToolRegistry:
-        """The tools that an entry names, built for one of its agents; those of a source follow when it is opened."""
+        """Build an entry's tools for one of its agents. A source's tools are added when it is opened."""
         registry = ToolRegistry()
         for index, table in enumerate(agent.tools):
             where = f"{agent.place} tools {index}"
@@ -209,7 +209,7 @@ class ConfiguredPlugins:
         return lifecycle
 
     def approval_policy(self, agent: AgentConfig, *, is_needed: bool = False) -> ApprovalPolicy | None:
-        """Which decisions of an entry's agents need approval; None when none does, unless a policy `is_needed`."""
+        """Return an entry's approval policy, or None if it has no rules and `is_needed` is false."""
         given = self._config.approvals if agent.approvals is None else agent.approvals
         with self.approval_errors(agent):
             policy = _approval_policy(given)
@@ -285,11 +285,11 @@ class ConfiguredPlugins:
                 module = importlib.import_module(module_name)
         except ModuleNotFoundError as error:
             if error.name != module_name.partition(".")[0]:
-                raise ConfigError(where, f"importing {module_name!r} fails: {error}") from error
+                raise ConfigError(where, f"importing {module_name!r} failed: {error}") from error
             place = os.path.relpath(folder)
             raise ConfigError(where, f"there is no module {module_name!r} in {place} or installed") from None
         except Exception as error:
-            raise ConfigError(where, f"importing {module_name!r} fails: {describe_import(error)}") from error
+            raise ConfigError(where, f"importing {module_name!r} failed: {describe_import(error)}") from error
         found = getattr(module, name, None)
         if agent.kind == "function":
             if isinstance(found, type) or not callable(found):

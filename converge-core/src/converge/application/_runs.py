@@ -72,7 +72,7 @@ class _Seen(NamedTuple):
 class RunLease:
     """The record of one run of `config` in `store`. `lock` names the lock of its state folder, which it holds.
 
-    For one thread. Methods raise what the store raises, and can be called again then.
+    Not thread-safe. Store errors propagate, and the call can then be retried.
     """
 
     def __init__(self, store: Store, config: Config, lock: str, clock: Clock | None = None) -> None:
@@ -95,7 +95,7 @@ class RunLease:
         self._warnings: set[str] = set()
 
     def acquire(self) -> bool:
-        """Whether the agents may start; if not, ask again soon. `AlreadyRunning` when they run elsewhere."""
+        """Try to take the lease, and return False to be called again. Raises `AlreadyRunning` if another run has it."""
         if not self._first_version:
             self._first_version = self._store.compare_and_set(self._key, self._stamped(), 0)
         self._read()
@@ -116,7 +116,7 @@ class RunLease:
         return True
 
     def keep(self) -> bool:
-        """Renew the lease if it is due. False when the job is finished, `AlreadyRunning` when another run took over."""
+        """Renew the lease if due. Return False if the job is finished; raise `AlreadyRunning` after a takeover."""
         self._read()
         for other, _, _ in self._rivals().values():
             if other.order > self._record.order:

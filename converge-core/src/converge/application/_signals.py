@@ -52,7 +52,7 @@ class StopRequest:
 def stop_signals(
     *numbers: signal.Signals, ignored: Sequence[signal.Signals] = (), timeout_sec: float
 ) -> Iterator[StopRequest]:
-    """Handle the signals `numbers` as requests to stop, and those in `ignored` not at all. Only for the main thread.
+    """Handle the signals `numbers` as requests to stop, and ignore those in `ignored`. Only for the main thread.
 
     The first signal is the request. Later ones are ignored, also after the block, until the process has ended. A
     process that is still running `timeout_sec` seconds after the request, because something blocks it, writes the
@@ -106,7 +106,7 @@ def _ignore(number: int, frame: FrameType | None = None) -> None:
 
 
 def _end_children() -> None:
-    """Terminate what agents have started with multiprocessing and not ended: the interpreter would wait for it."""
+    """Terminate leftover multiprocessing children, which the interpreter would wait for."""
     multiprocessing = sys.modules.get("multiprocessing")
     for child in multiprocessing.active_children() if multiprocessing is not None else ():
         child.terminate()

@@ -50,7 +50,7 @@ class NamedStore:
 
     @property
     def setting(self) -> str:
-        """The setting that makes `load_config` use this store, in whatever folder the configuration is."""
+        """The setting that makes `load_config` use this store, wherever the config file is."""
         table = dict(self.table)
         if isinstance(table.get("path"), str) and self.path is not None:
             table["path"] = str(self.path.absolute())
@@ -62,7 +62,7 @@ class NamedStore:
         return self.config.place("[store]") if self.config else self.text
 
     def open(self, *, create: bool) -> Store:
-        """The open store. Without `create`, a `path` that does not exist is a `FileNotFoundError`.
+        """Open the store. Without `create`, raises `FileNotFoundError` if `path` does not exist.
 
         Also raises `ConfigError`, `PluginError`, an OSError, or, for any other error of the plugin, a `StoreError`.
         """
@@ -87,7 +87,7 @@ class NamedStore:
 
 
 def named_store(text: str) -> NamedStore:
-    """What `text` names: `NAME:PATH`, `NAME:key=value,…`, a URL `NAME://…`, the path of a `*.toml`, or `NAME`.
+    """Parse a store name: `NAME:PATH`, `NAME:key=value,…`, a URL `NAME://…`, the path of a `*.toml`, or `NAME`.
 
     Raises `FileNotFoundError` and `ConfigError` for a config file, `PluginError` for a name or options that are wrong.
     """

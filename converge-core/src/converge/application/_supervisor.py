@@ -36,9 +36,9 @@ OnOutput = Callable[[str, bool], None]
 _STOP_TIMEOUT_SEC = 15.0
 _MAX_STARTS = 3  # of a process that has never started
 _MAX_PAUSE_SEC = 10.0  # before a restart
-_LONG_LIFE_SEC = 60.0  # after which the pauses are short again
+_LONG_LIFE_SEC = 60.0  # uptime after which the backoff resets
 _HANGING_CHECKS = (
-    120  # without an answer, until the process is restarted: long after others have taken over the tasks of its agents
+    120  # missed checks before a restart: long after others have taken over its agents' tasks
 )
 _STACK_TIMEOUT_SEC = 0.5
 _LAST_WORDS_SEC = 0.5  # for output that is not read yet when a process has ended
@@ -66,8 +66,8 @@ async def run(
     `on_output` gets the lines that children print, `on_listening` the URL of `/health`. `on_start` is called when no
     other run has these agents, before they start.
 
-    Raises `ConfigError` and `PluginError` for what is wrong with the configuration, `AlreadyRunning` when another run
-    has these agents, `AgentFailed` or `ProcessFailed` when agents cannot run.
+    Raises `ConfigError` and `PluginError` for an invalid configuration, `AlreadyRunning` when another run has these
+    agents, `AgentFailed` or `ProcessFailed` when agents cannot run.
     """
     check(config)
     plugins = ConfiguredPlugins(config)
@@ -111,7 +111,7 @@ async def run(
 async def _while_leased(
     lease: LeaseThread, run_agents: Callable[[asyncio.Event], Awaitable[bool]], stop: asyncio.Event
 ) -> bool:
-    """Run the agents once `lease` is acquired, until it ends or `stop` is set; whether the job is finished."""
+    """Run the agents once `lease` is acquired, until it ends or `stop` is set. Return whether the job finished."""
     acquired, ended = asyncio.wrap_future(lease.acquired), asyncio.wrap_future(lease.ended)
     stopped, either, finished = asyncio.create_task(stop.wait()), asyncio.Event(), False
     ended.add_done_callback(lambda _: either.set())
@@ -138,7 +138,7 @@ def _print_line(line: str, is_error: bool) -> None:
 
 @define(eq=False)
 class _Supervisor:
-    """Runs the processes. `options` makes those of one from its number and its descriptors."""
+    """Runs the processes. `options` builds each one's options from its number and descriptors."""
 
     _config: Config
     _options: Callable[..., ChildOptions]
@@ -188,8 +188,8 @@ class _Supervisor:
     async def _keep_running(self, process: _Process) -> None:
         """Run one process until it ends by itself, and start it again when it dies.
 
-        Only one that cannot start ends the run. What kills it later may be a single bad task, which is no reason to
-        leave all the others undone.
+        Only a process that cannot start ends the run. A later crash may be due to one bad task, which should not keep
+        the others from being done.
         """
         now, failures = asyncio.get_running_loop().time, 0
         while not self._stopping.is_set():
@@ -213,18 +213,18 @@ class _Supervisor:
 
 @define(eq=False)
 class _Process:
-    """One process of the run, through all its lives. `on_output` gets what it prints."""
+    """One process of the run, across restarts. `on_output` gets what it prints."""
 
     number: int
     _on_output: OnOutput
     child: asyncio.subprocess.Process | None = None
-    """The present life, if there is one."""
+    """The running child process, if any."""
     has_started: bool = False
     """Whether its agents have started at least once."""
     is_done: bool = False
-    """Whether it has ended as it should."""
+    """Whether it has exited normally."""
     _state: str = ""  # what `/health` says while there is no report
-    _last_line: str = ""  # that this life has written to standard error
+    _last_line: str = ""  # of the current child's standard error
     _client: ReportClient | None = None
     _outputs: set[asyncio.Task[None]] = field(factory=set)
 
@@ -236,7 +236,7 @@ class _Process:
         return self._state
 
     def ended(self, code: int, what: str) -> str:
-        """Note that it has ended, and how it goes on. Returns that as a sentence."""
+        """Record the exit and what happens next, and return that as a sentence."""
         signals = {number.value: number.name for number in signal.Signals}
         how = f"signal {signals.get(-code, -code)}" if code < 0 else f"exit code {code}"
         last = f"; its last line was: {self._last_line}" if self._last_line else ""
@@ -266,7 +266,7 @@ class _Process:
             lifeline.close()
 
     async def close(self) -> None:
-        """Stop reading the output of what its agents have started and left behind."""
+        """Stop reading the output of subprocesses that its agents left behind."""
         for output in self._outputs:
             output.cancel()
         if self._outputs:
@@ -314,7 +314,7 @@ class _Process:
             transport.close()
 
     async def _wait(self, child: asyncio.subprocess.Process, lifeline: socket.socket) -> int:
-        """Wait for the end of this life; returns the exit code."""
+        """Wait for the child to exit, and return its exit code."""
         starting = asyncio.create_task(_has_begun(lifeline))
         watching = asyncio.create_task(self._watch(child, starting, lifeline))
         code = await child.wait()
@@ -328,7 +328,7 @@ class _Process:
     async def _watch(
         self, child: asyncio.subprocess.Process, starting: asyncio.Task[bool], lifeline: socket.socket
     ) -> None:
-        """Ask the process again and again whether it goes on; end it when it has not answered for too long."""
+        """Ping the process periodically, and kill it if it is unresponsive for too long."""
         if not await asyncio.shield(starting):
             return
         self._state, checks = "does not answer", 0
@@ -349,14 +349,14 @@ class _Process:
         child.kill()
 
     async def _blocked(self, child: asyncio.subprocess.Process, lifeline: socket.socket, checks: int) -> str:
-        """Note what keeps the process from answering. Returns that as a line, and the stack below it."""
+        """Record where the process is blocked. Return a summary line, followed by the stack."""
         stack = await _stack(child, lifeline)
         self._state = f"has not answered for {checks * CHECK_INTERVAL_SEC:.0f} s{place_in(stack)}"
         return f"{self._state}\n{stack}"
 
 
 async def _has_begun(lifeline: socket.socket) -> bool:
-    """Whether the process has come to the start of its agents; False when it has ended before."""
+    """Return True once the process starts its agents, or False if it exits first."""
     try:
         return await asyncio.get_running_loop().sock_recv(lifeline, 1) != b""
     except ConnectionError:
@@ -364,7 +364,7 @@ async def _has_begun(lifeline: socket.socket) -> bool:
 
 
 async def _stack(child: asyncio.subprocess.Process, lifeline: socket.socket) -> str:
-    """The stack of the main thread of `child`, latest call first; empty if it is not even able to tell that."""
+    """The stack of the main thread of `child`, latest call first; empty if it does not respond."""
     stack = b""
     with suppress(TimeoutError, OSError):
         child.send_signal(STACK_SIGNAL)

@@ -57,7 +57,7 @@ def submit_call(tasks: TaskManager, discovery: DiscoveryService, task: Task) -> 
 
 
 def describe_task(view: StoreView, record: TaskRecord) -> dict[str, Plain]:
-    """All about a task, as the API and `--json` return it."""
+    """Describe a task as the API and `--json` return it."""
     task, reason = record.to_task(), view.why(record)
     progress = ("result", "error", "attempt", "assigned_to", "submitted_by")
     request = ("objective", "inputs", "constraints", "pool_id", "priority", "required_capabilities", "depends_on")
@@ -83,7 +83,7 @@ class TaskApi:
         self._slots = asyncio.Semaphore(MAX_REQUESTS)
 
     async def handle(self, request: Request) -> Response:
-        """The answer to a request whose path is the name or the id."""
+        """Handle a request whose path is a task name or id."""
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
         if scheme.lower() != "bearer" or not hmac.compare_digest(token.encode(), self._token):
             return _error(401, "send the header Authorization: Bearer TOKEN", ("WWW-Authenticate", "Bearer"))

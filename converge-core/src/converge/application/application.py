@@ -79,7 +79,7 @@ _log = logging.getLogger(__name__)
 
 
 def check(config: Config, plugins: PluginManager | None = None) -> None:
-    """Raise a `ConfigError` or a `PluginError` for what is wrong with `config`, as far as it shows without a start.
+    """Raise `ConfigError` or `PluginError` for any problem in `config` that can be found without running it.
 
     Imports the plugins that the configuration names and the user's own agent classes. `plugins` as for `Application`.
     """
@@ -209,7 +209,7 @@ class Application:
             return await self._wait_for_end(runtimes, stop)
 
     async def _open_shared(self, stack: AsyncExitStack) -> _Shared:
-        """Open the store and what stands on it; `stack` closes them."""
+        """Open the store and the services that use it; `stack` closes them."""
         config = self._config
         store = await stack.enter_async_context(in_thread(self._plugins.open_store))
         tasks, pools = await stack.enter_async_context(in_thread(partial(self._managers, store)))
@@ -281,7 +281,7 @@ class Application:
         )
 
     def _has_ended(self, name: str) -> None:
-        """Let all agents end when the last one of `until` has. They are told at once, as the event loop may be busy."""
+        """Stop all agents once the last `until` agent has ended. Does so directly, as the event loop may be busy."""
         if name in self._until:
             self._until.remove(name)
             if not self._until:
@@ -423,7 +423,7 @@ async def reporting(tasks: TaskManager, on_progress: OnProgress) -> AsyncIterato
 
 @asynccontextmanager
 async def in_thread(make: Callable[[], AbstractContextManager[_T]]) -> AsyncIterator[_T]:
-    """A context that is made, entered and left in a thread: a store, or what uses one."""
+    """Create, enter and exit a blocking context manager, such as a store, in a thread."""
     stack = ExitStack()
     entering = asyncio.ensure_future(call_in_thread("converge-open", lambda: stack.enter_context(make())))
     try:

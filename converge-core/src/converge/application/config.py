@@ -131,13 +131,13 @@ class PoolConfig:
 
 @frozen(kw_only=True)
 class AgentConfig:
-    """`[[agents]]`: what they are, and `count` agents of it.
+    """`[[agents]]`: `count` agents of one kind.
 
-    `driver` is the `class` of the user's own (`module:Class`), the `function` whose tasks they do (`module:function`),
-    or the plugin that they `use`, as `kind` says. Of a function there is one in each process, unless `count` says else.
-    `options` is a table, or the name of a top-level table that several agents share; other keys of the entry are
-    options, too. `executor` replaces that of `[run]`; `tools` are names of tool plugins, or `use` tables. `name` is for
-    keys, logs and `until`; by default the class or plugin name in lower case.
+    `driver` is the user's `class` (`module:Class`), the `function` whose tasks they do (`module:function`), or the
+    plugin that they `use`, as `kind` says. For a function, `count` defaults to one per process. `options` is a table,
+    or the name of a top-level table that several agents share; other keys of the entry are options, too. `executor`
+    replaces that of `[run]`; `tools` are names of tool plugins, or `use` tables. `name` is for keys, logs and `until`;
+    by default the class or plugin name in lower case.
     """
 
     name: str
@@ -191,10 +191,10 @@ class Config:
 
 
 def load_config(path: str | Path, settings: Iterable[str] = (), environment: Mapping[str, str] | None = None) -> Config:
-    """The configuration in the file at `path`, with `environment` (by default the process's) and `settings` on top.
+    """Load the config file at `path`, then apply `environment` (default: `os.environ`) and `settings`.
 
-    A program (`*.py`) has that of the `converge.toml` beside it, if there is one, but for agents and pools, which the
-    settings have to bring. Raises `ConfigError` with the place of the mistake, and `FileNotFoundError`.
+    A program (`*.py`) uses the `converge.toml` beside it, if there is one, except for agents and pools, which must come
+    from `settings`. Raises `ConfigError` with the location of the error, and `FileNotFoundError`.
     """
     file = Path(path).absolute()
     data = _of_program(file) if file.suffix == ".py" else _read(file, path)
@@ -219,7 +219,7 @@ def _read(file: Path, path: str | Path) -> _Table:
 
 
 def _of_program(file: Path) -> _Table:
-    """The tables for a program: its agents reach each other in any process, and have a folder of their own for keys."""
+    """Return a program's config tables. By default it gets the store transport and its own state folder."""
     beside = file.with_name("converge.toml")
     data = _read(beside, beside) if beside.exists() else {}
     data = {key: table for key, table in data.items() if key in _TABLES and key not in ("agents", "pools")}

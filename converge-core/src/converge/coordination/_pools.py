@@ -83,8 +83,7 @@ class PoolRecord:
     def differing_settings(self, other: PoolRecord) -> list[str]:
         """The settings in which two pools differ, without their members.
 
-        Not compared are the salted verifier of a token, and the scores of a trust model and the name they are kept
-        under.
+        Ignores a token's salted verifier, and a trust model's scores and name.
         """
         names = ("topics", "trust_threshold", "allowed_task_types", *_POLICIES)
         return [name for name in names if not same(self._compared(name), other._compared(name))]
@@ -192,7 +191,7 @@ class PoolPolicies:
         self._opened: dict[str, tuple[dict[str, Any], Policies]] = {}
 
     def build(self, given: Mapping[str, object]) -> Policies:
-        """Policies from instances, names and tables; a `PluginError` or `ValueError` for what cannot be built."""
+        """Build policies from instances, names and tables. Raises `PluginError` or `ValueError` on failure."""
         return Policies(**{name: self._built(name, value) for name, value in given.items()})
 
     def described(self, record: PoolRecord, policies: Policies) -> PoolRecord:
@@ -205,7 +204,7 @@ class PoolPolicies:
         )
 
     def check(self, policies: Policies) -> None:
-        """`ValueError` when a new pool cannot have these policies, because the trust model is kept in another store."""
+        """Raise `ValueError` if the trust model keeps its scores in another store."""
         model = policies.trust_model
         if self._store is not None and model is not None and model.store not in (None, self._store):
             raise ValueError("trust_model: it keeps its scores in another store; give the pool a model of its own")

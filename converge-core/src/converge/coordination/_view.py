@@ -49,7 +49,7 @@ _log = logging.getLogger(__name__)
 
 
 class StoreView:
-    """What is going on in `store`, as of the last `refresh`. It never writes, and is for one thread at a time.
+    """The state of `store`, as of the last `refresh`. It never writes, and is for one thread at a time.
 
     Nothing is read before it is needed. Explaining one task reads that task and those it waits for; one with `paths`
     may need a listing. The first listing reads all open tasks and about `history` of the latest ones in each final
@@ -114,7 +114,7 @@ class StoreView:
         return found
 
     def tasks_by_id(self, task_ids: Collection[str]) -> list[TaskRecord]:
-        """Those of the tasks that exist, with at most one call of the store."""
+        """Return the existing tasks among `task_ids`, with at most one store call."""
         self._look_up(task_ids)
         return [*filter(None, map(self.task, task_ids))]
 
@@ -123,7 +123,7 @@ class StoreView:
         return self.tasks_by_id(self._tasks.ids(start)[:limit])
 
     def status(self, task: TaskRecord) -> Status:
-        """Under which heading the task is listed."""
+        """Return the status under which the task is listed."""
         if task.is_dead:
             return "failed" if task.id in self._failed_ids else "retried"
         return _STATUS.get(task.state, "cancelled")
@@ -140,7 +140,7 @@ class StoreView:
         return counts
 
     def why(self, task: TaskRecord) -> Reason:
-        """Why the task is where it is."""
+        """Explain the task's current state."""
         if not self._prefetched.issuperset(task.depends_on):
             self._prefetch([task])
         return why(task, self._facts)
@@ -175,7 +175,7 @@ class StoreView:
         return sorted(self._pools.read().values(), key=attrgetter("id"))
 
     def approvals(self, *, waiting: bool = True) -> list[ApprovalRecord]:
-        """The decisions that a person can answer now, or else all the others; the oldest first."""
+        """Return the approvals that can be answered now, or all others if not `waiting`, oldest first."""
         found = [
             each
             for each in self._approvals.read().values()

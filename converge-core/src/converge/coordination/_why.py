@@ -1,4 +1,4 @@
-"""Why a task is where it is, in one sentence. Pure: records go in and words come out.
+"""One-sentence explanations of a task's state, as pure functions of the records.
 
 The command, the dashboard and the HTTP API all show this sentence. It comes in parts, so that a page can link the
 names and show the times in its reader's time zone.
@@ -88,7 +88,7 @@ class Reason(NamedTuple):
 
 @frozen(kw_only=True, eq=False)
 class Facts:
-    """What is known at one moment. It caches what follows from that, so make a new one when anything changes."""
+    """A snapshot of the system. It caches derived results, so create a new one when anything changes."""
 
     now: float
     task: Callable[[str], TaskRecord | None]
@@ -211,7 +211,7 @@ def _award(task: TaskRecord, facts: Facts) -> Reason:
 
 
 def _offer(task: TaskRecord, facts: Facts) -> Reason:
-    """Who could claim the task. A backlog has many tasks and few different requirements."""
+    """Explain who could claim the task. Cached, because a backlog has few distinct requirements."""
     key = task.pool_id, repr(task.topic), *task.required_capabilities
     if key not in facts._offers:
         facts._offers[key] = _find_offer(task, facts)
@@ -325,7 +325,7 @@ def _cancelled(task: TaskRecord, facts: Facts) -> _Parts:
 
 
 def duration(seconds: float) -> str:
-    """A length of time in the unit that suits it."""
+    """Format a duration in a suitable unit."""
     for size, unit in ((86_400, "d"), (3_600, "h"), (60, "min")):
         if seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}"
@@ -368,7 +368,7 @@ def _name(text: str) -> str:
 
 
 def _quote(text: str) -> str:
-    """Somebody else's text as one short line, without characters that a terminal would act on."""
+    """Format untrusted text as one short line, without characters that a terminal would act on."""
     text = shorten_ids(" ".join(text.split(maxsplit=_MAX_QUOTE)))
     if len(text) > _MAX_QUOTE:
         text = f"{text[: _MAX_QUOTE - 1]}…"

@@ -45,7 +45,7 @@ DEFAULT_APPROVAL_TIMEOUT_SEC = 86_400.0
 MAX_WAITING = 100
 """How many decisions of one agent may wait at the same time."""
 MAX_DECISION_BYTES = 262_144
-"""The largest decision, encoded."""
+"""The maximum encoded size of a decision."""
 
 _PREFIX = "approval:"
 _MAX_ABOUT = 200
@@ -65,7 +65,7 @@ class Approvals:
         self._clock: Clock = SystemClock() if clock is None else clock
         self._records = Records(store, _PREFIX, ApprovalRecord, UnknownApproval)
         self._follower = Follower(self._records.store, _PREFIX)
-        self._open: dict[str, ApprovalRecord] = {}  # says where to look; the store decides
+        self._open: dict[str, ApprovalRecord] = {}  # only an index; the store is authoritative
         self._lock = threading.Lock()
 
     @property
@@ -78,7 +78,7 @@ class Approvals:
         return self._follower.may_have_changed()
 
     def approve(self, approval_id: str, *, by: str, reason: str | None = None) -> ApprovalRecord:
-        """Allow the decision. When as many people have as it `needs`, its agent executes it once."""
+        """Approve the decision. Once it has all the approvals it `needs`, its agent executes it once."""
         return self._answer(approval_id, approve=True, by=by, reason=reason)
 
     def deny(self, approval_id: str, *, by: str, reason: str | None = None) -> ApprovalRecord:
@@ -147,7 +147,7 @@ class Approvals:
         return approval_id
 
     def of_agent(self, agent_id: str) -> list[ApprovalRecord]:
-        """The requests of the agent that have not ended, or whose end it does not know yet, oldest first."""
+        """Return the agent's requests that are open or whose result it has not seen yet, oldest first."""
         with self._lock:
             self._follow()
             mine = [record for record in self._open.values() if record.agent_id == agent_id]
@@ -165,15 +165,15 @@ class Approvals:
             self._follow()
 
     def expire(self, approval_id: str) -> ApprovalRecord:
-        """The record, EXPIRED if it was not answered, or not executed, in time."""
+        """Mark the record EXPIRED if it was not answered or executed in time, and return it."""
         return self._records.change(approval_id, lambda record: record.expired(self._clock.time()))
 
     def withdraw(self, approval_id: str, why: str) -> ApprovalRecord:
-        """The record, EXPIRED for this reason if it was still open."""
+        """Mark the record EXPIRED with the reason `why` if it is still open, and return it."""
         return self._records.change(approval_id, lambda record: record.withdrawn(why, self._clock.time()))
 
     def start(self, approval_id: str, agent_id: str) -> ApprovalRecord:
-        """Store that the agent is about to execute the decision; `ApprovalRefused` unless it is APPROVED.
+        """Record that the agent is about to execute the decision; `ApprovalRefused` unless it is APPROVED.
 
         Only one call succeeds among all processes, and only that caller may execute the decision.
         """
@@ -185,7 +185,7 @@ class Approvals:
         return self._records.change(approval_id, lambda record: record.done(agent_id, outcome, error, now))
 
     def tell(self, approval_id: str, agent_id: str) -> ApprovalRecord:
-        """Store that the agent knows that the decision was denied or has expired."""
+        """Record that the agent was told that the decision was denied or has expired."""
         return self._records.change(approval_id, lambda record: record.told_to(agent_id))
 
     def _answer(self, approval_id: str, *, approve: bool, by: str, reason: str | None) -> ApprovalRecord:

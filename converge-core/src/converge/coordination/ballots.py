@@ -1,7 +1,7 @@
 """Ballots: one vote per agent, in a store that processes share.
 
-The record under `ballot:<id>` holds the question, the votes and the result. A vote, and the end, are one
-compare-and-set on it each, so no vote is lost and the result is final. `BallotBox` counts any vote; `PoolBallots` opens
+The record under `ballot:<id>` holds the question, the votes and the result. Voting and closing are each one
+compare-and-set on it, so no vote is lost and the result is final. `BallotBox` counts any vote; `PoolBallots` opens
 ballots in which the members of a pool vote and its governance decides. Both work on the same records: a vote by
 `BallotBox` in a ballot of a pool follows the rules of that ballot.
 """
@@ -128,12 +128,12 @@ class PoolBallots:
         ballot_id: str | None = None,
         rules: Mapping[str, Any] | None = None,
     ) -> Ballot:
-        """A new ballot in which the present members of the pool can vote; its id is random unless given.
+        """Open and return a ballot for the pool's current members. Its id is random unless given.
 
         `options` are 1 to 1,000 different strs, numbers, bools or bytes; `deadline` is in Unix seconds. `agent_id` is
-        the member that opens it. Only without one, from your own code, may `rules` be given, because they influence the
-        result: `tie_breaker` and `fallback` (options), `weights` (agent id -> number) and `chambers` (`{"a": [agent
-        ids], "b": [agent ids]}`), as the governance of the pool uses them.
+        the member that opens it. `rules` are only allowed without `agent_id`, from your own code, because they
+        influence the result: `tie_breaker` and `fallback` (options), `weights` (agent id -> number) and `chambers`
+        (`{"a": [agent ids], "b": [agent ids]}`), as the governance of the pool uses them.
 
         Opening a ballot that exists with the same settings returns it. Raises `BallotExists` when the settings differ;
         `BallotError` when the agent is not a member or gives rules, or when the pool has no members;
@@ -183,7 +183,7 @@ class PoolBallots:
         return None if ballot is None or ballot.pool_id is None else ballot
 
     def vote(self, ballot_id: str, agent_id: str, option: Plain) -> bool:
-        """Count the vote of `agent_id`, whose identity the caller has checked; False when it was counted before.
+        """Count the vote of `agent_id`, whom the caller has authenticated. Return False if already counted.
 
         The last vote closes the ballot. If its governance is not available in this process, the vote still counts and
         a warning is logged. Raises `VoteRefused` with the reason, and `UnknownBallot`.
@@ -215,7 +215,7 @@ class PoolBallots:
         return self.close(ballot_id).result
 
     def close(self, ballot_id: str) -> Ballot:
-        """The closed ballot, with the result that the governance of the pool decided.
+        """Close the ballot and return it, with the result decided by the pool's governance.
 
         The result is final: when several processes close a ballot at the same time, all get the one that was stored. A
         model that raises, or returns something that is not an option, decides nothing, and `result.failure` says why.

@@ -41,8 +41,8 @@ class BiddingProtocol:
 
     Rules for all types: `seller` is the agent that cannot bid and that ends the auction; `closes_at` is the Unix time
     from which no bid is accepted and before which nobody can end it (None: `resolve` ends it); `bidders` may bid (None:
-    anyone but the seller). For all types but Dutch: `reserve_price` is the least amount that wins; with `reverse` the
-    lowest bid wins, prices are what the winner gets, and a reserve or start price is the most. English: `start_price`
+    anyone but the seller). For all types but Dutch: `reserve_price` is the lowest amount that wins; with `reverse` the
+    lowest bid wins, prices are what the winner gets, and a reserve or start price is a maximum. English: `start_price`
     for the first bid, `min_increment` over the last one (None: any higher bid). Dutch: the price falls from
     `start_price` by `decrement` every `interval_sec` seconds to `floor_price` (default 0). Without these three, the
     price is announced elsewhere, and the first bid of at least `floor_price` wins at its own amount.
@@ -97,7 +97,7 @@ class BiddingProtocol:
 
     @classmethod
     def open(cls, store: Store, auction_id: str, *, clock: Clock | None = None) -> Self:
-        """The auction with this id and the rules that it has; `UnknownAuction` when there is none."""
+        """Open an existing auction with its stored rules. Raises `UnknownAuction` if there is none."""
         auction = cls.__new__(cls)
         auction._records = _records(store)
         auction.auction_id, auction.auction_type = auction_id, auction._records.get(auction_id).rules.type
@@ -115,7 +115,7 @@ class BiddingProtocol:
         return self._records.get(self.auction_id).rules
 
     def submit_bid(self, agent_id: str, amount: Amount, content: Plain = None) -> Bid:
-        """The accepted bid of `agent_id`, whose identity the caller has checked.
+        """Submit and return a bid by `agent_id`, whose identity the caller has checked.
 
         In a sealed auction each agent has one bid, which is final. Repeating a bid while the auction is open is not an
         error. `content` is stored with the bid, at most 16 KiB. Raises `AuctionRefused` when the rules do not allow the
@@ -144,14 +144,14 @@ class BiddingProtocol:
         return self._records.get(self.auction_id).result
 
     def asking_price(self) -> Amount | None:
-        """The least amount that the next bid needs: the price of a Dutch auction, the last bid of an English one plus
-        the increment (without an increment: the amount to beat). In a reverse auction it is the most. None for sealed
-        auctions and after the end.
+        """Return the minimum next bid: the price of a Dutch auction, the last bid of an English one plus the increment
+        (without an increment: the amount to beat). In a reverse auction it is the maximum. None for sealed auctions and
+        after the end.
         """
         return self._records.get(self.auction_id).asking_price(self._clock.time())
 
     def bids(self) -> list[Bid]:
-        """The bids in the order in which they were accepted; of an English auction the latest 100.
+        """The bids in the order in which they were accepted. An English auction keeps the latest 100.
 
         Raises `AuctionRefused` for a sealed auction that is not resolved.
         """

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 __all__ = ["MAX_BIDS", "Contract", "ContractBid", "ContractNet", "ContractState"]
 
 MAX_BIDS = 1_000
-"""The most bids of one contract."""
+"""The maximum number of bids for one contract."""
 
 
 class ContractState(Enum):
@@ -49,7 +49,7 @@ class ContractState(Enum):
 
 @frozen
 class ContractBid:
-    """The amount for which an agent offers to do the task. The lowest wins, and of equal ones the first."""
+    """The amount for which an agent offers to do the task. The lowest wins, and the earliest breaks a tie."""
 
     agent_id: str
     amount: float
@@ -223,7 +223,7 @@ class ContractNet:
         self._tasks.cancel_task(task_id)
 
     def advance(self, task_id: str) -> Claim | None:
-        """Do what is due for an awarded contract, and return the new lease if there is one.
+        """Advance an awarded contract, and return the new lease if there is one.
 
         When the last winner did not start in time, or failed and the task may be retried, the next best bidder gets the
         task. Without one, the task fails and the contract is closed. An award that a process stored before it died is

@@ -60,13 +60,13 @@ class Delegation:
 class DelegationProtocol:
     """Delegations in `store`, or in memory without one.
 
-    The delegatee may delegate a part of what it has further, which makes a chain of at most 8 links: with the same or a
+    The delegatee may delegate part of its scope in turn, which makes a chain of at most 8 links: with the same or a
     narrower scope, not for longer, and not back to an agent in the chain. Only the delegator of a link can revoke it,
     which also ends everything that was delegated further. A call that is not allowed raises `DelegationRefused`, and
     one about a delegation that does not exist `UnknownDelegation`.
 
     Whether the principal itself may do something is not known here; `allows` only says whether it was delegated. Safe
-    between threads, and between processes on a store that they share. `clock` tells the time for expiry.
+    between threads, and between processes on a store that they share. `clock` is used for expiry.
     """
 
     def __init__(self, store: Store | None = None, *, clock: Clock | None = None) -> None:
@@ -74,7 +74,7 @@ class DelegationProtocol:
         self._records = Records(store, _PREFIX, DelegationRecord, UnknownDelegation)
         self._follower = Follower(self._records.store, _PREFIX)
         self._delegatees: dict[str, str] = {}  # by delegation id
-        self._ids: dict[str, set[str]] = {}  # by delegatee; says where to look, the records decide
+        self._ids: dict[str, set[str]] = {}  # by delegatee; only an index, the records are authoritative
         self._lock = threading.Lock()
 
     @property
@@ -92,7 +92,7 @@ class DelegationProtocol:
         expires_at: float | None = None,
         delegation_id: str | None = None,
     ) -> str:
-        """The id of a new delegation by `delegator_id`, whose identity the caller has checked.
+        """Create a delegation by `delegator_id`, whose identity the caller has checked, and return its id.
 
         `scope` is a list of action names, or a dict of them with limits (None: no limit). With `parent_id` it delegates
         a part of that delegation, which the delegator must have, and ends with it at the latest. `expires_at` is a Unix
@@ -118,7 +118,7 @@ class DelegationProtocol:
         return record.id
 
     def revoke(self, delegation_id: str, *, agent_id: str | None = None) -> bool:
-        """Revoke the delegation, and with it everything that was delegated further; False when it was revoked before.
+        """Revoke the delegation and all that derive from it. Return False if it was already revoked.
 
         `agent_id` must be its delegator; None is an administrator.
         """
@@ -138,7 +138,7 @@ class DelegationProtocol:
         return None if record is None else self._view(record)
 
     def held_by(self, agent_id: str) -> list[Delegation]:
-        """The active delegations to `agent_id`, sorted by id. The cost grows with those to it that are not revoked."""
+        """Return the active delegations to `agent_id`, sorted by id. The cost grows with its unrevoked ones."""
         with self._lock:
             self._follow()
             ids = sorted(self._ids.get(agent_id, ()))

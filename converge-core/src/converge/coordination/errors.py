@@ -1,4 +1,4 @@
-"""The errors of `converge.coordination`. All are ValueErrors: the caller asked for a move that is not allowed.
+"""The errors of `converge.coordination`. All are ValueErrors: the caller requested an operation that is not allowed.
 
 TaskError
 ├── TaskConflict        the id belongs to another task
@@ -65,7 +65,7 @@ __all__ = [
 
 
 class TaskError(ConvergeError, ValueError):
-    """Base of what is wrong with a move on a task. Nothing was stored. Attribute: `task_id`."""
+    """Base class for errors in task operations. Nothing was stored. Attribute: `task_id`."""
 
     def __init__(self, text: str, task_id: str) -> None:
         super().__init__(text)
@@ -76,7 +76,7 @@ class TaskError(ConvergeError, ValueError):
 
 
 class TaskConflict(TaskError):
-    """A task of this id exists and is another one: its objective, inputs or requirements differ."""
+    """A task with this id exists, but its objective, inputs or requirements differ."""
 
 
 class UnknownTask(TaskError, LookupError):
@@ -90,14 +90,14 @@ class UnknownTask(TaskError, LookupError):
 
 
 class ClaimLost(TaskError):
-    """The caller does not hold the task: its claim expired and was released, was taken over, or never was.
+    """The caller does not hold the task: its claim expired and was released, was taken over, or never existed.
 
-    What the caller did for this task counts for nothing; somebody else has it, or will.
+    The caller's work on this task is discarded. Another agent has the task, or will get it.
     """
 
 
 class ContractRefused(TaskError):
-    """A bid, an award or an announcement against the terms or the state of a contract. Attributes: also `reason`."""
+    """A bid, award or announcement violates a contract's terms or state. Additional attribute: `reason`."""
 
     def __init__(self, task_id: str, reason: str) -> None:
         super().__init__(f"contract on task {task_id}: {reason}; nothing was stored", task_id)
@@ -112,7 +112,7 @@ class InvalidTransition(TaskError):
 
 
 class PoolError(ConvergeError, ValueError):
-    """Base of what is wrong with a move on a pool. Nothing was stored. Attribute: `pool_id`."""
+    """Base class for errors in pool operations. Nothing was stored. Attribute: `pool_id`."""
 
     def __init__(self, text: str, pool_id: str) -> None:
         super().__init__(text)
@@ -123,7 +123,7 @@ class PoolError(ConvergeError, ValueError):
 
 
 class PoolExists(PoolError):
-    """A pool of this id exists already and was made from another spec."""
+    """A pool with this id already exists with different settings."""
 
 
 class UnknownPool(PoolError, LookupError):
@@ -205,7 +205,7 @@ class _Unknown(MoveRefused, LookupError):
 
 
 class AuctionRefused(MoveRefused):
-    """The rules of the auction do not allow this bid, or to end the auction now."""
+    """The rules of the auction do not allow this bid, or ending the auction now."""
 
 
 class AuctionExists(MoveRefused):
@@ -243,6 +243,6 @@ class ApprovalRefused(MoveRefused):
 
 
 class UnknownApproval(_Unknown):
-    """There is no decision with this id that waits, or has waited lately."""
+    """There is no pending or recent approval with this id."""
 
     _text = "there is no approval {!r}; `converge approvals list` shows them"

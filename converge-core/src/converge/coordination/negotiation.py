@@ -31,8 +31,8 @@ class NegotiationProtocol:
     bound until there is another proposal. A move that is not allowed raises `NegotiationRefused`, and one in a session
     that does not exist `UnknownSession`.
 
-    Safe between threads, and between processes on a store that they share. `clock` tells the time for deadlines. The
-    first call after a deadline stores that the session has expired; from then on no slower clock can change it.
+    Safe between threads, and between processes on a store that they share. `clock` is used for deadlines. The first
+    call after a deadline stores that the session has expired; from then on no slower clock can change it.
     """
 
     def __init__(self, store: Store | None = None, *, clock: Clock | None = None) -> None:
@@ -54,7 +54,7 @@ class NegotiationProtocol:
         deadline: float | None = None,
         max_rounds: int | None = None,
     ) -> str:
-        """The id of a new session, which begins with a proposal of `initiator_id` to the `participants`.
+        """Start a session with a proposal from `initiator_id` to `participants`, and return its id.
 
         After `deadline`, a Unix time, no move is accepted; `max_rounds` limits the number of proposals, including the
         first. With a `session_id`, opening the same session again returns the id; if the session differs, the call
@@ -79,11 +79,11 @@ class NegotiationProtocol:
         return session.id
 
     def propose(self, session_id: str, agent_id: str, proposal_content: Plain) -> NegotiationSession:
-        """The session with another proposal, of at most 64 KiB. An agent may repeat its own present proposal."""
+        """Make a proposal of at most 64 KiB and return the session. An agent may repeat its current proposal."""
         return self._move(session_id, lambda session, now: session.proposed(agent_id, proposal_content, now))
 
     def accept(self, session_id: str, agent_id: str, *, proposal_number: int | None = None) -> NegotiationSession:
-        """The session with the acceptance of a proposal; ACCEPTED once no participant is missing.
+        """Accept a proposal and return the session, which is ACCEPTED once all participants have agreed.
 
         Give the number of the proposal, so that one that has replaced it meanwhile is not accepted by accident. Without
         a number, the call is refused unless there was exactly one proposal since the agent's own last one.
@@ -91,7 +91,7 @@ class NegotiationProtocol:
         return self._move(session_id, lambda session, now: session.accepted(agent_id, proposal_number, now))
 
     def reject(self, session_id: str, agent_id: str, *, proposal_number: int | None = None) -> NegotiationSession:
-        """The session, ended by a rejection; with a number, only if that is still the present proposal."""
+        """Reject the proposal and return the ended session. `proposal_number`, if given, must be the current one."""
         return self._move(session_id, lambda session, now: session.rejected(agent_id, proposal_number, now))
 
     def get_session(self, session_id: str) -> NegotiationSession | None:

@@ -68,7 +68,7 @@ class PoolManager:
         return self._store.blocking
 
     def create_pool(self, spec: Mapping[str, Any] | Pool) -> Pool:
-        """The pool of `spec`, which is created unless one with the same id and settings exists.
+        """Create and return the pool of `spec`, or return an existing one with the same id and settings.
 
         The keys of a spec are `id`, `topics`, `admission_policy`, `governance` and `trust_model` (each an instance, a
         plugin name, or a table `{"use": name, …}`), `trust_threshold` (0 to 1) and `allowed_task_types` (see
@@ -99,7 +99,7 @@ class PoolManager:
         return None if record is None else self._pool(record)
 
     def join_pool(self, agent_id: str, pool_id: str, *, token: str | None = None) -> bool:
-        """Join the pool if the admission policy and the trust threshold allow it; whether `agent_id` is a member now.
+        """Join the pool if its admission policy and trust threshold allow. Return whether the agent is a member.
 
         A member is not checked again. Raises `UnknownPool`.
         """
@@ -157,7 +157,7 @@ class PoolManager:
         return self._policies.governance(pool_id, table)
 
     def _sync(self) -> None:
-        """Bring the members and task types in memory up to date. To be called with the lock."""
+        """Bring the members and task types in memory up to date. The caller must hold the lock."""
         if self._last_read.is_recent:
             return
         began_at = time.perf_counter()
@@ -212,7 +212,7 @@ class PoolManager:
     def _change_members(
         self, pool_id: str, change: Callable[[PoolRecord], frozenset[str] | None]
     ) -> frozenset[str] | None:
-        """Store `change(record)` as the members; those who came or went, or None when `change` refused."""
+        """Store `change(record)` as the members. Return who joined or left, or None if `change` refused."""
         moved: frozenset[str] | None = None
         attempts = 0
 

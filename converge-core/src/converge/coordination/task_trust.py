@@ -52,10 +52,10 @@ class TaskOutcome:
 def outcomes_of(record: TaskRecord) -> list[TaskOutcome]:
     """The outcomes in the history of a task, oldest first.
 
-    A success is an attempt that was reported. A failure is one that its claimant failed, or whose lease ran out. What
-    somebody else decided is not an outcome: a task that was cancelled, failed by an administrator or missed its
-    deadline. Neither is an attempt that was released, nor one for which the submitter gave too little time: it timed
-    out, or its lease was shorter than 5 s.
+    A success is an attempt that was reported. A failure is one that its claimant failed, or whose lease ran out.
+    Decisions by others do not count: a task that was cancelled, failed by an administrator or missed its deadline.
+    Neither is an attempt that was released, nor one for which the submitter gave too little time: it timed out, or its
+    lease was shorter than 5 s.
     """
     found: list[TaskOutcome] = []
     failed: list[TaskOutcome] = []
@@ -128,7 +128,7 @@ class TaskTrust:
         self._since = 0
 
     def poll(self) -> int:
-        """Count the outcomes since the last call; the number of new ones.
+        """Count the outcomes since the last call, and return how many were new.
 
         When the store raises, the next call starts at the same position and counts nothing twice.
         """
@@ -151,7 +151,7 @@ class TaskTrust:
             return counted
 
     def __call__(self) -> None:
-        """`poll`, as a listener."""
+        """Call `poll`, so that this object can be a listener."""
         self.poll()
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""Authenticated encryption with a shared key, and where such keys come from.
+"""Authenticated encryption with a shared key, and key generation.
 
 AES-256-GCM (NIST SP 800-38D) with a random 96-bit nonce: use one key for at most 2**32 encryptions (section 8.3).
 """
@@ -22,19 +22,19 @@ _TAG_BYTES = 16
 
 
 def encrypt(plaintext: bytes, key: bytes, associated_data: bytes | None = None) -> bytes:
-    """`plaintext` sealed as nonce (12 bytes) || ciphertext || tag (16 bytes).
+    """Encrypt `plaintext` and return nonce (12 bytes) || ciphertext || tag (16 bytes).
 
-    `associated_data` is authenticated with it but not carried: whoever decrypts has to give the same bytes.
-    Raises `ValueError` unless `key` has 32 bytes, `TypeError` unless all are bytes.
+    `associated_data` is authenticated but not included: pass the same bytes to `decrypt`. Raises `ValueError` unless
+    `key` has 32 bytes, `TypeError` unless all arguments are bytes.
     """
     nonce = secrets.token_bytes(_NONCE_BYTES)
     return nonce + _cipher(key).encrypt(nonce, plaintext, associated_data)
 
 
 def decrypt(ciphertext: bytes, key: bytes, associated_data: bytes | None = None) -> bytes:
-    """The plaintext of what `encrypt` returned.
+    """Decrypt the output of `encrypt` and return the plaintext.
 
-    Raises `DecryptionError` (a ValueError) when the key or the associated data are others or a byte was changed.
+    Raises `DecryptionError` (a ValueError) when the key or the associated data is wrong, or a byte was changed.
     """
     cipher = _cipher(key)
     if len(ciphertext) < _NONCE_BYTES + _TAG_BYTES:
@@ -47,13 +47,13 @@ def decrypt(ciphertext: bytes, key: bytes, associated_data: bytes | None = None)
         return cipher.decrypt(ciphertext[:_NONCE_BYTES], ciphertext[_NONCE_BYTES:], associated_data)
     except InvalidTag:
         raise DecryptionError(
-            "the ciphertext does not open: the key or the associated data are not those it was sealed with, "
-            "or it was changed on the way"
+            "decryption failed: the key or the associated data is wrong, "
+            "or the ciphertext was modified"
         ) from None
 
 
 def derive_key(password: str, salt: bytes, length: int = 32, iterations: int = 100_000) -> bytes:
-    """A key of `length` bytes from a password: PBKDF2-HMAC-SHA256 (RFC 8018 section 5.2).
+    """Derive a key of `length` bytes from a password: PBKDF2-HMAC-SHA256 (RFC 8018 section 5.2).
 
     Use a random salt of 16 bytes or more for each password and keep it beside the ciphertext. OWASP's Password
     Storage Cheat Sheet asks for 600,000 iterations where people choose the passwords; the default is lower because

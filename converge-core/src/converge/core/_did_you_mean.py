@@ -1,4 +1,4 @@
-"""A hint for the errors about names that do not exist."""
+"""Suggestions for misspelled names in error messages."""
 
 from __future__ import annotations
 

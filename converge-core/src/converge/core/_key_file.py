@@ -1,4 +1,4 @@
-"""Private keys on disk: PEM files (PKCS #8, RFC 5958) that only their owner can read, complete or absent."""
+"""Private keys on disk: PEM files (PKCS #8, RFC 5958) that only their owner can read, written atomically."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def read_private_key(path: Path, password: str | bytes | None) -> bytes:
     try:
         key = load_pem_private_key(pem, _encoded(password) if password else None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        reason = "the password is wrong or the file is damaged" if encrypted else f"it is no PEM private key ({error})"
+        reason = "the password is wrong or the file is damaged" if encrypted else f"not a PEM private key ({error})"
         raise IdentityError(f"{path} cannot be read: {reason}") from None
     if not isinstance(key, Ed25519PrivateKey):
         raise IdentityError(f"{path} holds another kind of key ({type(key).__name__}); an identity needs Ed25519")
@@ -82,7 +82,7 @@ def make_key_folder(folder: Path) -> None:
 
 
 def _require_own(path: Path, status: os.stat_result) -> None:
-    """Refuse what belongs to neither this user nor root. The owner of a link chooses the key, and so counts too."""
+    """Reject a path owned by neither this user nor root. A symlink's owner counts too: they choose the target."""
     for owner in (status.st_uid, path.lstat().st_uid):
         if _HAS_MODES and owner not in (0, os.geteuid()):
             raise IdentityError(
@@ -101,7 +101,7 @@ def _read(path: Path) -> bytes:
     try:
         status = os.fstat(descriptor)
         if not stat.S_ISREG(status.st_mode):
-            raise IdentityError(f"{path} is not a regular file; a key file is")
+            raise IdentityError(f"{path} is not a regular file, so it cannot be a key file")
         _require_own(path, status)
         if _HAS_MODES and status.st_mode & 0o077:
             mode = stat.S_IMODE(status.st_mode)
@@ -111,7 +111,7 @@ def _read(path: Path) -> bytes:
     finally:
         os.close(descriptor)
     if len(content) > _MAX_BYTES:
-        raise IdentityError(f"{path} has more than {_MAX_BYTES} bytes; that is no key file")
+        raise IdentityError(f"{path} has more than {_MAX_BYTES} bytes; too large for a key file")
     return content
 
 

@@ -1,4 +1,4 @@
-"""Tasks as people read them, in logs and tables."""
+"""Human-readable task descriptions for logs and tables."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ def current_user() -> str:
 
 
 def shorten_ids(text: str) -> str:
-    """`text` with the first 8 digits of each UUID and of each agent's id, as git shortens its hashes."""
+    """Shorten each UUID and agent id in `text` to 8 digits, as git does with hashes."""
     return _ID.sub(r"\1", text)
 
 
 def call_text(objective: Plain, inputs: Mapping[str, Plain], required_capabilities: Collection[str]) -> str:
-    """What a task is about, shortened: the call of a function as `add(a=2, b=3)`, anything else by its objective."""
+    """Describe a task briefly: a function call as `add(a=2, b=3)`, anything else by its objective."""
     if objective is None or objective == "":
         name = ", ".join(required_capabilities)
     else:

@@ -1,6 +1,6 @@
-"""The parameters of a typed function: what may be given to it, as JSON schema and as a check.
+"""The JSON schema and validation of a typed function's parameters.
 
-msgspec and docstring_parser do the work. They are imported when a tool is first looked at, not when it is declared.
+msgspec and docstring_parser do the work. They are imported when a tool is first inspected, not when it is declared.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ _SIMPLE = frozenset({str, int, float, bool, type(None), Any, object, list, dict,
 
 
 class Documentation(NamedTuple):
-    """What a docstring says: the whole description, and one for each parameter that has one."""
+    """A parsed docstring: the overall description, and those of the parameters."""
 
     description: str
     parameters: dict[str, str]
 
 
 class ToolSchema(NamedTuple):
-    """How parameters are checked, and the JSON schema (draft 2020-12) that says so.
+    """The validator of a tool's parameters, and the matching JSON schema (draft 2020-12).
 
     Parameters whose hints were written for pydantic are left to it.
     """
@@ -55,7 +55,7 @@ class ToolSchema(NamedTuple):
     defaults: dict[str, FieldInfo]
 
     def arguments(self, params: object) -> dict[str, Any]:
-        """The keyword arguments in `params`, each of its hinted type; `ToolParameterError` with the place if not."""
+        """Convert `params` to typed keyword arguments, or raise `ToolParameterError` with the location."""
         import msgspec
 
         try:
@@ -130,7 +130,7 @@ def schema_of(function: Callable[..., object], tool: str) -> ToolSchema:
             [model], schema_hook=schema_of_class, ref_template="#/$defs/{name}"
         )
     except TypeError as error:
-        reason = str(error).strip().splitlines()[-1]  # above it stands advice for users of msgspec
+        reason = str(error).strip().splitlines()[-1]  # the lines above are advice for users of msgspec
         raise TypeError(f"{function.__qualname__}: a type hint has no JSON form: {reason}") from None
     schema = components.pop(reference["$ref"].rpartition("/")[2])
     schema.pop("title", None)
@@ -169,7 +169,7 @@ def _annotate(entry: dict[str, Any], parameter: inspect.Parameter, description: 
             entry["default"] = msgspec.to_builtins(parameter.default)
 
 
-def _text_in(hint: Any) -> str | None:  # noqa: ANN401  # a type hint is no class
+def _text_in(hint: Any) -> str | None:  # noqa: ANN401  # a type hint is not a class
     """The description in `Annotated[int, "How many days."]`, or in a `Doc`."""
     for each in getattr(hint, "__metadata__", ()):
         text = each if isinstance(each, str) else getattr(each, "documentation", None)

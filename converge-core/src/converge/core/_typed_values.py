@@ -1,4 +1,4 @@
-"""Values of hinted types as plain data, and back: for the parameters of tools, and for functions that do tasks.
+"""Converting typed values to plain data and back, for tool parameters and task functions.
 
 msgspec does the work, and is imported when it is first needed. It knows scalars, bytes, datetimes, enums, UUIDs,
 decimals, dataclasses, attrs classes, Structs, TypedDicts and containers of them; this module adds paths and pydantic
@@ -50,9 +50,9 @@ def hints_of(function: Callable[..., object]) -> dict[str, Any]:
 
 
 class ValueType:
-    """How values with one type hint are stored. `TypeError` for a hint whose values cannot be."""
+    """Converts values of one type hint for storage. Raises `TypeError` if such values cannot be stored."""
 
-    def __init__(self, hint: Any) -> None:  # noqa: ANN401  # a hint is no class
+    def __init__(self, hint: Any) -> None:  # noqa: ANN401  # a hint is not a class
         import msgspec
 
         self._hint = Any if hint is object else hint
@@ -69,8 +69,8 @@ class ValueType:
     def to_plain(self, value: object) -> Plain:
         """`value` as plain data; `TypeError` if it does not have this type, or cannot be stored.
 
-        Where the hint does not say what a value is (`Any`, `dict`), it has to be plain data already: nobody could turn
-        it back into what it was.
+        Where the hint does not say what a value is (`Any`, `dict`), it has to be plain data already: its type could not
+        be restored.
         """
         import msgspec
 
@@ -88,7 +88,7 @@ class ValueType:
         return cast("Plain", data)
 
     def from_plain(self, data: Plain) -> Any:  # noqa: ANN401  # what the hint says
-        """The value that `to_plain` gave as `data`; `TypeError` for data that does not fit.
+        """Restore a value from the output of `to_plain`. Raises `TypeError` if `data` does not match.
 
         JSON is accepted too: bytes may be base64.
         """

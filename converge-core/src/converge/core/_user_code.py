@@ -1,4 +1,4 @@
-"""Calling code that users and plugins wrote, so that neither what it raises nor that it hangs ends the runtime."""
+"""Calling user and plugin code so that an exception or a hang cannot stop the runtime."""
 
 from __future__ import annotations
 
@@ -64,11 +64,10 @@ if hasattr(os, "register_at_fork"):  # not on Windows
 
 
 async def call_user_code(call: Callable[_P, object], *args: _P.args, **kwargs: _P.kwargs) -> object:
-    """What `call` returns; an awaitable is awaited.
+    """Call `call` and return its result, awaiting it if necessary.
 
-    Raises only an `Exception`, or the `CancelledError` of whoever cancels the caller: SystemExit, KeyboardInterrupt
-    and a CancelledError that nobody asked for become `CallFailed`. A child process that the call has forked ends where
-    the call does.
+    Raises only an `Exception`, or `CancelledError` if the caller is cancelled: SystemExit, KeyboardInterrupt and any
+    other CancelledError become `CallFailed`. A child process that the call has forked exits when the call returns.
     """
     forks, task = _forks, None
     try:
@@ -104,7 +103,7 @@ def _is_current(task: asyncio.Task[Any] | None) -> bool:
 
 
 def _end_fork(error: BaseException | None) -> NoReturn:
-    """End this process, a fork that would go on as a second runtime, with the exit code that Python gives `error`."""
+    """Exit this forked child before it becomes a second runtime, with Python's usual exit code for `error`."""
     code = 0 if error is None else 1
     if isinstance(error, SystemExit) and (error.code is None or isinstance(error.code, int)):
         code = error.code or 0
@@ -116,7 +115,7 @@ def _end_fork(error: BaseException | None) -> NoReturn:
 
 
 async def call_directly(call: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
-    """What the plain function `call` returns, called at once; SystemExit and the like become `CallFailed`."""
+    """Call the synchronous `call` and return its result. SystemExit and the like become `CallFailed`."""
     try:
         return call(*args, **kwargs)
     except BaseException as error:
@@ -144,7 +143,7 @@ async def call_with_timeout(
 
 
 async def call_in_thread(name: str, call: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
-    """What `call` returns or raises, run in a daemon thread of its own with the caller's context variables.
+    """Run `call` in its own daemon thread, with the caller's context variables, and return its result.
 
     A call that hangs costs one thread and nothing else. Cancelling ends the wait only: Python cannot end a thread.
     SystemExit and the like become `CallFailed`.
@@ -178,7 +177,7 @@ async def call_in_thread(name: str, call: Callable[_P, _T], *args: _P.args, **kw
 
 
 async def cancel_all(tasks: Collection[asyncio.Task[Any]], seconds: float) -> None:
-    """Cancel `tasks` and wait up to `seconds` for their end; one that ignores it is abandoned and logged."""
+    """Cancel `tasks` and wait up to `seconds` for them; one that ignores it is abandoned and logged."""
     for task in tasks:
         task.cancel()
     await wait_cancelled(tasks, seconds)

@@ -26,7 +26,7 @@ VERSION = 1
 """The first element of every body."""
 
 PURPOSE = b"converge/message/v1\0"
-"""What every signed byte string begins with, so that no signature made for another purpose is one of a message."""
+"""The prefix of all signed bytes, so that a signature made for another purpose is never valid for a message."""
 
 DEFAULT_FRAME_BYTES = 256 * 1024
 """The largest frame that is decoded unless the caller says otherwise: 256 KiB."""
@@ -35,13 +35,13 @@ MAX_FRAME_BYTES = 1024 * 1024
 """The largest frame that can be made, and the highest limit a caller can set: 1 MiB."""
 
 MAX_ELEMENTS = 10_000
-"""The most items of one list, or entries of one map."""
+"""The maximum number of items in one list, or entries in one map."""
 
 MAX_TOPICS = 64
-"""The most topics of one message."""
+"""The maximum number of topics in one message."""
 
 MAX_TREE_SIZE = 2**16
-"""The most messages under one signature."""
+"""The maximum number of messages under one signature."""
 
 HEADER_NAMES = ("enc", "in_reply_to", "traceparent", "ttl_ms")
 
@@ -87,7 +87,7 @@ def check_headers(headers: Mapping[str, object]) -> None:
             check_text(value, f"headers.{name}")
         else:
             shown = repr(name)[:60]
-            raise ValueError(f"{shown} is no header of wire format 1; known ones are {', '.join(HEADER_NAMES)}")
+            raise ValueError(f"{shown} is not a header of wire format 1; known ones are {', '.join(HEADER_NAMES)}")
 
 
 # -- frames
@@ -351,8 +351,8 @@ def _check_fields(
 def _unpack(data: bytes, what: str) -> Any:  # noqa: ANN401  # checked by the callers
     """The value in `data`, which has no extension, no map with the same key twice, and no too large container.
 
-    What packs again to the same bytes has none of these. The fast codec does both in less time than the one that can
-    look at the pairs of a map, so that one is for the rest.
+    Data that repacks to the same bytes has none of these. That round trip with the fast codec is quicker than decoding
+    with the codec that can inspect map entries, so the latter is only the fallback.
     """
     if len(data) <= MAX_ELEMENTS:  # an element takes at least a byte, so no container can be too large
         try:
@@ -371,7 +371,7 @@ def _unpack(data: bytes, what: str) -> Any:  # noqa: ANN401  # checked by the ca
             max_map_len=MAX_ELEMENTS,
             object_pairs_hook=_unique,
         )
-    except Exception as error:  # noqa: BLE001  # msgpack has error classes that are no ValueError
+    except Exception as error:  # noqa: BLE001  # msgpack has error classes that are not ValueErrors
         raise MessageDecodeError(f"{what}: {str(error) or type(error).__name__}") from None
 
 

@@ -1,4 +1,4 @@
-"""The class that users subclass, and what it learns about its own decisions."""
+"""The `Agent` base class, and the outcomes of an agent's decisions."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ class AgentState(Enum):
 class Outcome:
     """The result of one decision.
 
-    `done`: `value` is what the operation returned (a tool's result, a Claim, an id). `refused`: a policy, a limit or
-    a rule said no. `failed`: it was tried and raised. For these two, `error` says why. `waiting`: a person has to allow
-    it (`value` is the id of the approval), or the store was full or away and the runtime tries it again (`error` says
-    what was wrong). Its result then is an outcome of its own, at a later `decide`.
+    `done`: `value` is what the operation returned (a tool's result, a Claim, an id). `refused`: a policy, a limit or a
+    rule rejected it. `failed`: it was tried and raised. For these two, `error` says why. `waiting`: a person has to
+    allow it (`value` is the id of the approval), or the store was full or unavailable and the runtime tries it again
+    (`error` says what was wrong). The result arrives as a separate outcome in a later `decide`.
 
-    `is_temporary`, of a failed one: the store was full or away, so the same decision may succeed later.
+    `is_temporary` marks a failure caused by a full or unavailable store: the same decision may succeed later.
     """
 
     decision: Decision
@@ -56,24 +56,24 @@ class Outcome:
 
 
 class Agent:
-    """An agent: it looks at messages and tasks and returns decisions.
+    """An agent receives messages and tasks, and returns decisions.
 
     Subclass it and override `decide`; it and the three hooks may be plain or async methods. All of them run on the
     event loop, one at a time for one agent. With `blocking = True` a plain `decide` runs in a thread of its own
-    instead, so that long computing does not stop the other agents of the process.
+    instead, so that a long computation does not block the other agents of the process.
     """
 
     blocking: bool = False
     tools: Sequence[Tool] = ()
-    """Tools of its own, which it may call besides those of its runtime; read when it starts, after `on_start`."""
+    """The agent's own tools, in addition to the runtime's. Read at startup, after `on_start`."""
 
     needs_approval: Sequence[str] = ()
-    """Decisions that wait for a person whatever is configured, as in `[approvals] needed_for`; set it in the class."""
+    """Decisions that always need a person's approval, in the format of `[approvals] needed_for`. Set on the class."""
 
     _capabilities_of_class: tuple[Capability, ...] = ()
 
     def __init_subclass__(cls, **options: Any) -> None:
-        """Take `capabilities = ["review"]` in the body of a class for what each of its agents begins with."""
+        """Use `capabilities = ["review"]` in a class body as the initial capabilities of its instances."""
         super().__init_subclass__(**options)
         given = cls.__dict__.get("capabilities")
         if given is not None and not isinstance(given, property):
@@ -96,7 +96,7 @@ class Agent:
 
     @property
     def name(self) -> str:
-        """What people call it, in logs and tables: given by the configuration (`mailer-2`) or by assignment.
+        """The name shown in logs and tables: given by the configuration (`mailer-2`) or by assignment.
 
         By default its class and the beginning of its id. Not unique; programs use `id`.
         """
@@ -127,14 +127,14 @@ class Agent:
         self._context = context
 
     def decide(self, messages: list[Message], tasks: list[Task]) -> Sequence[Decision] | Awaitable[Sequence[Decision]]:
-        """What to do about new messages and the present tasks.
+        """Return the agent's decisions for new messages and the current tasks.
 
-        `tasks` holds the tasks I hold (ASSIGNED to me) first, then the pending ones I could claim. Called once when
-        the agent starts, then whenever there are messages, tool results or a changed set of tasks. An exception is
-        logged and counted. While the agent holds a task, it is a failed attempt of that task.
+        `tasks` lists the tasks that this agent holds (ASSIGNED to it), then the pending ones that it could claim.
+        Called once when the agent starts, then whenever there are messages, tool results or a changed set of tasks. An
+        exception is logged and counted. While the agent holds a task, it is a failed attempt of that task.
 
-        A call that awaits something is cancelled when a task that it was shown as held is lost: it has reached its
-        `timeout_sec`, or somebody has cancelled it.
+        An async call is cancelled when the agent loses one of the held tasks passed to it, because the task reached its
+        `timeout_sec` or was cancelled.
         """
         return []
 
@@ -147,7 +147,7 @@ class Agent:
         return None
 
     def on_tick(self, messages: list[Message], tasks: list[Task]) -> Awaitable[None] | None:
-        """Called before each look at the work, also when `decide` will not be."""
+        """Called each time the runtime checks for work, even if `decide` is not called afterwards."""
         return None
 
     def sign_message(self, message: Message) -> Message:
@@ -157,7 +157,7 @@ class Agent:
     def sign_messages(self, messages: Sequence[Message]) -> list[Message]:
         """`messages` signed by this agent, with one signature for many (`converge.core.message.sign_batch`).
 
-        An agent that signs in a way of its own overrides both this and `sign_message`.
+        An agent with custom signing overrides both this and `sign_message`.
         """
         from converge.core.message import sign_batch
 

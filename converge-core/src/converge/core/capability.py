@@ -35,10 +35,10 @@ def _check_latency(_capability: Capability, _attribute: Attribute[float | None],
 
 @frozen
 class Capability:
-    """One thing an agent can do. Tasks ask for it by `name`; the rest describes it to whoever chooses between agents.
+    """One thing an agent can do. Tasks ask for it by `name`; the other fields help to choose between agents.
 
     `constraints` and `costs` are plain data, copied. `latency_ms` is the typical time of one call in milliseconds, None
-    when unknown. Equality goes by all fields, the hash by those that cannot be changed in place.
+    when unknown. Equality compares all fields; the hash uses only the immutable ones.
 
     Raises `TypeError` or `ValueError` for a field of a wrong type or out of bounds.
     """
@@ -67,9 +67,9 @@ class Capability:
 
     @classmethod
     def from_dict(cls, data: Mapping[str, object]) -> Capability:
-        """The capability that `to_dict` gave `data` of; all but the name may be absent.
+        """Create a capability from the output of `to_dict`. Only the name is required.
 
-        Raises `ValueError`, whatever is wrong with the data, an unknown key included.
+        Raises `ValueError` for any invalid data, including unknown keys.
         """
         if not isinstance(data, Mapping):
             raise ValueError(f"a capability is read from a dict, not from {type(data).__name__}")  # bad data
@@ -79,7 +79,7 @@ class Capability:
         try:
             return cls(**values)
         except TypeError as error:
-            raise ValueError(f"this is no capability: {error}") from None
+            raise ValueError(f"invalid capability: {error}") from None
 
 
 class CapabilitySet:
@@ -96,7 +96,7 @@ class CapabilitySet:
         self._by_name[known.name] = known
 
     def has(self, name: str, version: str | None = None) -> bool:
-        """Whether a capability of that name is here, and of that version when one is given."""
+        """Return whether the set has a capability with this name and, if given, this version."""
         found = self._by_name.get(name)
         return found is not None and (version is None or found.version == version)
 
@@ -123,12 +123,12 @@ class CapabilitySet:
 
 
 def capability_names(capabilities: Iterable[Capability | str]) -> frozenset[str]:
-    """The names in capabilities and names, mixed as they come; `TypeError` for a lone str, or anything else in it."""
+    """Return the names in a mix of capabilities and names. Raises `TypeError` for a bare str or other items."""
     return frozenset(capability.name for capability in as_capabilities(capabilities))
 
 
 def as_capabilities(values: Iterable[Capability | str]) -> tuple[Capability, ...]:
-    """Capabilities, each str as a capability of that name alone; `TypeError` as `capability_names`."""
+    """Convert a mix of capabilities and names to capabilities. Raises `TypeError` like `capability_names`."""
     if isinstance(values, str):
         raise TypeError(f"capabilities are given as a list; write [{values!r}]")
     return tuple(_as_capability(value) for value in values)

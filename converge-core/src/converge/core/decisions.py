@@ -83,7 +83,7 @@ class ClaimTask(Decision):
 
 @frozen
 class ReportTask(Decision):
-    """Report the result of a task that I hold."""
+    """Report the result of a task that the agent holds."""
 
     task_id: str
     result: Plain
@@ -91,7 +91,7 @@ class ReportTask(Decision):
 
 @frozen
 class FailTask(Decision):
-    """Say that my attempt at a task failed.
+    """Report that the agent's attempt at a task failed.
 
     The task is tried again while its `max_retries` allows; with `retry=False` it is FAILED for good. Then `details`,
     such as a traceback, are in the log, below the reason.
@@ -105,7 +105,7 @@ class FailTask(Decision):
 
 @frozen
 class ReleaseTask(Decision):
-    """Put a task that I hold back for others, or for me later: PENDING again after `after_sec` seconds.
+    """Release a task that the agent holds. It is PENDING again, for any agent, after `after_sec` seconds.
 
     This is neither a failure nor an attempt. Each release without `after_sec` pauses the task for longer.
     """
@@ -116,7 +116,7 @@ class ReleaseTask(Decision):
 
 @frozen
 class CancelTask(Decision):
-    """Cancel a task that has not ended, whoever holds it."""
+    """Cancel an unfinished task, even if another agent holds it."""
 
     task_id: str
     reason: str | None = None
@@ -163,7 +163,7 @@ class RejectProposal(Decision):
 
 @frozen
 class Delegate(Decision):
-    """Allow another agent to act in my name, within a scope."""
+    """Allow another agent to act on this agent's behalf, within a scope."""
 
     delegatee_id: str
     scope: list[str]
@@ -171,7 +171,7 @@ class Delegate(Decision):
 
 @frozen
 class RevokeDelegation(Decision):
-    """Revoke a delegation that I made."""
+    """Revoke a delegation that this agent made."""
 
     delegation_id: str
 

@@ -31,11 +31,11 @@ class ConvergeError(Exception):
 
 
 class CallFailed(ConvergeError, RuntimeError):
-    """User code raised what would end a process, a thread or a task, such as SystemExit; the cause has it."""
+    """User code raised an exception that would end a process, thread or task, such as SystemExit. See `__cause__`."""
 
 
 class IdentityError(ConvergeError, ValueError):
-    """A key, a fingerprint or a key file is not what it has to be."""
+    """A key, a fingerprint or a key file is invalid."""
 
 
 class SigningError(ConvergeError, ValueError):
@@ -43,7 +43,7 @@ class SigningError(ConvergeError, ValueError):
 
 
 class DecryptionError(ConvergeError, ValueError):
-    """A ciphertext does not open: wrong key, tampered bytes, or moved to another message."""
+    """A ciphertext cannot be decrypted: wrong key, tampered bytes, or moved to another message."""
 
 
 class MessageDecodeError(ConvergeError, ValueError):
@@ -51,7 +51,7 @@ class MessageDecodeError(ConvergeError, ValueError):
 
 
 class SignatureError(MessageDecodeError):
-    """A frame that has to be signed is not, or not by the key it carries. `reason` is "unsigned" or "invalid"."""
+    """A frame lacks a required signature by the key it carries. `reason` is "unsigned" or "invalid"."""
 
     def __init__(self, reason: Literal["unsigned", "invalid"]) -> None:
         if reason == "unsigned":
@@ -68,19 +68,19 @@ class SignatureError(MessageDecodeError):
 
 
 class ToolParameterError(ConvergeError, ValueError):
-    """The parameters given to a tool do not fit its schema; the text says where."""
+    """The parameters given to a tool do not match its schema; the text says where."""
 
 
 class ToolNotImportable(ConvergeError, ValueError):
-    """A tool that is to run in a process of its own cannot be found there by an import name."""
+    """A tool that must run in a separate process cannot be imported there by name."""
 
 
 class ToolFailed(ConvergeError, RuntimeError):
-    """What a tool raised in another process, as its type and text; or how that process ended."""
+    """A tool raised an exception in another process, or that process died. The message has the details."""
 
 
 class StoreError(ConvergeError):
-    """Base of what a store raises about its own state."""
+    """Base class for errors about the state of a store."""
 
 
 class StoreUnavailable(StoreError, ConnectionError):
@@ -88,11 +88,11 @@ class StoreUnavailable(StoreError, ConnectionError):
 
 
 class OutcomeUnknown(StoreError, ConnectionError):
-    """A write was sent, and its answer was lost. It may have been stored, or may still be: read the key to find out."""
+    """A write was sent, and its reply was lost. It may have been stored, or may still be: read the key to find out."""
 
 
 class VersionConflict(StoreError, ValueError):
-    """A compare-and-set found another version than expected; nothing was written.
+    """A compare-and-set found an unexpected version; nothing was written.
 
     Attributes: `key`, `expected`, and `actual` (0 when the key is absent, None when the store did not look).
     """
@@ -112,7 +112,7 @@ class StoreCorruption(StoreError, ValueError):
 
     def __init__(self, key: str, place: str, reason: str) -> None:
         super().__init__(
-            f"{place}: the record of {key!r} is corrupt ({reason}); restore it from a backup or put it anew"
+            f"{place}: the record of {key!r} is corrupt ({reason}); restore it from a backup or write it again"
         )
         self.key, self.place, self.reason = key, place, reason
 
@@ -143,4 +143,4 @@ class ForeignRecord(ConvergeError, ValueError):
 
 
 class CursorExpired(StoreError, LookupError):
-    """A change-feed cursor is older than the deletions the store still remembers: list again, then follow anew."""
+    """A change-feed cursor is older than the deletions the store remembers. Get a new cursor and list again."""

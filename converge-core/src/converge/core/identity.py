@@ -1,12 +1,12 @@
-"""Who an agent is: an Ed25519 key pair (RFC 8032) whose public half names it.
+"""Agent identities: Ed25519 key pairs (RFC 8032), identified by their public key.
 
-The arithmetic is PyNaCl's when that is installed (`converge-core[fast]`; it verifies twice as fast), else that of
-`cryptography`. Both reject malleable signatures (S >= L). Where the two differ, or accept more than what the owner of
-one private key could have signed, this module rejects for both:
+Uses PyNaCl if it is installed (`converge-core[fast]`; it verifies twice as fast), otherwise `cryptography`. Both reject
+malleable signatures (S >= L). Where the two differ, or accept more than what the owner of one private key could have
+signed, this module rejects for both:
 
 - public keys with y >= p: RFC 8032 section 5.1.3 rejects them too, and they would give one key two fingerprints;
 - public keys of small order, under which one signature fits many messages;
-- signatures whose R is of small order, which no signer makes who follows RFC 8032.
+- signatures whose R is of small order, which an RFC 8032 signer never produces.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ __all__ = [
 ]
 
 ED25519_BACKEND = "pynacl" if _has_pynacl else "cryptography"
-"""Whose arithmetic is used."""
+"""The library that signs and verifies."""
 
 KEY_BYTES = 32
 """The length of an Ed25519 key."""
@@ -85,7 +85,7 @@ class Identity:
 
     @classmethod
     def generate(cls) -> Self:
-        """A new identity from the operating system's random generator."""
+        """Generate an identity with the operating system's random generator."""
         return cls._from_private_key(secrets.token_bytes(KEY_BYTES))
 
     @classmethod
@@ -95,7 +95,7 @@ class Identity:
 
     @classmethod
     def load(cls, path: str | os.PathLike[str], password: str | bytes | None = None) -> Self:
-        """The identity in a PEM file that `save` wrote, or in any other PKCS #8 file with an Ed25519 key.
+        """Load an identity from a PEM file written by `save`, or from any PKCS #8 file with an Ed25519 key.
 
         Raises `IdentityError` naming the file when it belongs to another user (except root), when group or others have
         any permission on it, when the password is wrong, missing or not needed, or when there is no Ed25519 private key

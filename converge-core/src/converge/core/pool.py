@@ -38,7 +38,7 @@ def _own_ids(agents: Iterable[str]) -> set[str]:
 
 @define
 class Pool:
-    """A pool and its present members. The one from a `PoolManager` is the caller's copy: join and leave through it.
+    """A pool and its members. A `PoolManager` returns copies, so join and leave through the manager.
 
     Raises `ValueError` for a `trust_threshold` that is no number from 0 to 1, or an empty id.
     """
@@ -52,9 +52,9 @@ class Pool:
     trust_threshold: float = field(default=0.0, validator=check_threshold)
 
     def add_agent(self, agent_id: str) -> None:
-        """Count `agent_id` among the members of this object."""
+        """Add `agent_id` to the members of this object."""
         self.agents.add(agent_id)
 
     def remove_agent(self, agent_id: str) -> None:
-        """Remove `agent_id` from the members of this object; a stranger is no error."""
+        """Remove `agent_id` from the members of this object, if present."""
         self.agents.discard(agent_id)

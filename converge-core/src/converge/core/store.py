@@ -74,7 +74,7 @@ class Write(NamedTuple):
 
 
 def check_key(key: str) -> str:
-    """`key` itself; `TypeError` unless it is a str, `ValueError` when it is empty, too long or not UTF-8."""
+    """Return `key`. Raises `TypeError` if it is not a str, `ValueError` if it is empty, too long or not UTF-8."""
     if not isinstance(key, str):
         raise TypeError(f"a store key is a str, not {type(key).__name__}")
     if not key:
@@ -89,13 +89,13 @@ def check_key(key: str) -> str:
 
 
 def check_item(key: str, value: Plain) -> None:
-    """Raise what `check_key` and `converge.core.plain.check` raise. Call it before anything is written."""
+    """Validate with `check_key` and `converge.core.plain.check`. Call it before writing anything."""
     check_key(key)
     check(value)
 
 
 def check_cursor(cursor: int, floor: int, newest: int) -> int:
-    """`cursor` itself, if a feed that ends at `newest` and remembers deletions after `floor` can be read from it.
+    """Return `cursor` if it is valid for a feed that ends at `newest` and remembers deletions after `floor`.
 
     `ValueError` for a negative cursor; `CursorExpired` when it is older than `floor`, or newer than the feed (it
     comes from another store, or from before this one was restored from a backup). 0 never expires.
@@ -148,10 +148,10 @@ class Store(ABC):
         """The keys that start with `prefix` (case matters), sorted."""
 
     def put_if_absent(self, key: str, value: Plain) -> bool:
-        """Store `value` unless `key` exists; True for exactly one caller.
+        """Store `value` unless `key` exists. Returns True for exactly one caller.
 
-        This default is safe between the threads that share this object, and no further. A store that several processes
-        open must override it.
+        This default is atomic only among threads that share this object. A store that several processes open must
+        override it.
         """
         check_item(key, value)
         with _lock_of(self):
@@ -161,7 +161,7 @@ class Store(ABC):
             return True
 
     def check(self) -> Iterator[StoreError]:
-        """Read everything and yield an error for each damaged record; nothing when the store is sound.
+        """Read everything and yield an error for each damaged record.
 
         Changes nothing, and others may use the store meanwhile. This default gets every key; a store with further
         data checks that too.
@@ -180,7 +180,7 @@ class Store(ABC):
         raise StoreError(f"{self!r} cannot repair itself; copy what can be read to a new store, or restore a backup")
 
     def compact(self) -> int:
-        """Return unused disk space to the system; the number of bytes. Others may use the store meanwhile.
+        """Free unused disk space and return the number of bytes freed. Others may use the store meanwhile.
 
         When this raises, nothing has changed. This default does nothing.
         """
@@ -223,13 +223,13 @@ class VersionedStore(Store):
 
     @abstractmethod
     def compare_and_set(self, key: str, value: Plain, expected: int) -> int:
-        """Store `value` if the version of `key` is `expected` (0: the key is absent); the new version.
+        """Store `value` if `key` has version `expected` (0 if absent), and return the new version.
 
         Raises `VersionConflict`, with nothing written, when the version differs.
         """
 
     def compare_and_set_many(self, writes: Iterable[Write]) -> list[int | None]:
-        """Try each write independently, in order: its new version, or None where the version differed.
+        """Try each write independently, in order. Return the new versions, with None for each conflict.
 
         An invalid key or value raises before any write. This default is a loop; a store with transactions
         overrides it with one commit.
@@ -255,7 +255,7 @@ class VersionedStore(Store):
 
     @abstractmethod
     def changes(self, cursor: int | None = None, prefix: str = "") -> tuple[int, list[Change]]:
-        """The new cursor, and the changes after `cursor`: the latest state of each changed key, oldest first.
+        """Return a new cursor and the latest state of each key changed after `cursor`, oldest first.
 
         `None` returns the present cursor and no changes; 0 returns every existing key. A cursor is valid for this
         store only. Raises `CursorExpired` when the store no longer remembers all deletions after `cursor`: take
@@ -265,13 +265,14 @@ class VersionedStore(Store):
     def may_have_changed(self, cursor: int) -> bool:
         """Whether `changes(cursor)` could return anything; never False by mistake.
 
-        Called before each `changes`, to save it. A store that would have to ask a server keeps this default.
+        Called before each `changes`, so that the call can be skipped. A store that would have to ask a server keeps
+        this default.
         """
         return True
 
     @property
     def reconnects(self) -> int:
-        """How often this object has lost its server. After that, holders of tasks get time to renew. Never waits."""
+        """The number of lost server connections. After each, task holders get time to renew. Never blocks."""
         return 0
 
     def notices(self) -> Notices | None:
@@ -298,12 +299,12 @@ class Feed:
         self._notifier = Notifier()
 
     def written(self, key: str) -> int:
-        """Record that `key` was written; its new version."""
+        """Record that `key` was written, and return its new version."""
         self._deleted.pop(key, None)
         return self._append(self._live, key)
 
     def deleted(self, key: str) -> int:
-        """Record that the existing `key` was deleted; the version of the deletion."""
+        """Record that the existing `key` was deleted, and return the version of the deletion."""
         self._live.pop(key, None)
         version = self._append(self._deleted, key)
         if len(self._deleted) > self._remembered:
@@ -315,7 +316,7 @@ class Feed:
         return self._live.get(key, 0)
 
     def since(self, cursor: int, prefix: str = "") -> list[tuple[int, str]]:
-        """(version, key) of each change after `cursor`, oldest first; for cursor 0, of each existing key."""
+        """Return (version, key) of each change after `cursor`, oldest first; for cursor 0, of each existing key."""
         check_cursor(cursor, self._floor, self.version)
         newer = []
         for entries in (self._live, self._deleted) if cursor else (self._live,):
@@ -339,12 +340,12 @@ class Feed:
 
 
 def versioned(store: Store) -> VersionedStore:
-    """`store` itself when it has versions, else an adapter that adds them; one adapter for each store object.
+    """Return `store` if it has versions, or else an adapter that adds them (one per store object).
 
-    The adapter keeps versions and the change feed in memory and holds a lock around each write. So it is correct
-    within one process only: it does not see writes by other processes or past the adapter, and versions start again
-    with each process. `put_many`, `delete_many` and `compare_and_set_many` write one key after the other, so a failure
-    may leave some of them done. The adapter lives as long as somebody holds a reference to it.
+    The adapter keeps versions and the change feed in memory and holds a lock around each write. So it is correct within
+    one process only: it does not see writes by other processes or writes that bypass it, and versions start again with
+    each process. `put_many`, `delete_many` and `compare_and_set_many` write one key after the other, so a failure may
+    leave some of them done. The adapter lives as long as somebody holds a reference to it.
     """
     if isinstance(store, VersionedStore):
         return store

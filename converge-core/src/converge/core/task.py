@@ -55,25 +55,24 @@ class Task:
     """A unit of work. Mutable: the manager that took it mirrors the stored record into the submitted object.
 
     `objective`, `inputs`, `outputs`, `constraints` and `result` are plain data. `outputs` can be a JSON schema of the
-    result, which agents with a language model keep to. The keys of `constraints` are
-    `timeout_sec` (how long one attempt may take), `deadline` (Unix seconds after which nobody may start it),
-    `claim_ttl_sec` (how long a claim lives unless renewed; default 300), `max_retries` (further attempts after the
-    claimant failed it; default 0), `retry_backoff_sec` (the pause after the first failure, doubled with each further
-    one; default 0), `max_attempts` (claims in all), `award_only` (nobody claims it, it is awarded), `cpu`,
-    `memory_mb` (checked against the agent's `ResourceLimits`), `budget` (the `requests`, `tokens` and `money` that
-    language models may spend on this task and its subtasks).
+    result, which agents with a language model follow. The keys of `constraints` are `timeout_sec` (how long one attempt
+    may take), `deadline` (Unix seconds after which nobody may start it), `claim_ttl_sec` (how long a claim lives unless
+    renewed; default 300), `max_retries` (further attempts after the claimant failed it; default 0), `retry_backoff_sec`
+    (the pause after the first failure, doubled with each further one; default 0), `max_attempts` (claims in all),
+    `award_only` (it can be awarded but not claimed), `cpu`, `memory_mb` (checked against the agent's `ResourceLimits`),
+    `budget` (the `requests`, `tokens` and `money` that language models may spend on this task and its subtasks).
 
-    `priority`: the higher is listed first. `depends_on`: ids of tasks that have to be COMPLETED before anybody may
+    `priority`: higher values are listed first. `depends_on`: ids of tasks that have to be COMPLETED before anybody may
     claim this one; when one of them ends otherwise, this one is FAILED. `idempotency_key`: tasks with the same key have
-    the same id, so that submitting one again, in whatever process, finds the first. `claimed_at` is in Unix seconds.
+    the same id, so that submitting one again, from any process, finds the first. `claimed_at` is in Unix seconds.
     `attempt` counts the claims so far and is the fencing epoch of the present one; `error` says why it FAILED or was
     CANCELLED. `traceparent` is the trace in which it was submitted (W3C Trace Context) and `submitted_by` the id of the
-    agent, or the name of the user, that did; a task that differs in these alone is the same task.
+    agent, or the name of the user, that submitted it; a task that differs in these alone is the same task.
 
-    Raises `ValueError` for an id beside an `idempotency_key` that gives another.
+    Raises `ValueError` if both `id` and `idempotency_key` are given and do not match.
     """
 
-    id: str = field(default=None)  # drawn below, where the key is known
+    id: str = field(default=None)  # generated below, where the key is known
     objective: Plain = ""
     inputs: dict[str, Plain] = field(factory=dict)
     outputs: dict[str, Plain] | None = None

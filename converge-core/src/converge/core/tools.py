@@ -1,4 +1,4 @@
-"""Tools: what an agent can have done by name, where they come from, and what they know about a call."""
+"""Tools that agents call by name, their registries and sources, and the context of a call."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ __all__ = [
 ]
 
 Isolation: TypeAlias = Literal["auto", "inline", "thread", "process"]
-"""Where a tool runs: on the event loop, in a thread of its own, in a process that can be killed, or as fits it best."""
+"""Where a tool runs: on the event loop, in its own thread, in a process that can be killed, or chosen automatically."""
 
 ISOLATIONS: Final[tuple[Isolation, ...]] = ("auto", "inline", "thread", "process")
 """The valid values of `isolation`."""
@@ -56,35 +56,35 @@ R_co = TypeVar("R_co", covariant=True)
 
 @runtime_checkable
 class Tool(Protocol):
-    """Something an agent can have done by name.
+    """An operation that an agent can call by name.
 
-    `name` must not change. `run` is called with the parameters of an `InvokeTool` decision; treat them as untrusted.
-    It may be a coroutine function, which runs on the event loop; a plain one runs in a thread or, so that it can be
-    killed, in a process. An attribute `isolation` (`"auto"`, `"inline"`, `"thread"` or `"process"`) says so for one
-    tool, and `timeout_sec` how long it may take. What it returns goes to the agent, what it raises too, as the text of
-    the error. `converge.core.tools.current_call` tells it about its call.
+    `name` must not change. `run` is called with the parameters of an `InvokeTool` decision; treat them as untrusted. It
+    may be a coroutine function, which runs on the event loop; a plain one runs in a thread or, so that it can be
+    killed, in a process. An attribute `isolation` (`"auto"`, `"inline"`, `"thread"` or `"process"`) selects this per
+    tool, and `timeout_sec` limits its run time. The agent receives the return value, or the text of the exception.
+    `converge.core.tools.current_call` describes the running call.
     """
 
     @property
     def name(self) -> str:
-        """What decisions call it."""
+        """The name that decisions use for this tool."""
         ...
 
     def run(self, params: dict[str, Any]) -> Any:  # noqa: ANN401  # the result is the tool's own
-        """Do it, and return the result, or an awaitable of it."""
+        """Run the tool and return its result, or an awaitable of it."""
         ...
 
 
 class ToolRegistry:
-    """Tools by name. A name belongs to one tool from its registration on, whatever the tool's `name` says later."""
+    """Tools by name. A tool keeps the name it was registered under, even if its `name` changes later."""
 
     def __init__(self) -> None:
         self._tools: dict[str, Tool] = {}
 
     def register(self, tool: Tool) -> None:
-        """Make `tool` known under its name; registering the same object again changes nothing.
+        """Register `tool` under its name; registering the same object again changes nothing.
 
-        Raises `TypeError` when it is no Tool, `ValueError` when its name is empty or another tool's.
+        Raises `TypeError` if it is not a Tool, and `ValueError` if its name is empty or already taken.
         """
         name = _name_of(tool)
         if self._tools.setdefault(name, tool) is not tool:
@@ -93,7 +93,7 @@ class ToolRegistry:
             )
 
     def unregister(self, name: str) -> None:
-        """Forget the tool of that name; an unknown name is no error."""
+        """Remove the tool with this name, if there is one."""
         self._tools.pop(name, None)
 
     def get(self, name: str) -> Tool | None:
@@ -148,7 +148,7 @@ class FunctionTool(Generic[P, R_co]):
 
     @property
     def description(self) -> str:
-        """What it does: as given to `tool`, else the docstring without its sections."""
+        """The description passed to `tool`, or else the docstring without its sections."""
         return self._documentation.description if self._description is None else self._description
 
     @property
@@ -160,11 +160,11 @@ class FunctionTool(Generic[P, R_co]):
         return self._schema.parameters
 
     def run(self, params: dict[str, Any]) -> Any:  # noqa: ANN401  # as the protocol has it
-        """The result of the function for `params`; `ToolParameterError` before the call when they do not fit."""
+        """Call the function with `params`. Raises `ToolParameterError` first if they are invalid."""
         return self._function(**self._schema.arguments(params))  # type: ignore[call-arg]  # the schema is the function's
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
-        """What the function returns for these arguments, which are not checked."""
+        """Call the function without validating the arguments."""
         return self._function(*args, **kwargs)
 
     def __get__(self, instance: object, owner: type | None = None) -> FunctionTool[..., R_co]:
@@ -179,7 +179,7 @@ class FunctionTool(Generic[P, R_co]):
 
     @functools.cached_property
     def is_unbound(self) -> bool:
-        """Whether this is a method without its object, which cannot run."""
+        """Whether this is an unbound method, which cannot run."""
         return _is_unbound(self._function)
 
     @functools.cached_property
@@ -200,10 +200,10 @@ class FunctionTool(Generic[P, R_co]):
 
 
 class _AsyncFunctionTool(FunctionTool[P, R_co]):
-    """A coroutine function as a Tool: whoever has to know sees it in `run`."""
+    """A coroutine function as a Tool. `run` is async, so that callers can detect it."""
 
     async def run(self, params: dict[str, Any]) -> Any:  # noqa: ANN401  # as the protocol has it
-        """The awaited result of the function; `ToolParameterError` before the call when `params` do not fit."""
+        """Await the function with `params`. Raises `ToolParameterError` first if they are invalid."""
         return await super().run(params)
 
 
@@ -230,14 +230,14 @@ def tool(
     isolation: Isolation = "auto",
     timeout_sec: float | None = None,
 ) -> FunctionTool[P, R_co] | Callable[[Callable[P, R_co]], FunctionTool[P, R_co]]:
-    """A Tool from a typed function, sync or async; a decorator, with or without arguments.
+    """Turn a typed function, sync or async, into a Tool. Use it as a decorator, with or without arguments.
 
-    The name is the function's and the description its docstring's unless given. Each parameter needs a type hint,
-    from which the JSON schema and the check of the parameters are made. `Annotated[int, "text"]` describes one, and a
-    `Field` of pydantic works in a hint and as a default. A method is a tool of each object. `isolation` says where it
-    runs (docs/tools.md); `timeout_sec` goes in the place of the executor's. Raises `TypeError` when a parameter has no
-    hint, or one without a JSON form, or the function takes `*args`, `**kwargs` or positional-only parameters;
-    `ValueError` for an isolation that does not exist.
+    The name and description default to the function's name and docstring. Each parameter needs a type hint, from which
+    the JSON schema and the check of the parameters are made. `Annotated[int, "text"]` describes one, and a `Field` of
+    pydantic works in a hint and as a default. A method becomes one tool per instance. `isolation` says where it runs
+    (docs/tools.md); `timeout_sec` overrides the executor's. Raises `TypeError` when a parameter has no hint, or one
+    without a JSON form, or the function takes `*args`, `**kwargs` or positional-only parameters; `ValueError` for an
+    isolation that does not exist.
     """
     if isolation not in ISOLATIONS:
         raise ValueError(f"isolation is one of {', '.join(ISOLATIONS)}, not {isolation!r}")
@@ -297,22 +297,22 @@ def _unbound_text(function: Callable[..., object]) -> str:
 
 @runtime_checkable
 class ToolSource(Protocol):
-    """What a plugin of the kind `tool` may be instead of one tool: several tools that have to be asked for first.
+    """A `tool` plugin that provides several tools, which are only known once it is opened.
 
     The runtime opens it before the agents of a process start and closes it after they have stopped, in one event loop.
     Entries of `[[agents]]` with the same options share one source, unless its constructor names `agent_id`.
     """
 
     async def open(self) -> Sequence[Tool]:
-        """The tools, whose names and number are fixed from now on. Called once.
+        """Return the tools, which must not change afterwards. Called once.
 
-        May be cancelled, when it takes too long or the application stops: leave nothing behind then. What it raises
-        ends the start of the application.
+        Cancelled if it takes too long or the application stops; clean up in that case. An exception aborts the
+        application's startup.
         """
         ...
 
     async def close(self) -> None:
-        """Release everything, in bounded time; also when `open` has not been called, or has failed."""
+        """Release everything, in bounded time. Must work even if `open` failed or was never called."""
         ...
 
 
@@ -320,12 +320,12 @@ class ToolSource(Protocol):
 class ToolCall:
     """One call of a tool by an agent.
 
-    `idempotency_key` names the call for whatever it changes outside, so that a service which has seen the key does
-    nothing a second time. It is `<task id>:<epoch>:<number>` when the call belongs to a task that the agent holds; the
-    number counts the calls for that claim from 1. Without a task it is a new UUID. `epoch` is the fencing
-    token: it grows with every claim of the task, so a service that knows it can refuse an older one. `timeout_sec` is
-    how long the call may take (None: no limit). `traceparent` is the span of the call, to be sent on (W3C Trace
-    Context). `budgets` are those that the task passes on to its subtasks.
+    `idempotency_key` identifies the call to external services, so that they can skip duplicates. It is `<task
+    id>:<epoch>:<number>` when the call belongs to a task that the agent holds; the number counts the calls for that
+    claim from 1. Without a task it is a new UUID. `epoch` is the fencing token: it grows with every claim of the task,
+    so a service that knows it can refuse an older one. `timeout_sec` is how long the call may take (None: no limit).
+    `traceparent` is the span of the call, for propagation (W3C Trace Context). `budgets` are those that the task passes
+    on to its subtasks.
     """
 
     tool: str
@@ -342,9 +342,9 @@ _current: ContextVar[ToolCall | None] = ContextVar("converge_tool_call", default
 
 
 def current_call() -> ToolCall:
-    """The call that the running tool is in, in whatever thread or process it runs.
+    """Return the current tool call. Works in whichever thread or process runs the tool.
 
-    `RuntimeError` outside of a tool that an agent has called, in a thread that the tool has started by itself included.
+    Raises `RuntimeError` outside a tool called by an agent, including in threads that the tool starts itself.
     """
     call = _current.get()
     if call is None:

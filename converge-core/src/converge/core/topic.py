@@ -33,7 +33,7 @@ class Topic:
     version: str = "1.0"
     _fields: list[Any] = field(init=False)
     _key: bytes = field(init=False)
-    """The same as msgpack, which tells all types apart: what equality and hash go by."""
+    """The fields as msgpack, which distinguishes all types. Used for equality and hashing."""
 
     def __attrs_post_init__(self) -> None:
         check_text(self.namespace, "the namespace of a topic")
@@ -50,11 +50,11 @@ class Topic:
 
     @property
     def wire_fields(self) -> list[Any]:
-        """What travels: [namespace, attributes with sorted keys, version]. Not to be changed."""
+        """The wire form: [namespace, attributes with sorted keys, version]. Do not modify it."""
         return self._fields
 
     def matches(self, other: Topic) -> bool:
-        """Whether `other` is of the same namespace and version and has at least these attributes, equal in type too."""
+        """Return whether `other` has the same namespace, version and at least these attributes, of the same types."""
         if self._key == other._key:
             return True
         if self.namespace != other.namespace or self.version != other.version:
@@ -75,9 +75,9 @@ class Topic:
 
     @classmethod
     def from_dict(cls, data: Mapping[str, object]) -> Self:
-        """The topic that `to_dict` gave `data` of; attributes and version may be absent.
+        """Create a topic from the output of `to_dict`. Attributes and version are optional.
 
-        Raises `ValueError`, whatever is wrong with the data, an unknown key included.
+        Raises `ValueError` for any invalid data, including unknown keys.
         """
         if not isinstance(data, Mapping):
             raise ValueError(
@@ -126,7 +126,7 @@ def _freeze(value: Any) -> Any:  # noqa: ANN401  # any plain data
 
 def _thaw(value: Any, depth: int = 0) -> Any:  # noqa: ANN401  # what _freeze made, or anything a caller gave
     if depth > MAX_DEPTH:
-        return value  # `check` refuses it for its depth, be it a cycle even
+        return value  # `check` rejects it as too deep, which also covers cycles
     if isinstance(value, MappingProxyType) or type(value) is dict:
         return {key: _thaw(item, depth + 1) for key, item in value.items()}
     return [_thaw(item, depth + 1) for item in value] if type(value) in (list, tuple) else value

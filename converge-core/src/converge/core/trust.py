@@ -22,7 +22,7 @@ class GivesTrust(Protocol):
 def reaches(model: GivesTrust, agent_id: str, threshold: float) -> bool:
     """Whether `model` gives the agent a trust of at least `threshold`.
 
-    A model that raises, or answers with anything but a number from 0 to 1, gives none; that is logged. Never raises.
+    If the model raises, or returns anything but a number from 0 to 1, log that and return False. Never raises.
     """
     try:
         trust: object = model.get_trust(agent_id)

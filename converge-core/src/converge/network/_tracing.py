@@ -1,4 +1,4 @@
-"""Messages carry the trace in which they are sent, and sending is a span of it.
+"""Trace propagation in messages, and spans for sending them.
 
 Attributes `messaging.*` are those of OpenTelemetry's semantic conventions.
 """
@@ -19,9 +19,9 @@ __all__ = ["requesting", "sending", "stamped"]
 
 
 def stamped(message: Message) -> Message:
-    """`message` with the span that is open here as its `traceparent`, unless it is signed, or names a trace itself.
+    """Return `message` with the current span as its `traceparent`, unless it is signed or already has one.
 
-    An answer is in the trace of the request by itself; it gets the very span that answers.
+    A reply inherits the request's trace, and is updated to point to the span that replies.
     """
     here = get_current_traceparent()
     if here is None or message.is_signed:
@@ -62,7 +62,7 @@ def _about(message: Message) -> dict[str, AttributeValue]:
 
 
 def _parent(message: Message) -> str | None:
-    """What is sent outside any span goes on with the trace that it names."""
+    """Return the message's own trace parent if it is sent outside any span."""
     return message.traceparent if get_current_traceparent() is None else None
 
 

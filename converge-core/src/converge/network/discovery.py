@@ -1,4 +1,4 @@
-"""Who is there, and what they can do."""
+"""Finding agents by topic and capability."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class DiscoveryQuery:
     trust_threshold: float = field(default=0.0, validator=check_threshold)
 
     def matches(self, descriptor: AgentDescriptor) -> bool:
-        """Whether topics and capabilities fit; trust is up to the service."""
+        """Whether topics and capabilities match. The service checks trust."""
         if not self.capabilities <= {capability.name for capability in descriptor.capabilities}:
             return False
         return not self.topics or any(mine.matches(theirs) for mine in self.topics for theirs in descriptor.topics)
@@ -67,7 +67,7 @@ class DiscoveryQuery:
 
 @frozen
 class _Own:
-    """What was registered here, and what it takes to register it again."""
+    """A local registration, with everything needed to repeat it."""
 
     descriptor: AgentDescriptor
     identity: Identity | None
@@ -83,19 +83,19 @@ class _Known:
     version: int
     ends_at: float  # when its own lease is over, by the monotonic clock
     is_own: bool = False
-    is_stored: bool = True  # False: something that was refused lies in its place
+    is_stored: bool = True  # False: a rejected record has replaced it
     over_since: float | None = None
 
 
 class DiscoveryService:
     """The agents that are registered in this process or, with a store, in every process that shares it.
 
-    An agent that was registered for a node (`converge.network.nodes`) is there while that node is alive, one with a
+    An agent that was registered for a node (`converge.network.nodes`) is listed while that node is alive, one with a
     lease while the lease is renewed, any other until it is unregistered.
 
-    Records that are malformed, too large, forged, or older than what was there are refused and counted in
-    `counters["refused_descriptor"]`; what was known of that agent stays. With `require_signed` only descriptors that
-    their agents have signed are accepted, and only the agent itself can unregister.
+    Records that are malformed, too large, forged, or older than the known one are refused and counted in
+    `counters["refused_descriptor"]`; the previous descriptor stays. With `require_signed` only descriptors that their
+    agents have signed are accepted, and only the agent itself can unregister.
 
     `trust_model` is anything with a `get_trust(agent_id)` from 0 to 1. `lease_ttl_sec` is the lease of agents that
     `AgentNetwork` registers without a node. Safe between threads; with a store, calls may block on it.
@@ -120,9 +120,9 @@ class DiscoveryService:
         """The processes that share the store; None without one."""
         self._own: dict[str, _Own] = {}
         self._known: dict[str, _Known] = {}
-        self._index = AgentIndex()  # of those that are there now
+        self._index = AgentIndex()  # of those that are currently listed
         self._alive_nodes: set[str] = set()
-        self._next_end = -math.inf  # when the index has to be looked through, by the monotonic clock
+        self._next_end = -math.inf  # when the index has to be rescanned, by the monotonic clock
         self._unregistered: dict[str, tuple[int, float]] = {}  # when it was issued, and until when that is remembered
         self._lock = threading.RLock()
 
@@ -141,14 +141,14 @@ class DiscoveryService:
         ttl_sec: float | None = None,
         node_id: str | None = None,
     ) -> None:
-        """Make an agent discoverable, in place of its earlier descriptor.
+        """Make an agent discoverable, replacing its earlier descriptor.
 
         With `identity`, which is the agent's own, the descriptor is signed. It stays while the node of `node_id` is
         alive, or for `ttl_sec` seconds after this and each `renew`, or without either until it is unregistered.
 
         Raises `IdentityError` (ValueError) when the key or the identity is another agent's, `DescriptorRefused`
-        (ValueError) when the descriptor is too large, or not signed although `require_signed` or a signed one that is
-        in force demands it. Then, and when the store raises, nothing has changed.
+        (ValueError) when the descriptor is too large, or is unsigned while `require_signed` is set or the current
+        descriptor is signed. Nothing changes on these errors, or on store errors.
         """
         if ttl_sec is not None and node_id is not None:
             raise ValueError("give ttl_sec or node_id, not both: an agent of a node needs no lease")
@@ -172,7 +172,7 @@ class DiscoveryService:
             self._put(_Own(descriptor, identity, ttl_sec, node_id))
 
     def renew(self, agent_id: str) -> bool:
-        """Begin the lease of an agent that was registered here anew, and register it again if it was lost.
+        """Renew the lease of a locally registered agent, and register it again if its record was lost.
 
         False when another process has registered the agent since, or it was not registered here. Raises what the store
         raises.
@@ -182,10 +182,10 @@ class DiscoveryService:
             return own is not None and self._put(own, over_others=False)
 
     def restore(self, node_id: str) -> None:
-        """Register those agents of a node again whose records were lost, unless another process runs them now.
+        """Restore the lost records of a node's agents, unless another process runs them now.
 
-        For the node, after each of its heartbeats; costs little when nothing was lost. Also deletes a few records of
-        agents that were gone long ago. Raises what the store raises.
+        The node calls this after each heartbeat; it is cheap when nothing was lost. Also deletes a few records of
+        agents that left long ago. Raises what the store raises.
         """
         with self._lock:
             self._look(refresh_from_store=True)
@@ -197,10 +197,10 @@ class DiscoveryService:
             self._remove_old()
 
     def unregister(self, agent_id: str, *, identity: Identity | None = None) -> None:
-        """Forget an agent, whoever registered it; an unknown one is no error.
+        """Remove an agent, no matter which process registered it. An unknown id is ignored.
 
-        With `require_signed` the agent's own `identity`, private key included, is needed: `DescriptorRefused`
-        (ValueError) without.
+        With `require_signed`, raises `DescriptorRefused` (ValueError) unless `identity` is the agent's own and includes
+        the private key.
         """
         if self.require_signed and (
             identity is None or identity.fingerprint != agent_id or identity.private_key is None
@@ -212,7 +212,7 @@ class DiscoveryService:
             self._forget(agent_id)
 
     def _put(self, own: _Own, *, over_others: bool = True) -> bool:
-        """Write the registration, until no other process was faster; whether it is in force now."""
+        """Write the registration, retrying on conflicts. Return whether it is now in effect."""
         agent_id = own.descriptor.id
         while True:
             version = self._look_up(agent_id)
@@ -255,10 +255,10 @@ class DiscoveryService:
         if old:
             self._store.delete_many([_PREFIX + agent_id for agent_id in old[:_REMOVED_AT_ONCE]])
 
-    # -- what is known here
+    # -- the local cache
 
     def _look(self, refresh_from_store: bool) -> None:
-        """Take in what has changed in the store since the last time, if asked to, and what time has changed."""
+        """Apply new changes from the store, if requested, and expire leases."""
         if refresh_from_store:
             is_complete, changes = self._changes.poll()
             if is_complete:
@@ -276,7 +276,7 @@ class DiscoveryService:
         self._update_index()
 
     def _look_up(self, agent_id: str) -> int:
-        """Take in the record of one agent; its version in the store, 0 when there is none."""
+        """Read one agent's record into the cache. Return its version, or 0 if there is none."""
         found = self._store.get_versioned(_PREFIX + agent_id)
         if found is None:
             self._forget(agent_id)
@@ -340,7 +340,7 @@ class DiscoveryService:
             self._next_end = min(self._next_end, until)
 
     def _update_index(self) -> None:
-        """Show who is there now; costs something only when a lease has ended, or a node has come or gone."""
+        """Update the listed agents. Does nothing unless a lease has expired or a node has joined or left."""
         now = self._clock.monotonic()
         if now < self._next_end:
             return
@@ -363,7 +363,7 @@ class DiscoveryService:
         self.counters["refused_descriptor"] += 1
         _log.warning("the descriptor of %r is refused: %r", agent_id, str(error))
 
-    # -- asking
+    # -- queries
 
     def get(self, agent_id: str, refresh_from_store: bool = False) -> AgentDescriptor | None:
         """The descriptor of one agent, or None; `refresh_from_store` as in `query`."""
@@ -377,12 +377,12 @@ class DiscoveryService:
         candidates: Iterable[AgentDescriptor] | None = None,
         refresh_from_store: bool = False,
     ) -> list[AgentDescriptor]:
-        """The agents that fit, sorted by id: out of `candidates` if given, else out of all that are known.
+        """Return the matching agents, sorted by id, from `candidates` if given or else from all known agents.
 
         `refresh_from_store` first reads what other processes registered since the last time. With a trust model and a
-        threshold above 0, only agents of at least that trust; when the model fails for one, that one is left out.
-        A candidate whose key is not its id's is left out and counted. Costs in proportion to the topic or capability
-        that the fewest agents have.
+        threshold above 0, agents with less trust are left out, as are those for which the model fails. A candidate
+        whose key does not match its id is left out and counted. The cost is proportional to the number of agents with
+        the rarest topic or capability.
         """
         if candidates is None:
             with self._lock:

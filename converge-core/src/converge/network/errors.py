@@ -8,7 +8,7 @@ __all__ = ["DescriptorRefused", "TransportClosed", "Undeliverable"]
 
 
 class DescriptorRefused(ConvergeError, ValueError):
-    """A descriptor cannot be taken in, or taken out, as it was asked. Attributes: `agent_id` and `reason`."""
+    """A descriptor cannot be registered or unregistered. Attributes: `agent_id` and `reason`."""
 
     def __init__(self, agent_id: str, reason: str) -> None:
         super().__init__(f"the descriptor of {agent_id[:80]!r} is refused: {reason}")

@@ -44,7 +44,7 @@ _texts = validators.deep_iterable(_text, validators.instance_of(tuple))
 
 @frozen
 class AgentStatus:
-    """What one agent of a process is and does: `task_id` since `since` (Unix seconds), or nothing when it is None.
+    """An agent and its current work: `task_id` (None if idle), held from `since` (Unix seconds).
 
     `idle_since`, in Unix seconds, is set when it holds the task and shows no sign of working on it.
     """
@@ -70,7 +70,7 @@ def _statuses(value: object) -> object:
 
 @frozen
 class NodeRecord:
-    """One process: where it runs, since when (Unix seconds), which version of converge-core, and its agents.
+    """One process: its host, start time (Unix seconds), converge-core version and agents.
 
     It counts as running for `ttl_sec` seconds after `renewed_at`, which `NodeDirectory.write` sets.
     """
@@ -94,7 +94,7 @@ class NodeRecord:
 
     @classmethod
     def from_plain(cls, value: object) -> Self:
-        """The record that `to_plain` returned `value` for. Fields that a newer version has added are ignored.
+        """Create a record from the output of `to_plain`. Fields added by newer versions are ignored.
 
         Raises `ValueError` that names the field when one is missing or wrong.
         """
@@ -128,9 +128,9 @@ class _Observed:
 class NodeDirectory:
     """The processes whose heartbeat can be seen in `store`, kept up to date by its change feed.
 
-    A process is alive for `ttl_sec` after its last heartbeat. How old a heartbeat is, the wall clock tells, but it is
-    never older than the last look at the store that did not show it yet. So wrong clocks matter only until the second
-    look: after that, a process is alive while its record changes, and dead when it has not changed for `ttl_sec`.
+    A process is alive for `ttl_sec` after its last heartbeat. A heartbeat's age comes from the wall clock, capped at
+    the time since the previous read of the store. So clock skew matters only until the second read: after that, a
+    process is alive while its record changes, and dead when it has not changed for `ttl_sec`.
 
     Safe between threads. Each method may read the store, and costs little when nothing has changed there.
     """
@@ -149,7 +149,7 @@ class NodeDirectory:
         return self._store.blocking
 
     def write(self, record: NodeRecord) -> NodeRecord:
-        """Store `record` as the heartbeat of this moment; the record with its `renewed_at`.
+        """Store `record` as the current heartbeat, and return it with `renewed_at` set.
 
         Call it more often than `ttl_sec`, e.g. three times. Also deletes a few records of processes that died long ago.
         Raises what the store raises.

@@ -1,4 +1,4 @@
-"""Which messages are fresh: inside the time window, not expired, and never seen before."""
+"""Replay protection: a message must be inside the time window, unexpired, and not seen before."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ _BUCKETS_IN_WINDOW = 4
 _LONGEST_KEY = 48
 
 _Key: TypeAlias = str | bytes
-"""What is remembered of a message, beside its sender and time."""
+"""The key under which a message is remembered, along with its sender and time."""
 
 
 @define
 class _Bucket:
-    """What was accepted with a timestamp in one part of the window: keys by sender."""
+    """The keys of the messages accepted in one slice of the window, by sender."""
 
     newest: int = 0
     seen: dict[str, set[_Key]] = field(factory=dict)
@@ -48,8 +48,8 @@ class ReplayWindow:
     set forward and back allows no replay. The price: after such a jump, messages stamped before the newest one from
     before it are refused.
 
-    At most `capacity` messages are remembered (some 170 bytes each), and at most half as many of one sender, so that
-    one sender cannot take the room of all. Beyond that, messages are refused: forgetting some would allow replays.
+    At most `capacity` messages are remembered (about 170 bytes each), and at most half as many from one sender, so that
+    one sender cannot crowd out the others. Beyond that, messages are refused: forgetting some would allow replays.
     `now` returns Unix seconds. Not thread-safe.
     """
 
@@ -82,7 +82,7 @@ class ReplayWindow:
         return self._size
 
     def refusal(self, message: Message) -> str | None:
-        """Why `message` is refused, or None: it is then remembered.
+        """Return the reason to refuse `message`, or remember it and return None.
 
         The reasons are `stale`, `future`, `expired`, `before_start`, `replayed` and `window_full`. Call it only after
         the signature has passed: it changes the window.
@@ -110,13 +110,13 @@ class ReplayWindow:
         return None
 
     async def save(self, message: Message) -> None:
-        """Make durable that `message` was accepted; this window has nothing to do.
+        """Persist that `message` was accepted. Does nothing in this class.
 
         A transport awaits it before it returns the message, and refuses the message when it raises.
         """
 
     def forget(self, message: Message) -> None:
-        """Forget that `message` was accepted, because it was not returned or will come again; unknown is no error."""
+        """Forget `message` if it was accepted, because it was not returned or will be redelivered."""
         bucket = self._buckets.get(message.timestamp // self._bucket_ms)
         keys = set() if bucket is None else bucket.seen.get(message.sender, set())
         if (key := self._key(message)) in keys:
@@ -159,7 +159,7 @@ class ReplayWindow:
             del self._of_sender[sender]
 
     def _key(self, message: Message) -> _Key:
-        """The id; of a long one a hash, so that the count bounds the memory."""
+        """Return the id, hashed if it is long, so that `capacity` bounds the memory."""
         return message.id if len(message.id) <= _LONGEST_KEY else _digest(message)
 
 
@@ -173,19 +173,20 @@ class _Entry(NamedTuple):
 
 
 class StoredReplayWindow(ReplayWindow):
-    """A `ReplayWindow` that knows after a restart, even after `kill -9`, what it accepted before.
+    """A `ReplayWindow` that remembers accepted messages across restarts, even after `kill -9`.
 
     So messages stamped before the restart are accepted like others: once. Only those stamped before the first start
     with this store are refused. For one process per agent id at a time.
 
     `save` writes a record before the transport returns the message, so none is returned twice. One that was saved and
-    not yet handled when the process died is lost: this is at most once. It survives what the store's writes survive.
+    not yet handled when the process died is lost: this is at most once. The records are as durable as the store's
+    writes.
 
     A message costs one `put`, in a thread when the store is `blocking`. There are at most `capacity` records under
     `replay:<agent id>:`; stale ones are overwritten, never deleted.
 
     The constructor reads all records: call it in a thread when the store is `blocking`. It raises the errors of the
-    store, and `StoreCorruption` for a record of another form.
+    store, and `StoreCorruption` for a malformed record.
     """
 
     def __init__(

@@ -46,7 +46,7 @@ REQUEST_TIMEOUT_SEC: Final = 5.0
 """How long a client has to send its request, and to read the response."""
 
 _ANSWER_TIMEOUT_SEC = 10.0
-_BURST_SEC = 0.05  # in which the requests of a burst are read, although they are too many
+_BURST_SEC = 0.05  # grace period for reading a burst of requests over the limit
 _ALLOWED = ("GET", "HEAD")
 _HOST = re.compile(r"(?:https?://)?(?:\[([0-9a-f:]+)\]|([a-z0-9.]+))(?::[0-9]+)?")
 _log = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ class Response(NamedTuple):
 
 
 class Request(NamedTuple):
-    """What a handler gets. `path` is the decoded rest after its prefix, and header names are in lower case.
+    """A request. `path` is the decoded part after the handler's prefix, and header names are in lower case.
 
     The body is not read before `read_body` is called. Let its errors pass: the server turns them into responses.
     After that, `wait_closed` returns when the client has closed its side of the connection.

@@ -50,7 +50,7 @@ def get_logger(name: str = "converge") -> logging.Logger:
 def log_struct(logger: logging.Logger, level: int | str, event: str, **fields: object) -> None:
     """Log `event` with `fields`. `level` is a number or a name in any case; an unknown name is a `ValueError`.
 
-    `exc_info=True` adds the exception that is being handled. Fields may be called anything but the parameters.
+    `exc_info=True` adds the exception that is being handled. Fields may have any name except those of the parameters.
     """
     number = _level(level)
     if logger.isEnabledFor(number):
@@ -103,7 +103,7 @@ def configure_logging(
 
 
 class JsonFormatter(logging.Formatter):
-    """A record as one line of JSON in ASCII, whatever is in it.
+    """Formats any record as one line of ASCII JSON.
 
     Keys: `timestamp` (RFC 3339, UTC), `level`, `logger`, `message`, `agent` inside an agent, `event` (of
     `log_struct`), `trace_id` and `span_id` inside a span, `exception`, `stack`, and the fields. A field that has one of
@@ -135,7 +135,7 @@ class JsonFormatter(logging.Formatter):
 
 
 class TextFormatter(logging.Formatter):
-    """A record as a readable line: time, level, agent if there is one, logger, message, `name=value` of each field.
+    """Formats a record as text: time, level, agent (if any), logger, message, and `name=value` for each field.
 
     Unprintable characters are escaped, so a message cannot forge a line or colour the terminal. A traceback
     follows, indented.

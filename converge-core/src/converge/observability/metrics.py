@@ -45,7 +45,7 @@ class Sample(NamedTuple):
 
 
 class Family(NamedTuple):
-    """All values of one name: by labels, sorted."""
+    """All values of one metric, sorted by labels."""
 
     name: str
     kind: _Kind
@@ -112,7 +112,7 @@ class MetricsCollector:
                 series[key] = value
 
     def collect(self) -> list[Family]:
-        """All values now, those of the sources included, sorted."""
+        """Return all current values, sorted, including those from sources."""
         asked = MetricsCollector(max_names=self._max_names, max_series=self._max_series)
         for source in self._sources:
             try:
@@ -130,7 +130,7 @@ class MetricsCollector:
         return [Family(name, kind, sorted(series.items())) for name, (kind, series) in sorted(metrics.items())]
 
     def snapshot(self) -> dict[str, dict[str, float]]:
-        """All values now, as `{"counters": {name: value}, "gauges": {name: value}}`.
+        """Return all current values as `{"counters": {name: value}, "gauges": {name: value}}`.
 
         A name with labels is written as Prometheus does: `sent{kind="direct"}`.
         """
@@ -140,11 +140,11 @@ class MetricsCollector:
         return values
 
     def series(self) -> list[tuple[str, Literal["counter", "gauge"], dict[str, str], float]]:
-        """All values now, each as name, kind, labels and value; those of one name follow each other."""
+        """Return all current values as (name, kind, labels, value), grouped by name."""
         return [(name, kind, dict(labels), value) for name, kind, series in self.collect() for labels, value in series]
 
     def format_prometheus(self) -> str:
-        """All values now in the Prometheus text exposition format, version 0.0.4, sorted; see `CONTENT_TYPE`."""
+        """Return all current values, sorted, in the Prometheus text format 0.0.4; see `CONTENT_TYPE`."""
         return format_families(self.collect())
 
     def _add(self, samples: Iterable[Sample]) -> None:
@@ -157,7 +157,7 @@ class MetricsCollector:
                 series[key] = series.get(key, 0) + value
 
     def _series(self, name: str, kind: _Kind, key: _Labels) -> dict[_Labels, float] | None:
-        """Where the value goes; None when a bound was reached."""
+        """Return the series of a metric, or None if a limit was reached."""
         metric = self._metrics.get(name)
         if metric is None:
             if not _NAME.fullmatch(name):

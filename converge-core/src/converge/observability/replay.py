@@ -35,7 +35,7 @@ _MAX_LINE_BYTES = 16 * 1024 * 1024
 
 
 class Event(TypedDict):
-    """What happened. `recorded_at` is in Unix milliseconds; `data` is the message's `to_dict()`."""
+    """A recorded event. `recorded_at` is in Unix milliseconds; `data` is the message's `to_dict()`."""
 
     type: str
     recorded_at: int
@@ -43,7 +43,7 @@ class Event(TypedDict):
 
 
 class ReplayLog:
-    """The last messages, at most `max_events` and `max_bytes`; recording one more forgets the oldest and counts it in
+    """The latest messages, up to `max_events` and `max_bytes`. Recording more drops the oldest and counts it in
     `dropped`. One that is larger than `max_bytes` by itself is dropped at once. Thread-safe.
 
     A message is recorded with its signature, so that `Message.from_dict(event["data"])` can be verified later, also
@@ -97,10 +97,10 @@ class ReplayLog:
         _replace_file(Path(path), chain([_line(header)], lines))
 
     def load(self, path: str | os.PathLike[str]) -> None:
-        """Replace the content of this log by that of the file `path`; of a longer one the newest events are kept.
+        """Replace this log's content with the file `path`. If the file is too long, the newest events are kept.
 
-        Raises `ReplayLogError` (a ValueError) naming the line when the file is malformed or cut, and `OSError` when it
-        cannot be read; the log is unchanged then. The messages are not verified here: that is up to the caller.
+        Raises `ReplayLogError` (a ValueError) naming the line when the file is malformed or truncated, and `OSError`
+        when it cannot be read; the log is unchanged then. The messages are not verified here: that is up to the caller.
         """
         loaded = ReplayLog(self._max_events, max_bytes=self._max_bytes)
         with Path(path).open("rb") as file:
@@ -172,7 +172,7 @@ def _is_count(value: object) -> bool:
 
 
 def _replace_file(path: Path, lines: Iterable[bytes]) -> None:
-    """Make `lines`, one after the other, the content of `path`, readable by the owner only.
+    """Atomically replace `path` with a file of `lines` that only the owner can read.
 
     When this returns, the content survives a power cut if the device honours a flush. When it raises, whatever
     `lines` or the system raised, what was at `path` is untouched and no other file is left.

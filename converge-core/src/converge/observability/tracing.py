@@ -73,18 +73,18 @@ class SpanContext:
 
 
 def parse_traceparent(header: str) -> SpanContext | None:
-    """The span that `header` names; None for one that is malformed. A later version is read as far as it is known."""
+    """Parse `header`, or return None if it is malformed. Extra fields of later versions are ignored."""
     found = _FORM.fullmatch(header)
     if found is None or (found[1] == "00" and found[5] is not None):
         return None
-    if found[2].strip("0") == "" or found[3].strip("0") == "":  # W3C: all zeros is no id
+    if found[2].strip("0") == "" or found[3].strip("0") == "":  # W3C: all zeros is invalid
         return None
     return SpanContext(found[2], found[3], bool(int(found[4], 16) & _SAMPLED))
 
 
 @define
 class Span:
-    """One timed step. `start_ns` and `end_ns` are Unix nanoseconds; `error` is the exception that left the step.
+    """One timed step. `start_ns` and `end_ns` are Unix nanoseconds; `error` is the exception it raised, if any.
 
     `links` are related spans. A span that is not `sampled` is not exported, and neither are its
     descendants in other processes. `has_remote_parent`: its parent was named by a `traceparent`.
@@ -109,12 +109,12 @@ class Span:
 
     @property
     def context(self) -> SpanContext:
-        """The span as other processes know it."""
+        """The ids and sampling flag that are propagated to other processes."""
         return SpanContext(self.trace_id, self.span_id, self.sampled)
 
     @property
     def traceparent(self) -> str:
-        """The span as the parent of another, for the header `traceparent` of a message."""
+        """The `traceparent` header that names this span as the parent."""
         return f"00-{self.trace_id}-{self.span_id}-{'01' if self.sampled else '00'}"
 
 
@@ -126,7 +126,7 @@ class SpanExporter(Protocol):
     """
 
     def export(self, span: Span) -> None:
-        """Take one finished span.
+        """Export one finished span.
 
         It is called where the span ended, possibly on an event loop and from several threads, so it has to be quick:
         put the span in a queue. Exceptions are logged and not propagated.
@@ -166,7 +166,7 @@ def is_in_trace() -> bool:
 
 
 def current_span() -> Span | None:
-    """The innermost span that is open here."""
+    """Return the innermost open span in this context, or None."""
     span = _current.get()
     return span if isinstance(span, Span) else None
 
@@ -289,7 +289,7 @@ class trace:  # noqa: N801  # used like a function: `with trace("name"):`, `asyn
         self.__exit__(kind, error, traceback)
 
     def __call__(self, function: Callable[_Parameters, _Result]) -> Callable[_Parameters, _Result]:
-        """`function` with a span of its own around each call, awaited calls included."""
+        """Wrap `function`, sync or async, so that each call runs in its own span."""
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"trace() cannot wrap the generator function {function.__qualname__}; use `with` inside it")
         if inspect.iscoroutinefunction(function):

@@ -45,7 +45,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    """The names whose modules import pluggy or subprocess, which most users of this package do not need."""
+    """Lazily import the names that need pluggy or subprocess, which most users of this package do not need."""
     if name in ("hookimpl", "hookspec"):
         from converge.plugins import _hooks
 

@@ -24,7 +24,7 @@ class Call:
     named: Mapping[str, object] = {}
 
     def __call__(self) -> object:
-        """The object."""
+        """Build the object."""
         return self.make(*self.positional, **self.named)
 
 
@@ -51,7 +51,7 @@ def prepare(
     context: Mapping[str, object],
     build_nested: Callable[[str, object], object],
 ) -> Call:
-    """The call that makes the object of `driver`; nothing of it has run yet, nested plugins excepted."""
+    """Return the call that builds the object of `driver`. Only nested plugins are built right away."""
     options_class = _options_class(kind, name, driver)
     if options_class is None:
         _check_none(kind, name, table)

@@ -51,7 +51,7 @@ class CheckResult:
 
 
 def check_plugins(plugins: Iterable[PluginInfo], timeout: float) -> Generator[CheckResult]:
-    """The result for each plugin as it is ready; as many processes at once as there are processors."""
+    """Yield each plugin's result as it becomes ready, running one process per CPU."""
     if not timeout > 0:
         raise ValueError(f"the timeout of a check must be a positive number of seconds, not {timeout}")
     return _check_plugins(list(plugins), timeout)

@@ -44,7 +44,7 @@ _OURS: Final = {
     ("command", "work"): "converge-mcp",
     ("command", "fence"): "converge-mcp",
 }
-"""What to install for a plugin of our own. A hint never repeats what the user typed: that name may be anybody's."""
+"""The package of each of our own plugins. A hint never repeats what the user typed: anyone could own that name."""
 
 
 class PluginError(ConvergeError):

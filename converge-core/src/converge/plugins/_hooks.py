@@ -137,7 +137,7 @@ class Hooks:
         return found
 
     def register(self, plugin: object, name: str | None) -> str:
-        """Ask `plugin` before all that are registered already; returns its name."""
+        """Register `plugin` ahead of the existing ones, and return its name."""
         if id(plugin) in self._registered:
             raise ValueError(f"{plugin!r} is registered already; unregister it first")
         label = name or self._manager.get_canonical_name(plugin)

@@ -47,7 +47,7 @@ Kind: TypeAlias = Literal[
     "hooks",
     "handlers",
 ]
-"""What a driver is for."""
+"""The kind of a driver."""
 
 GROUPS: Final[Mapping[Kind, str]] = MappingProxyType(
     {
@@ -235,11 +235,11 @@ class Disabled:
         self._environment: tuple[str, tuple[_Entry, ...]] = ("", ())
 
     def copy(self) -> Disabled:
-        """The same entries; what is added to one is not added to the other."""
+        """Return an independent copy."""
         return Disabled(self._entries)
 
     def add(self, entries: Iterable[str], source: str) -> None:
-        """Disable `entries` from now on; for a malformed one a `PluginOptionsError`, and then none is added."""
+        """Disable `entries`. If one is malformed, raise `PluginOptionsError` and add none."""
         if isinstance(entries, str):
             raise TypeError(f"disabled plugins are a list of str, not the str {entries!r}")
         self._entries += tuple(_parse(entry, source) for entry in entries)
@@ -283,7 +283,7 @@ _TARGET = re.compile(r"([\w.]+)\s*:\s*([\w.]+)\s*(?:\[.*\])?")
 
 
 def load(plugin: PluginInfo) -> object:
-    """The driver that `plugin` points to, imported.
+    """Import and return the driver that `plugin` points to.
 
     Raises `PluginBroken` for whatever its import raises, `SystemExit` included (`KeyboardInterrupt` passes), and
     `PluginIncompatible` when it was written for another plugin API.

@@ -1,4 +1,4 @@
-"""What another program said before it failed, made safe for an error text."""
+"""The exit code and standard error of a failed program, sanitized for error messages."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ _COLOR = re.compile(r"\x1b\[[0-9;]*m")
 
 
 def revealed(values: Mapping[str, str | Secret]) -> dict[str, str]:
-    """Variables or headers as the other program gets them."""
+    """Return variables or headers with their secrets revealed, to pass to the program."""
     return {name: value.reveal() if isinstance(value, Secret) else value for name, value in values.items()}
 
 
 class LastWords:
-    """The exit code of a program and the end of its standard error, without the secrets among what it was `given`."""
+    """A program's exit code and the tail of its standard error, with the secrets in `given` redacted."""
 
     def __init__(self, given: Mapping[str, str | Secret]) -> None:
         self.exit_code: int | None = None
@@ -35,7 +35,7 @@ class LastWords:
         self._secrets = sorted(words, key=len, reverse=True)
 
     def add(self, stderr: bytes) -> None:
-        """Take more of its standard error."""
+        """Append to the captured standard error."""
         self._stderr = (self._stderr + stderr)[-_KEPT_BYTES:]
 
     def clean(self, text: str) -> str:

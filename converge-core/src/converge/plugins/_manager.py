@@ -44,7 +44,7 @@ class Override:
 class PluginManager:
     """Finds drivers by kind and name, and builds objects from names and options.
 
-    Objects registered in code are asked first, the last one before the others; then the entry points of installed
+    Objects registered in code are asked first, the most recent one first; then the entry points of installed
     distributions. Only the driver that is asked for is imported. Thread-safe.
     """
 
@@ -90,14 +90,14 @@ class PluginManager:
         return driver
 
     def build(self, kind: str, table: Mapping[str, object] | str, *, where: str = "", **context: object) -> object:
-        """The object that `table` describes: `{"use": name, …options}`, or a name alone.
+        """Build the object that `table` describes: `{"use": name, …options}`, or a name alone.
 
         The options are checked against the attrs class that the driver names as `converge_options`. `context` are
         arguments that the caller has at hand; a driver gets those that it accepts, and an option set in the table
         overrides them. `where` is the place of the table in a configuration, for the error texts.
 
-        Raises what `find` raises, `PluginOptionsError` for invalid options, and what the driver itself raises, with a
-        note that says what was being built.
+        Raises the errors of `find`, `PluginOptionsError` for invalid options, and the driver's own errors, with a note
+        that says what was being built.
         """
         kind = as_kind(kind)
 
@@ -117,7 +117,7 @@ class PluginManager:
             raise
 
     def check_options(self, kind: str, table: Mapping[str, object] | str, *, where: str = "") -> object:
-        """The driver that `table` names, after checking its options; nothing is built.
+        """Validate the options in `table` and return its driver, without building anything.
 
         Raises what `build` raises before it builds, except for plugins inside the options.
         """
@@ -145,7 +145,7 @@ class PluginManager:
         return None if options is None else {"use": name, **options}
 
     def register(self, plugin: object, name: str | None = None) -> str:
-        """Ask the hook implementations of `plugin` first; returns the name it is registered under.
+        """Register `plugin` ahead of all others, and return the name it is registered under.
 
         `plugin` has methods such as `converge_find_store(name)` marked with `hookimpl`. One that raises is logged,
         counted in `failures` and skipped.
@@ -178,7 +178,7 @@ class PluginManager:
         self._disabled.add(entries, source)
 
     def list(self, kind: str | None = None) -> list[PluginInfo]:
-        """The installed plugins, of one kind or of all, disabled and clashing ones included. Imports none."""
+        """Return the installed plugins, including disabled and clashing ones. Filters by `kind`; imports nothing."""
         wanted = as_kind(kind) if kind else None
         found = [self._with_state(plugin) for plugin in self._installed.all() if wanted in (None, plugin.kind)]
         enabled: dict[tuple[str, str], set[str]] = {}
@@ -258,7 +258,7 @@ _default_lock = threading.Lock()
 
 
 def default_manager() -> PluginManager:
-    """The manager of this process, made at the first call. An application uses a copy of it."""
+    """The manager of this process, created on first use. An application uses a copy of it."""
     global _default
     if _default is None:
         with _default_lock:

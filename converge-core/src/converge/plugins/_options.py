@@ -1,4 +1,4 @@
-"""The options of a plugin: from the table of a configuration to an attrs class, without guessing."""
+"""Strict conversion of a plugin's options from a configuration table to an attrs class."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ PLUGIN_KIND: Final = "converge_plugin_kind"
 
 
 def plugin_field(kind: str, **attributes: Any) -> Any:  # noqa: ANN401  # as attrs.field, so that checkers take it for a default
-    """A field of an options class that takes a plugin of `kind`, written as a name or a `use` table, or a list of them.
+    """Declare an option that takes a plugin of `kind`: a name, a `use` table, or a list of them.
 
     In the options object that the driver receives, the field holds the built object, or the list of them. `attributes`
     are those of `attrs.field`; a `default` that is a name or a table is built as well. An object in place of a table is
@@ -60,7 +60,7 @@ class Secret:
         self.env = env
 
     def reveal(self) -> str:
-        """The value itself."""
+        """Return the secret value."""
         return self.__value
 
     def __eq__(self, other: object) -> bool:
@@ -103,7 +103,7 @@ class InvalidOptionsClass(Exception):
 
 
 class _Problems:
-    """Collects what is invalid, each with its path, so that all of it is reported together."""
+    """Collects validation errors with their paths, to report them together."""
 
     def __init__(self) -> None:
         self._found: list[tuple[str, str]] = []
@@ -113,7 +113,7 @@ class _Problems:
 
     @contextmanager
     def at(self, path: str) -> Iterator[None]:
-        """Collect what is invalid in the block, below `path`. Other errors of a nested plugin get the path and pass."""
+        """Collect the block's validation errors under `path`. Other plugin errors get the path and propagate."""
         try:
             yield
         except InvalidOptions as error:
@@ -444,7 +444,7 @@ def _plugins(build: Callable[[str, object], object], kind: str, values: Iterable
 def _refused_field(
     fields: Mapping[str, attrs.Attribute[object]], arguments: Mapping[str, object], error: Exception
 ) -> str:
-    """The key whose validator raised `error`: attrs' own name the attribute, others are asked once more."""
+    """Return the key whose validator raised `error`. attrs' validators name it; others are run again."""
     named = next((item.alias or item.name for item in error.args if isinstance(item, attrs.Attribute)), None)
     if named is not None:
         return named

@@ -1,1 +1,1 @@
-"""Who may join, who is trusted, how disputes are decided, what is allowed. A policy that fails denies."""
+"""Policies for admission, trust, governance and allowed actions. A policy that fails denies the request."""

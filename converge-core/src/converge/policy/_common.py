@@ -1,4 +1,4 @@
-"""What several policies share: options, checks of numbers and ids, and how a failure of a policy is described."""
+"""Helpers shared by the policies: options, validation and error descriptions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is known about the trust in each agent: the rule by which it changes, and where it is kept.
+"""Trust scores: how they are updated and stored.
 
 The rule is the beta reputation of Jøsang and Ismail ("The Beta Reputation System", Bled eCommerce Conference, 2002):
 with r successes and s failures the trust is (r + 1) / (r + s + 2), the mean of a beta distribution, and 0.5 without
@@ -68,7 +68,7 @@ def check_half_life(value: object) -> float:
 
 @frozen
 class Standing:
-    """What is known of one agent at the Unix time `at`: its base rate `score`, and the weights of its outcomes.
+    """An agent's reputation at the Unix time `at`: its base rate `score`, and the weights of its outcomes.
 
     All numbers are finite, so trust is never NaN; `score` is from 0 to 1.
     """
@@ -80,7 +80,7 @@ class Standing:
 
     @classmethod
     def checked(cls, score: object, successes: object, failures: object, at: object) -> Standing:
-        """One from stored values; `TrustError` when a value is not valid."""
+        """Create a standing from stored values. Raises `TrustError` if one is invalid."""
         amounts = {"successes": successes, "failures": failures, "at": at}
         for name, value in amounts.items():
             if not is_amount(value) or value > _MAX_EVIDENCE:  # type: ignore[operator]  # a number, as is_amount found
@@ -140,7 +140,7 @@ class Scores(Protocol):
         """The standing of the agent; None if it is unknown."""
 
     def change(self, agent_id: str, move: Callable[[Standing | None], Standing | None], key: str | None) -> bool:
-        """Store `move(what is known)` and return True; False if the outcome `key` has already been counted.
+        """Store `move(standing)` and return True; False if the outcome `key` has already been counted.
 
         `move` may be called several times. When it returns None, the agent is forgotten.
         """

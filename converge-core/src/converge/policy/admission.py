@@ -1,4 +1,4 @@
-"""Who may join a pool."""
+"""Admission policies, which decide who may join a pool."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class AdmissionPolicy(ABC):
 
 
 def admits(policy: AdmissionPolicy, agent_id: str, context: Mapping[str, object]) -> bool:
-    """Whether `policy` admits the agent. When it raises or does not return a bool, that is logged and denies."""
+    """Return whether `policy` admits the agent. An exception or a non-bool result is logged, and denies."""
     try:
         answer: object = policy.can_admit(agent_id, context)
     except Exception as error:  # noqa: BLE001  # whatever a policy raises is a denial
@@ -78,7 +78,7 @@ class OpenAdmission(AdmissionPolicy):
         return {}
 
     def can_admit(self, agent_id: str, context: Mapping[str, object]) -> bool:
-        """True."""
+        """Always return True."""
         return True
 
 
@@ -165,7 +165,7 @@ class UnrestoredAdmission(AdmissionPolicy):
     reason: str
 
     def can_admit(self, agent_id: str, context: Mapping[str, object]) -> bool:
-        """False."""
+        """Log a warning and return False."""
         _log.warning(
             "%r is not admitted: the admission policy %r was not restored (%s); register it under converge.admission",
             agent_id, self.name, self.reason,

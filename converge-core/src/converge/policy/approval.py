@@ -55,8 +55,8 @@ def _check_needs(policy: object, attribute: Attribute[int], value: object) -> No
 class ApprovalPolicy:
     """The decisions that wait for approval, by the names of their classes, or `"InvokeTool:NAME"` for one tool.
 
-    A decision `needs` the approval of so many people within `timeout_sec` seconds, and must be executed within as many
-    seconds after that. An agent does not start when a rule names a decision or a tool that it does not have, unless
+    `needs` people must approve a decision within `timeout_sec` seconds, and it must be executed within another
+    `timeout_sec` seconds. An agent does not start when a rule names a decision or a tool that it does not have, unless
     the tool is one of `optional_tools`. For other rules, subclass this and override `asks`.
     """
 

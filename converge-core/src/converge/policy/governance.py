@@ -1,4 +1,4 @@
-"""How a dispute is decided: models of governance, each a pure function of a context.
+"""Governance models, which resolve disputes. Each is a pure function of a context.
 
 The context is a mapping. A missing key and None both mean "not given", and a model ignores the keys that it does not
 use:
@@ -76,21 +76,20 @@ class GovernanceModel(ABC):
         """The option that wins, or None for no decision. An exception counts as None."""
 
     def extra_options(self) -> Mapping[str, tuple[Option, ...]]:
-        """By agent id, options that the agent can always vote for besides those of the ballot, such as a veto."""
+        """Return options that agents can vote for in any ballot, such as a veto, by agent id."""
         return {}
 
 
 @frozen
 class Verdict:
-    """What a governance model decided: an option, or None for no decision; `failure` says why the model failed."""
+    """A governance model's result: an option, or None for no decision; `failure` says why the model failed."""
 
     option: Option | None = None
     failure: str | None = None
 
 
 def decide(model: GovernanceModel, context: Mapping[str, object]) -> Verdict:
-    """What `model` decides. When it raises or returns something that is not an option, that is logged, and nothing is
-    decided.
+    """Return the verdict of `model`. An exception or an invalid option is logged, and means no decision.
     """
     try:
         answer: object = model.resolve_dispute(context)
@@ -111,7 +110,7 @@ class UnrestoredGovernance(GovernanceModel):
     reason: str
 
     def resolve_dispute(self, context: Mapping[str, object]) -> None:
-        """None."""
+        """Log a warning and return None."""
         _log.warning(
             "nothing is decided: the governance model %r was not restored (%s); register it under converge.governance",
             self.name, self.reason,
@@ -120,7 +119,7 @@ class UnrestoredGovernance(GovernanceModel):
 
 @frozen
 class DemocraticGovernance(GovernanceModel):
-    """The option with more than half of the votes cast.
+    """Chooses the option with more than half of the votes cast.
 
     Without such an option, `tie_breaker` decides if it is among the options with the most votes.
     """
@@ -145,7 +144,7 @@ class DictatorialOptions:
 
 @frozen
 class DictatorialGovernance(GovernanceModel):
-    """What the leader voted for, whatever the others did. Without the leader's vote, nothing is decided.
+    """Chooses the option that the leader voted for. Without the leader's vote, there is no decision.
 
     `votes` must be a mapping, since a list does not say which vote is the leader's.
     """
@@ -173,7 +172,7 @@ class DictatorialGovernance(GovernanceModel):
 
 @frozen
 class BicameralGovernance(GovernanceModel):
-    """The option that has more than half of the votes in each of two chambers.
+    """Chooses the option that has more than half of the votes in each of two chambers.
 
     `chamber_a_votes` and `chamber_b_votes` have the form of `votes`. When the chambers have majorities for different
     options, `tie_breaker` decides if it is one of them. When a chamber has no majority, nothing is decided.
@@ -231,7 +230,7 @@ class VetoGovernance(GovernanceModel):
         return fallback if self._vetoed(context) else _first(winner, fallback)
 
     def extra_options(self) -> Mapping[str, tuple[Option, ...]]:
-        """`VETO` for the agent that may veto, so that the agent that opens a ballot cannot prevent a veto."""
+        """Return `VETO` for the veto agent, so that a ballot's choice of options cannot prevent a veto."""
         return {self.veto_agent_id: (VETO,)}
 
     def _vetoed(self, context: Mapping[str, object]) -> bool:
@@ -244,7 +243,7 @@ class VetoGovernance(GovernanceModel):
 
 @frozen
 class EmpiricalGovernance(GovernanceModel):
-    """The option with the most evidence: the greatest sum of the weights of its votes.
+    """Chooses the option with the most evidence: the greatest sum of the weights of its votes.
 
     `weights` has the form of `votes`: a list of the same length, or a mapping agent id -> weight, in which a missing
     agent has weight 0. Not given: every vote weighs 1. A weight is finite and not negative. Sums that differ by less
@@ -278,7 +277,7 @@ class QuorumOptions:
 
 @frozen
 class QuorumGovernance(GovernanceModel):
-    """The option with a majority of the votes, if enough of the electorate voted.
+    """Chooses the option with a majority of the votes, if enough of the electorate voted.
 
     At least `quorum` of the electorate must vote (above 0, at most 1), and the option needs more than `majority` of the
     votes cast (at least 0.5, below 1). Both are taken as the decimal that was written, so that 0.1 of 30 is 3.
@@ -304,7 +303,7 @@ class QuorumGovernance(GovernanceModel):
             )
 
     def to_options(self) -> dict[str, float]:
-        """The two shares."""
+        """Return `quorum` and `majority`."""
         return {"quorum": self.quorum, "majority": self.majority}
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:

@@ -44,10 +44,10 @@ def _check_count(limit: object, attribute: Attribute[Any], value: object) -> Non
 class Limit:
     """A rate (`per_second` or `per_minute`, with a `burst`), a budget (`total`, per `window_sec`), or both.
 
-    A rate allows at most `burst` at once, and at most `burst` + rate * time in any time. By default the burst is what
+    A rate allows at most `burst` at once, and at most `burst` + rate * time in any period. By default the burst is what
     the rate allows in its second or minute, at least 1. A `total` without a window is for the life of the process. A
     window begins with the first use after the last one ended, so a span across two windows can see twice the total.
-    Raises `PolicyOptionError` (ValueError) for values that make no sense.
+    Raises `PolicyOptionError` (ValueError) for invalid values.
     """
 
     per_second: float | None = field(default=None, validator=_check_positive)
@@ -68,7 +68,7 @@ class Limit:
             raise PolicyOptionError("Limit", "total", "is missing; give per_second, per_minute or total")
 
     def meters(self) -> list[_RateMeter | _BudgetMeter]:
-        """New meters that count by this limit."""
+        """Create the meters that enforce this limit."""
         meters: list[_RateMeter | _BudgetMeter] = []
         for rate, seconds, unit in ((self.per_second, 1, "second"), (self.per_minute, 60, "minute")):
             if rate is not None:
@@ -209,7 +209,7 @@ def _number(value: Plain) -> float:
 
 @frozen
 class Exceeded:
-    """The limit that refuses: its name, its owner, its text, and in how many seconds it allows one more."""
+    """An exceeded limit: its name, owner and description, and the seconds until it allows another use."""
 
     limit: str
     scope: str
@@ -243,7 +243,7 @@ class Limiter:
         return [(name, meter) for name in names for meter in self._meters.get(name, ())]
 
     def now(self) -> float:
-        """The time of its clock."""
+        """Return the current time of the limiter's clock."""
         now = self._clock()
         if not math.isfinite(now):
             raise ValueError(
@@ -255,7 +255,7 @@ class Limiter:
 def take(limiters: Iterable[Limiter], names: Sequence[str]) -> Exceeded | None:
     """Count one for each of `names` with all `limiters`. If one of them refuses, count nothing and return why.
 
-    When several refuse, the result is the one with the longest wait. Whatever a clock raises, nothing is counted.
+    When several refuse, the result is the one with the longest wait. If a clock raises, nothing is counted.
     """
     found = [(limiter, limiter.meters(names)) for limiter in limiters]
     with _lock:
@@ -271,7 +271,7 @@ def take(limiters: Iterable[Limiter], names: Sequence[str]) -> Exceeded | None:
 
 
 class _Reserved:
-    """What this process has taken from the shared record and not used yet; a `Meter`."""
+    """A `Meter` for the quota that this process has reserved and not used yet."""
 
     def __init__(self, limit: Limit) -> None:
         self.text = ", ".join(meter.text for meter in limit.meters())
@@ -319,7 +319,7 @@ class SharedLimiter(Limiter):
         return self._store.blocking
 
     def reserve(self, counts: Mapping[str, int]) -> None:
-        """Take from the record what `counts` of each limit need and this process does not have, as far as allowed."""
+        """Top up this process's reservations from the shared record to `counts`, as far as the limits allow."""
         with _lock:
             wanted = {
                 name: count - self._reserved[name].left

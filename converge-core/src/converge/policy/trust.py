@@ -71,9 +71,9 @@ class TrustOptions:
 
 
 class TrustModel:
-    """A trust between 0 and 1 for each agent; an unknown agent has `default_trust`. Thread-safe.
+    """A trust score between 0 and 1 for each agent; an unknown agent has `default_trust`. Thread-safe.
 
-    Outcomes change the trust by the rule in docs/trust.md and are forgotten by half in each `half_life_sec`; a
+    Outcomes change the trust by the rule in docs/trust.md and lose half their weight every `half_life_sec`; a
     correction by `update_trust` stays. With a `store`, everything is kept there under `name` (or "default"), one record
     per agent, and shared by all models with this name in any process; calls may then wait for the store. Without one,
     it is kept in this object.
@@ -116,9 +116,9 @@ class TrustModel:
         return self._scores.store if isinstance(self._scores, StoredScores) else None
 
     def bind(self, store: Store, name: str, *, like: TrustModel | None = None) -> None:
-        """Keep everything in `store` from now on. What this object knows is used for agents without a record there.
+        """Keep scores in `store` from now on. This object's scores apply to agents that have no record there.
 
-        With `like`, what that model was given is used instead. Binding again to the same store and name is not an
+        With `like`, that model's initial scores are used instead. Binding again to the same store and name is not an
         error. Raises `TrustError` when the scores are already kept in another store or under another name.
         """
         lifted = versioned(store)
@@ -163,7 +163,7 @@ class TrustModel:
         *,
         key: str | None = None,
     ) -> bool:
-        """Count one success or failure of `agent_id`; False when the outcome `key` has been counted before.
+        """Record a success or failure of `agent_id`. Return False if the outcome `key` was already counted.
 
         `at` is when it happened, in Unix seconds (default and maximum: now), so the order of the calls does not matter.
         `key` identifies the outcome, for example by task id and attempt. In a store it is counted exactly once by all

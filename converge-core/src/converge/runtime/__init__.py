@@ -1,1 +1,1 @@
-"""The execution loop of an agent, and the application that `converge run` starts from a config file."""
+"""The runtime: the loop that runs an agent and executes its decisions."""

@@ -1,7 +1,7 @@
 """Keeps a program without `if __name__ == "__main__":` from running itself again in its child processes.
 
-A child process that is to run a function of the program imports the program first. A program that starts itself on
-import would call its tools from there, in child processes of that one, and so on without end.
+A child process that runs a function of the program imports the program first. A program that starts itself on import
+would call its tools from there, in child processes of that one, and so on forever.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ __all__ = ["check_main_guard", "importing_program"]
 
 
 class _Import:
-    """What this process knows of its import of the program."""
+    """The state of this process's import of the program."""
 
     active = False
     was_refused = False
@@ -35,7 +35,7 @@ _import = _Import()
 def importing_program() -> Iterator[None]:
     """Import the program, or a module of it, in this block.
 
-    `MissingMainGuard` if it has tried to start agents or tools, whatever it did with the error that it got.
+    Raises `MissingMainGuard` if the import tried to start agents or tools, even if it caught the error.
     """
     _import.active, _import.was_refused = True, False
     before = {thread.ident for thread in threading.enumerate()}

@@ -15,11 +15,11 @@ __all__ = ["ProcessExecutor"]
 
 
 class ProcessExecutor(StandardExecutor):
-    """A `StandardExecutor` whose tools all run in processes, async ones too, whatever they say of their isolation.
+    """A `StandardExecutor` that runs all tools in processes, including async ones, regardless of `isolation`.
 
-    A tool that another process cannot import is not called: one that the registry has already is a
-    `ToolNotImportable` here, one that comes later has that as its outcome. So is a system without such processes
-    (they need Linux). The arguments are those of `StandardExecutor`, except `tool_isolation`.
+    Raises `ToolNotImportable` on systems other than Linux, or if another process could not import a registered tool.
+    For a tool registered later, that error is the outcome of the call. The arguments are those of `StandardExecutor`,
+    except `tool_isolation`.
     """
 
     converge_options: ClassVar[type] = ProcessExecutorOptions
@@ -32,7 +32,7 @@ class ProcessExecutor(StandardExecutor):
 def _check(registry: ToolRegistry | None) -> None:
     if not can_isolate():
         raise ToolNotImportable(
-            'the executor "process" runs tools in processes that can be killed, which takes Linux; '
+            'the executor "process" runs tools in processes that can be killed, which requires Linux; '
             'here, executor = "standard" runs plain ones in threads'
         )
     tools = [] if registry is None else [registry.get(name) for name in registry.list_names()]

@@ -97,7 +97,7 @@ def signal_group(group: int, number: signal.Signals) -> None:
 
 
 def end_orphans(workers: Container[int] = ()) -> None:
-    """Kill the children that are not `workers`, and those that become ours by that, until there are none."""
+    """Kill all children except `workers`, repeating for newly adopted ones until none is left."""
     deadline = time.monotonic() + _ORPHANS_TIMEOUT_SEC
     while time.monotonic() < deadline:
         orphans = [pid for pid in child_processes() if pid not in workers]

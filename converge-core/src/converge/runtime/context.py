@@ -1,4 +1,4 @@
-"""What an agent can reach while it runs."""
+"""The services available to a running agent."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ class AgentContext:
 
     Managers on a store that blocks must not be called from the event loop: an async `decide` awaits
     `context.run(manager.method, …)`; one that is `blocking = True` calls them directly. A manager that the runtime was
-    not given is None, and so are `metrics` and `store`, where an agent keeps what is to survive a restart (under keys
-    that end in its id).
+    not given is None, and so are `metrics` and `store`, where an agent keeps state that must survive a restart (under
+    keys that end in its id).
     """
 
     def __init__(
@@ -57,19 +57,18 @@ class AgentContext:
         self._call_again, self._wake = call_again, wake
 
     async def run(self, call: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        """What `call` returns, from the store thread."""
+        """Run `call` in the store thread and return its result."""
         return await self.node.run(call, *args, **kwargs)
 
     def call_again(self, after_sec: float) -> None:
-        """Have `decide` called in `after_sec` seconds, also if nothing is new then; the earliest of several counts.
+        """Schedule `decide` in `after_sec` seconds, even if nothing is new. The earliest of several requests wins.
 
-        For `decide` and the hooks: an agent that puts something off (until a budget allows it, until a service is
-        back) is woken by it.
+        Call it from `decide` or a hook to postpone work, for example until a budget allows it or a service is back.
         """
         self._call_again(after_sec)
 
     def wake(self) -> None:
-        """Have `decide` called now, also if nothing is new: for work in the background that is done.
+        """Schedule `decide` now, even if nothing is new, for example when background work has finished.
 
         May be called from any thread.
         """
@@ -81,13 +80,13 @@ class AgentContext:
         return [descriptor for descriptor in found if descriptor.id != self.network.transport.agent_id]
 
     async def discover(self, query: DiscoveryQuery) -> list[AgentDescriptor]:
-        """The agents that fit `query` now, in every process that shares the store."""
+        """The agents that match `query` now, in every process that shares the store."""
         return await self.run(self.network.discover, query)
 
     async def wait_for_tasks(self, task_ids: Iterable[str]) -> list[Task]:
-        """The tasks, once every one of them has ended; unknown ids are left out.
+        """Wait until all the tasks have ended, and return them. Unknown ids are left out.
 
-        Costs one look at the open tasks for each change, and no timer. Raises `RuntimeError` without a task manager.
+        Checks the open tasks on each change, without polling. Raises `RuntimeError` without a task manager.
         """
         tasks = self.tasks
         if tasks is None:

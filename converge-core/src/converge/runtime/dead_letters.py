@@ -31,7 +31,7 @@ _log = logging.getLogger(__name__)
 
 
 class DeadLetter(NamedTuple):
-    """A message that failed again and again, its last `error`, and when it was set aside (`since`, Unix seconds)."""
+    """A message that failed repeatedly, its last `error`, and when it was set aside (`since`, Unix seconds)."""
 
     message: Message
     error: str
@@ -51,9 +51,9 @@ class DeadLetterQueue:
     """The dead letters of the agent `agent_id`; beyond `max_messages` the oldest are dropped and counted in `dropped`.
 
     With `store` each is a record `dead-letter:<agent id>:<digest>`, payload and signature included, and survives a
-    restart. Store calls go through the `on_store` argument of each method, which may make them in another thread; what
-    the store raises passes through, and nothing has changed then. A message that cannot be encoded is kept in memory
-    only. For the coroutines of one event loop, except `stored`. `now` returns Unix seconds.
+    restart. Store calls go through the `on_store` argument of each method, which may make them in another thread; store
+    errors propagate and leave the queue unchanged. A message that cannot be encoded is kept in memory only. For the
+    coroutines of one event loop, except `stored`. `now` returns Unix seconds.
     """
 
     def __init__(
@@ -85,14 +85,14 @@ class DeadLetterQueue:
         return tuple(self._letters.values())
 
     def has(self, message: Message) -> bool:
-        """Whether this very message is a dead letter: it was delivered again because its acknowledgement was lost."""
+        """Return whether this exact message is a dead letter, redelivered because its acknowledgement was lost."""
         letter = self._letters.get(self._key(message)) if self._letters else None
         return letter is not None and letter.message == message
 
     def stored(self) -> dict[str, DeadLetter]:
-        """What earlier processes left in the store, for `adopt`; also what was requeued there and not handled.
+        """Read the stored letters for `adopt`, including those that were requeued but never handled.
 
-        Only reads the store; from any thread. A record that cannot be read is left alone and logged.
+        Only reads the store, and is thread-safe. A record that cannot be read is left alone and logged.
         """
         if self._store is None:
             return {}
@@ -100,7 +100,7 @@ class DeadLetterQueue:
         return {key: letter for key, letter in found.items() if letter is not None}
 
     def adopt(self, stored: Mapping[str, DeadLetter]) -> None:
-        """Add what `stored` has found."""
+        """Add the letters returned by `stored`."""
         new = {key: letter for key, letter in stored.items() if key not in self._requeued}
         self.in_use = self.in_use or bool(new)
         self._letters = dict(sorted({**self._letters, **new}.items(), key=lambda item: item[1].since))
@@ -120,7 +120,7 @@ class DeadLetterQueue:
         return len(over)
 
     def requeue(self, message_id: str) -> list[Message]:
-        """Take out the messages with this id, to be shown again; several senders may have used it.
+        """Remove and return the messages with this id, for redelivery. Several senders may have used the same id.
 
         Their records stay in the store until `handled`, so that a crash in between loses none.
         """
@@ -130,7 +130,7 @@ class DeadLetterQueue:
         return [self._requeued[key].message for key in keys]
 
     def restore(self) -> None:
-        """Put back what was requeued and not handled, because the runtime stops."""
+        """Put requeued, unhandled messages back. Called when the runtime stops."""
         self._letters, self._requeued = {**self._requeued, **self._letters}, {}
 
     async def handled(self, message: Message, on_store: OnStore) -> None:
@@ -143,7 +143,7 @@ class DeadLetterQueue:
             self._requeued.pop(key, None)
 
     async def drop(self, message_id: str, on_store: OnStore) -> int:
-        """Forget the messages with this id for good. Returns how many there were."""
+        """Delete the messages with this id. Returns how many there were."""
         keys = self._keys(message_id)
         await self._forget(keys, on_store)
         return len(keys)

@@ -8,7 +8,7 @@ __all__ = ["AgentFailed", "AlreadyRunning", "ConfigError", "MissingMainGuard", "
 
 
 class ConfigError(ConvergeError, ValueError):
-    """The configuration cannot be used. The text begins with the file and the place in it, and says what to write."""
+    """The configuration is invalid. The message gives the file, the location in it, and how to fix it."""
 
     def __init__(self, place: str, problem: str) -> None:
         super().__init__(f"{place}: {problem}")
@@ -23,7 +23,7 @@ class AlreadyRunning(ConvergeError, RuntimeError):
 
 
 class AgentFailed(ConvergeError, RuntimeError):
-    """The runtime of an agent ended with an error; the cause has it."""
+    """The runtime of an agent ended with an error. See `__cause__`."""
 
 
 class MissingMainGuard(ConvergeError, RuntimeError):
@@ -37,8 +37,8 @@ class MissingMainGuard(ConvergeError, RuntimeError):
 
 
 class ProcessFailed(ConvergeError, RuntimeError):
-    """A process of the run ended again and again, and is not started any more."""
+    """A process of the run crashed repeatedly and will not be restarted."""
 
 
 class Refused(ConvergeError, PermissionError):
-    """A decision is not carried out because a policy, a limit or a rule says no. A handler may raise it too."""
+    """A policy, a limit or a rule rejected a decision. A handler may raise it too."""

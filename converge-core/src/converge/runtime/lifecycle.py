@@ -1,4 +1,4 @@
-"""What happens in a runtime, for those who want to know: ordered listeners, each behind a guard.
+"""Runtime events and their listeners, which are called in order and isolated from each other.
 
 This module needs pluggy; import it lazily.
 """
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 __all__ = ["EVENTS", "LISTENER_TIMEOUT_SEC", "Lifecycle", "LifecycleSpecs"]
 
 LISTENER_TIMEOUT_SEC = 5.0
-"""An async listener that takes longer is cancelled; the agent waits for it that long at most."""
+"""Seconds after which an async listener is cancelled, so that it cannot stall the agent."""
 
 _PREFIX = "converge_"
 _log = logging.getLogger(__name__)
@@ -40,12 +40,12 @@ class LifecycleSpecs:
 
     It may be `async`. It is called in the event loop of the agents, and the agent waits for it: be quick. One that
     raises, or is cancelled after 5 s, is logged and counted, and changes nothing for the agent or the other listeners.
-    What it is given is the agent's own: look, do not touch.
+    The arguments belong to the agent: do not modify them.
     """
 
     @hookspec
     def converge_runtime_starting(self, agent: Agent) -> None:
-        """The runtime of `agent` begins to start: nothing is open yet."""
+        """The runtime of `agent` is starting. Nothing is open yet."""
 
     @hookspec
     def converge_agent_started(self, agent: Agent) -> None:
@@ -53,19 +53,19 @@ class LifecycleSpecs:
 
     @hookspec
     def converge_message_received(self, agent: Agent, message: Message) -> None:
-        """A message was taken: it has passed all checks and waits in the inbox."""
+        """A message has passed all checks and is queued in the inbox."""
 
     @hookspec
     def converge_decide_starting(self, agent: Agent, messages: Sequence[Message], tasks: Sequence[Task]) -> None:
-        """`decide` is about to be called with these."""
+        """`decide` is about to be called with these arguments."""
 
     @hookspec
     def converge_decide_finished(self, agent: Agent, decisions: Sequence[Decision], error: Exception | None) -> None:
-        """`decide` has returned `decisions`, or raised `error` (there are none then). Nothing is carried out yet."""
+        """`decide` returned `decisions`, or raised `error` (`decisions` is then empty). Nothing is executed yet."""
 
     @hookspec
     def converge_decision_executed(self, agent: Agent, outcome: Outcome) -> None:
-        """A decision was carried out; `outcome.value` is what came of it."""
+        """A decision was executed; `outcome.value` is its result."""
 
     @hookspec
     def converge_decision_failed(self, agent: Agent, outcome: Outcome) -> None:
@@ -73,11 +73,11 @@ class LifecycleSpecs:
 
     @hookspec
     def converge_decision_waiting(self, agent: Agent, outcome: Outcome) -> None:
-        """A person has to allow a decision; `outcome.value` is the id of the approval. What comes of it follows."""
+        """A decision needs approval; `outcome.value` is the approval's id. A later event reports the result."""
 
     @hookspec
     def converge_message_sent(self, agent: Agent, message: Message) -> None:
-        """The transport has taken `message`, signed, to its receivers."""
+        """The transport has accepted the signed `message` for delivery."""
 
     @hookspec
     def converge_task_claimed(self, agent: Agent, claim: Claim) -> None:
@@ -89,23 +89,23 @@ class LifecycleSpecs:
 
     @hookspec
     def converge_tool_called(self, agent: Agent, outcome: Outcome) -> None:
-        """An InvokeTool is over, whatever came of it; `outcome.decision` has the tool's name and parameters."""
+        """An InvokeTool has finished, successfully or not; `outcome.decision` has the tool's name and parameters."""
 
     @hookspec
     def converge_agent_failed(self, agent: Agent, error: Exception) -> None:
-        """`decide` or `on_tick` has raised, or `decide` returned no list."""
+        """`decide` or `on_tick` has raised, or `decide` did not return a list."""
 
     @hookspec
     def converge_message_dead_lettered(self, agent: Agent, message: Message, error: str, failures: int) -> None:
-        """A message has failed that often and is set aside; `error` is the last failure, and may quote the payload."""
+        """A message was set aside after `failures` failures. `error` is the last one, and may quote the payload."""
 
     @hookspec
     def converge_agent_stopped(self, agent: Agent) -> None:
-        """`on_stop` is over: the agent takes no more work."""
+        """`on_stop` has finished: the agent takes no more work."""
 
     @hookspec
     def converge_runtime_stopped(self, agent: Agent) -> None:
-        """Everything is closed: claims are given back, the transport is stopped."""
+        """Everything is closed: claims are released, the transport is stopped."""
 
 
 class _Listener(NamedTuple):
@@ -115,15 +115,15 @@ class _Listener(NamedTuple):
 
 
 EVENTS = tuple(name.removeprefix(_PREFIX) for name in vars(LifecycleSpecs) if name.startswith(_PREFIX))
-"""The events, by the names of their hooks without `converge_`, in the order in which a life has them."""
+"""The events, by the names of their hooks without `converge_`, in lifecycle order."""
 
 
 class Lifecycle:
-    """The listeners of a process, each a plugin object with methods marked `hookimpl`, and what they are told.
+    """Dispatches events to a process's listeners: plugin objects with methods marked `hookimpl`.
 
-    They are called in the order in which they were added (`tryfirst` and `trylast` of pluggy go before that). What is
-    added is compiled to plain calls, so that an event that nobody listens to costs a look-up. `failures` counts, by
-    plugin, the calls that raised or took too long. For the coroutines of one event loop.
+    They are called in the order in which they were added (`tryfirst` and `trylast` of pluggy take precedence).
+    Listeners are compiled to plain calls, so that an event that nobody listens to costs one lookup. `failures` counts,
+    by plugin, the calls that raised or took too long. For the coroutines of one event loop.
     """
 
     def __init__(self, timeout: float = LISTENER_TIMEOUT_SEC) -> None:
@@ -133,7 +133,7 @@ class Lifecycle:
         self._listeners: dict[str, tuple[_Listener, ...]] = {}
 
     def add(self, plugin: object, name: str | None = None) -> None:
-        """Let `plugin` be told from now on, after those that are there already.
+        """Add `plugin` as a listener, after the existing ones.
 
         Raises `TypeError` when it implements no hook, one that does not exist, or arguments that the hook does not
         have, and `ValueError` when there is a plugin of this name.
@@ -146,11 +146,11 @@ class Lifecycle:
         self._plugins = added
 
     def listens(self, event: str) -> bool:
-        """Whether anybody wants to know of `event`."""
+        """Return whether `event` has any listeners."""
         return event in self._listeners
 
     async def notify(self, event: str, **what: Any) -> None:  # the arguments of the event's hook
-        """Tell the listeners of `event`, one after the other. Raises only when it is cancelled."""
+        """Call the listeners of `event` in order. Raises only when it is cancelled."""
         for listener in self._listeners.get(event, ()):
             try:
                 answer = listener.call(*[what[name] for name in listener.wanted])
@@ -163,11 +163,11 @@ class Lifecycle:
                 self._failed(listener, event, error)
             except KeyboardInterrupt:
                 raise
-            except BaseException as error:  # noqa: BLE001  # a listener must not change what it listens to
+            except BaseException as error:  # noqa: BLE001  # a listener must not affect the agent
                 self._failed(listener, event, error)
 
     async def notify_outcomes(self, agent: Agent, outcomes: Iterable[Outcome]) -> None:
-        """Tell the listeners what came of the decisions of one call of `decide`."""
+        """Notify the listeners of the outcomes of one call of `decide`."""
         for outcome in outcomes:
             decision, done = outcome.decision, outcome.status == "done"
             if outcome.status == "waiting":
@@ -187,13 +187,13 @@ class Lifecycle:
 
     def _failed(self, listener: _Listener, event: str, error: BaseException) -> None:
         self.failures[listener.plugin] += 1
-        _log.warning("the lifecycle plugin %r failed at %s and is passed over", listener.plugin, event, exc_info=error)
+        _log.warning("the lifecycle plugin %r failed at %s and is skipped", listener.plugin, event, exc_info=error)
 
 
 def _compiled(plugins: Sequence[tuple[str, object]]) -> dict[str, tuple[_Listener, ...]]:
     manager = pluggy.PluginManager(PROJECT)
     manager.add_hookspecs(LifecycleSpecs)
-    for label, plugin in reversed(plugins):  # pluggy calls who came last first
+    for label, plugin in reversed(plugins):  # pluggy calls the last registered plugin first
         _check(manager, plugin)
         try:
             manager.register(plugin, label)
@@ -216,8 +216,8 @@ def _check(manager: pluggy.PluginManager, plugin: object) -> None:
         found = True
         hook = options.get("specname") or attribute
         if hook not in known:
-            raise TypeError(f"{plugin!r}: {hook!r} is no lifecycle hook.{did_you_mean(hook, known)}")
+            raise TypeError(f"{plugin!r}: {hook!r} is not a lifecycle hook.{did_you_mean(hook, known)}")
         if options.get("wrapper") or options.get("hookwrapper"):
-            raise TypeError(f"{plugin!r}: {hook!r} is a wrapper; a lifecycle hook has no answer to wrap")
+            raise TypeError(f"{plugin!r}: {hook!r} is a wrapper; a lifecycle hook has no result to wrap")
     if not found:
         raise TypeError(f"{plugin!r} implements no lifecycle hook; mark methods like {known[1]} with hookimpl")

@@ -1,4 +1,4 @@
-"""Asking the limits of an agent and its pools before each of its decisions."""
+"""Checking the limits of an agent and its pools before each of its decisions."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 __all__ = ["LIMITED", "DecisionLimits"]
 
 LIMITED = "converge_limited_total"
-"""The counter of what a limit refused, with the labels `limit` and `scope`."""
+"""The counter of decisions refused by a limit, with the labels `limit` and `scope`."""
 
 _NAMES = ((SendMessage, "messages"), (InvokeTool, "tool_calls"), (SubmitTask, "tasks"), (ClaimTask, "claims"))
 _log = logging.getLogger(__name__)
@@ -27,7 +27,7 @@ _log = logging.getLogger(__name__)
 class DecisionLimits:
     """The limits on the decisions of one agent: its own and those of its pools. For one executor; thread-safe.
 
-    A pool's `Limiter` is given to each of its members, who share it. A limit that raises refuses.
+    A pool's `Limiter` is given to each of its members, who share it. If a limit raises, the decision is refused.
     """
 
     def __init__(self, limiters: Iterable[Limiter]) -> None:
@@ -51,22 +51,22 @@ class DecisionLimits:
         return any(each.blocking for each in self._shared)
 
     def begin_turn(self) -> None:
-        """What comes now is of another call of `decide`."""
+        """Reset the per-turn count for a new call of `decide`."""
         self._in_turn = 0
 
     def reserve(self, decisions: Iterable[object]) -> None:
-        """Take what `decisions` need from limits that several processes share; when that fails, all are refused."""
+        """Reserve quota for `decisions` from the shared limits. If that fails, all of them are refused."""
         counts = Counter(name for one in decisions if isinstance(one, Decision) for name in _names(one))
         self._failed = None
         try:
             for limiter in self._shared:
                 limiter.reserve(counts)
-        except Exception as error:  # noqa: BLE001  # a store that is away; it denies
-            _log.warning("the limits that processes share cannot be asked: %s", describe(error))
+        except Exception as error:  # noqa: BLE001  # deny while the store is unavailable
+            _log.warning("cannot check the shared limits: %s", describe(error))
             self._failed = error
 
     def refusal(self, decision: Decision, metrics: MetricsCollector | None = None) -> str | None:
-        """Count `decision`; why it is refused, if it is, and then it is counted in `metrics` only."""
+        """Count `decision` and return None, or return why it is refused. A refusal counts only in `metrics`."""
         try:
             exceeded = self._take(decision)
         except BaseException as error:  # noqa: BLE001  # whatever a limit raises, it denies; nothing awaits here

@@ -10,7 +10,7 @@ __all__ = ["Scheduler"]
 
 
 class Scheduler:
-    """A flag that `notify` raises and `wait_for_work` clears.
+    """A flag that `notify` sets and `wait_for_work` clears.
 
     `notify` may be called from any thread. A notice given while nobody waits is kept for the next wait. One coroutine
     waits at a time.
@@ -24,8 +24,8 @@ class Scheduler:
         self._lock = threading.Lock()
 
     def notify(self) -> None:
-        """Let the present or next `wait_for_work` return True at once."""
-        if self._noticed:  # not cleared yet, so what this is about will be seen
+        """Make the current or next `wait_for_work` return True at once."""
+        if self._noticed:  # not cleared yet, so the new work will be seen too
             return
         with self._lock:  # the first wait must not begin between the test and the setting
             if self._loop is None or self._thread == threading.get_ident():
@@ -39,9 +39,9 @@ class Scheduler:
         _resolve(self._waiter, found=True)
 
     async def wait_for_work(self, timeout: float | None) -> bool:  # the contract's signature
-        """True as soon as there is work; False after `timeout` seconds without any (None: no limit)."""
+        """Wait for work and return True, or return False after `timeout` seconds (None: no limit)."""
         if self._waiter is not None:
-            raise RuntimeError("somebody waits for work already, and a notice is for one")
+            raise RuntimeError("another coroutine is already waiting for work")
         if self._loop is None:
             with self._lock:
                 self._loop, self._thread = asyncio.get_running_loop(), threading.get_ident()

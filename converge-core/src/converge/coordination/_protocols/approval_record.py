@@ -54,7 +54,7 @@ class ApprovalRecord:
     """One decision of one agent. Times are Unix seconds; from `deadline` on, it cannot be approved.
 
     `about` describes it in a line, which says so when it is cut; `readable` and `text` have all of it. It belongs to
-    attempt `attempt` of the task `task_id`, if these are set. It `needs` the approval of so many people, and
+    attempt `attempt` of the task `task_id`, if these are set. `needs` is the number of people who must approve, and
     `approved_by` has their names so far. `decided_by` and `reason` come from the answer that settled it. `outcome` and
     `error` are those of its execution when it is DONE; when it has EXPIRED, `error` says why.
     """
@@ -131,7 +131,7 @@ class ApprovalRecord:
         return not self.told and (self.standing is not ApprovalState.WAITING or self.is_overdue(now))
 
     def is_overdue(self, now: float) -> bool:
-        """Whether it is open and its time is over."""
+        """Whether it is open and has timed out."""
         return self.is_open and now >= self.expires_at
 
     def answered(self, *, approve: bool, by: str, reason: str | None, now: float) -> ApprovalRecord:
@@ -161,7 +161,7 @@ class ApprovalRecord:
         return evolve(self if len(names) < self.needs else settled, approved_by=names)
 
     def expired(self, now: float) -> ApprovalRecord:
-        """EXPIRED when it is overdue; otherwise itself."""
+        """Return the record as EXPIRED if it is overdue, or else unchanged."""
         if not self.is_overdue(now):
             return self
         if self.standing is ApprovalState.APPROVED:
@@ -173,18 +173,18 @@ class ApprovalRecord:
         return self.withdrawn(f"{what} within {self.deadline - self.asked_at:.0f} s", now)
 
     def withdrawn(self, why: str, now: float) -> ApprovalRecord:
-        """EXPIRED when it is open; otherwise itself."""
+        """Return the record as EXPIRED if it is open, or else unchanged."""
         return evolve(self, state=ApprovalState.EXPIRED.value, error=why, ended_at=now) if self.is_open else self
 
     def started(self, agent_id: str, now: float) -> ApprovalRecord:
-        """STARTED: the agent is about to execute the decision."""
+        """Return the record as STARTED: the agent is about to execute the decision."""
         self._check_owner(agent_id)
         if (state := self.expired(now).standing) is not ApprovalState.APPROVED:
             raise self._refused(f"it is {state.value}, so it cannot be started")
         return evolve(self, state=ApprovalState.STARTED.value)
 
     def done(self, agent_id: str, outcome: str, error: str | None, now: float) -> ApprovalRecord:
-        """DONE, with the outcome of the decision."""
+        """Return the record as DONE, with the outcome of the decision."""
         self._check_owner(agent_id)
         if self.standing is not ApprovalState.STARTED:
             raise self._refused(f"it is {self.state}, so it cannot be finished")
@@ -245,7 +245,7 @@ def decision_to_plain(decision: Decision) -> dict[str, Plain]:
 
 
 def decision_from_plain(data: object, kinds: Mapping[str, type[Decision]] = DECISIONS) -> Decision:
-    """The decision that `decision_to_plain` turned into `data`; `kinds` are the classes that it may have, by name.
+    """Restore a decision from the output of `decision_to_plain`. `kinds` maps names to the allowed classes.
 
     `ValueError` for anything else. A class that is not in `kinds` is never looked up or imported.
     """

@@ -23,13 +23,13 @@ from converge.core.plain import MAX_INT, Plain, same
 __all__ = ["MAX_BIDDERS", "MAX_CONTENT_BYTES", "MAX_HISTORY", "AuctionRecord", "AuctionResult", "AuctionType", "Bid"]
 
 MAX_BIDDERS = 1_000
-"""The most bids of a sealed auction: its record holds all of them."""
+"""The maximum number of bids in a sealed auction, whose record holds all of them."""
 
 MAX_HISTORY = 100
-"""The latest bids that the record of an English auction keeps."""
+"""The number of recent bids that the record of an English auction keeps."""
 
 MAX_CONTENT_BYTES = 16 * 1024
-"""The largest content of a bid, encoded."""
+"""The maximum encoded size of a bid's content."""
 
 _OPEN, _SOLD, _UNSOLD = "open", "sold", "unsold"
 
@@ -66,7 +66,7 @@ _AMOUNTS = ("reserve_price", "start_price", "min_increment", "decrement", "inter
 
 @frozen(kw_only=True)
 class AuctionRules:
-    """What does not change about an auction; see `BiddingProtocol`. `ValueError` for rules that are not valid."""
+    """The fixed rules of an auction; see `BiddingProtocol`. Raises `ValueError` for invalid rules."""
 
     type: AuctionType
     seller: str | None = None
@@ -103,7 +103,7 @@ class AuctionRules:
 
     @classmethod
     def of(cls, **rules: Any) -> AuctionRules:
-        """The rules as a caller gives them: `bidders` is any iterable, in any order."""
+        """Create rules from a caller's arguments. `bidders` may be any iterable, in any order."""
         amounts = {name: amount_of(rules[name], name) for name in _AMOUNTS if rules[name] is not None}
         bidders = None if rules["bidders"] is None else sorted(agent_ids(rules["bidders"], "bidders"))
         return cls(**{**rules, **amounts, "bidders": bidders})
@@ -227,7 +227,7 @@ class AuctionRecord:
 
     @property
     def result(self) -> AuctionResult | None:
-        """How it ended; None while it is open."""
+        """The result, or None while the auction is open."""
         return None if self.ended_at is None else AuctionResult(self.winner, self.price, self.ended_at)
 
     def is_over(self, now: float) -> bool:
@@ -249,7 +249,7 @@ class AuctionRecord:
         return self._last.amount - step if self.rules.reverse else self._last.amount + step
 
     def accept(self, agent_id: str, amount: object, content: Plain, now: float) -> AuctionRecord:
-        """The auction after a bid; itself when the agent has already made this bid.
+        """The auction after a bid, unchanged if the agent has already made this bid.
 
         `AuctionRefused` when the rules do not allow it, `TypeError` for an agent id or a content of a wrong type.
         """
@@ -267,7 +267,7 @@ class AuctionRecord:
         return _ACCEPT[self.rules.type](self, bid, now)
 
     def resolved(self, now: float, agent_id: str | None = None) -> AuctionRecord:
-        """The auction with its result; itself when it has one.
+        """The auction with its result, unchanged if it already has one.
 
         `AuctionRefused` before its closing time, and when `agent_id` may not end it.
         """

@@ -42,7 +42,7 @@ _TYPES: dict[str, type | tuple[type, ...]] = {
 
 @frozen
 class BallotResult:
-    """What a ballot decided: an option, or None for no decision; `failure` says why the governance model failed."""
+    """A ballot's result: an option, or None for no decision; `failure` says why the governance model failed."""
 
     option: Plain = None
     failure: str | None = None
@@ -90,7 +90,7 @@ class Ballot:
         return asdict(self, recurse=False)
 
     def check(self) -> None:
-        """`ValueError` when a field has a value that makes no sense."""
+        """Raise `ValueError` if a field is invalid."""
         for name, types in _TYPES.items():
             if not isinstance(value := getattr(self, name), types):
                 raise ValueError(f"{name} is {type(value).__name__}")
@@ -135,7 +135,7 @@ class Ballot:
         return place < len(self.electorate) and self.electorate[place] == agent_id
 
     def with_vote(self, agent_id: str, option: Plain, now: float) -> Ballot:
-        """The ballot with this vote; the same object when the vote was counted before. `VoteRefused` says why not."""
+        """Return the ballot with this vote, unchanged if it was already counted. Raises `VoteRefused`."""
         try:
             offered = self._offered(agent_id, option)
         except ValueError as error:
@@ -149,7 +149,7 @@ class Ballot:
         return evolve(self, votes={**self.votes, agent_id: deepcopy(offered)})
 
     def with_result(self, result: BallotResult, now: float) -> Ballot:
-        """CLOSED with this result."""
+        """Return the ballot closed with this result."""
         return evolve(self, winner=result.option, failure=result.failure, closed_at=now)
 
     def differing_settings(self, other: Ballot) -> list[str]:
@@ -157,7 +157,7 @@ class Ballot:
         return [name for name in _SETTINGS if not same(getattr(self, name), getattr(other, name))]
 
     def context(self) -> dict[str, object]:
-        """What the governance model gets. Votes are sorted by agent id, so that a recount gives the same result."""
+        """Return the context for the governance model. Votes are sorted by agent id, to make recounts repeatable."""
         votes = {agent_id: self.votes[agent_id] for agent_id in sorted(self.votes)}
         chambers = {
             f"chamber_{name}_votes": {agent: votes[agent] for agent in agents if agent in votes}

@@ -1,4 +1,4 @@
-"""Checks of what callers and stored records give, shared by the protocols."""
+"""Validation of arguments and stored records, shared by the protocols."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A delegation as a store holds it, and when a chain of them is active; pure.
+"""Stored delegations, and the pure rules for when a chain of them is active.
 
 ACTIVE --revoke by its delegator--> REVOKED, which is final
 ACTIVE --expires_at--> EXPIRED
@@ -32,10 +32,10 @@ if TYPE_CHECKING:
 __all__ = ["MAX_ACTIONS", "MAX_DEPTH", "DelegationRecord", "Scope", "inactive_reason", "permits", "read_scope"]
 
 MAX_DEPTH = 8
-"""The most links of a chain, including the first delegation."""
+"""The maximum number of links in a chain, including the first delegation."""
 
 MAX_ACTIONS = 1_000
-"""The most actions of one scope."""
+"""The maximum number of actions in one scope."""
 
 Scope: TypeAlias = "list[str] | dict[str, Amount | None]"
 
@@ -125,7 +125,7 @@ class DelegationRecord:
         return all(same(getattr(self, name), getattr(other, name)) for name in fields)
 
     def revoked(self, agent_id: str | None, now: float) -> DelegationRecord:
-        """The record after its revocation; itself when it was revoked before. None is an administrator."""
+        """Return the revoked record, unchanged if already revoked. An `agent_id` of None is an administrator."""
         if agent_id is not None and agent_id != self.delegator_id:
             raise DelegationRefused(f"only its delegator can revoke delegation {self.id!r}, not {agent_id!r}", self.id)
         return self if self.revoked_at is not None else evolve(self, revoked_at=now, revoked_by=agent_id)

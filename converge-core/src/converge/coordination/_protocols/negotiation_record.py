@@ -30,13 +30,13 @@ __all__ = [
 ]
 
 MAX_HISTORY = 20
-"""Proposals that a session keeps: the first, and the latest ones."""
+"""The number of proposals that a session keeps: the first, and the latest ones."""
 
 MAX_CONTENT_BYTES = 64 * 1024
-"""The largest proposal, encoded."""
+"""The maximum encoded size of a proposal."""
 
 MAX_PARTICIPANTS = 100
-"""The most participants of a session."""
+"""The maximum number of participants in a session."""
 
 
 class NegotiationState(Enum):
@@ -132,7 +132,7 @@ class NegotiationSession:
 
     @property
     def proposal(self) -> Proposal:
-        """The present proposal, which is to be accepted or rejected, or was."""
+        """The latest proposal."""
         return self.proposals[-1]
 
     @property
@@ -152,13 +152,13 @@ class NegotiationSession:
         )
 
     def expired(self, now: float) -> NegotiationSession:
-        """EXPIRED when the deadline has passed; otherwise itself."""
+        """Return the session as EXPIRED if the deadline has passed, or else unchanged."""
         if self.state is not NegotiationState.PROPOSED or self.deadline is None or now < self.deadline:
             return self
         return evolve(self, state=NegotiationState.EXPIRED, ended_at=now)
 
     def proposed(self, agent_id: str, content: Plain, now: float) -> NegotiationSession:
-        """The session with another proposal; itself when the agent repeats the present one."""
+        """The session with another proposal, unchanged if the agent repeats the present one."""
         self._check_move(agent_id, "proposal")
         try:
             copy = bounded(content, MAX_CONTENT_BYTES, "the content")
@@ -176,7 +176,7 @@ class NegotiationSession:
         return evolve(self, proposals=(*kept, Proposal(number, agent_id, copy, now)), accepted_by=())
 
     def accepted(self, agent_id: str, number: int | None, now: float) -> NegotiationSession:
-        """The session with an acceptance of proposal `number`; itself when the agent has already accepted it.
+        """Return the session with proposal `number` accepted, unchanged if the agent has already accepted it.
 
         None means the only proposal since the agent's own last one.
         """
@@ -222,7 +222,7 @@ class NegotiationSession:
             raise self._refused(agent_id, move, "it has accepted the present proposal and is bound to it")
 
     def _is_only_one_for(self, agent_id: str) -> bool:
-        """Whether the agent can have seen no other proposal than the present one when it decided to accept."""
+        """Return whether the current proposal is the only one that the agent can have meant to accept."""
         own = [proposal.number for proposal in self.proposals if proposal.agent_id == agent_id]
         return self.proposal.number == max(own, default=0) + 1
 

@@ -1,1 +1,1 @@
-"""What managers share that keep their state in a store: change notices, typed records, and the store in memory."""
+"""Shared parts of the store-backed managers: change notices, typed records and the in-memory store."""

@@ -20,10 +20,10 @@ __all__ = ["MemoryStore"]
 
 
 class MemoryStore(VersionedStore):
-    """A versioned store in the memory of this process, safe between threads.
+    """A thread-safe, versioned store in the memory of this process.
 
     It keeps values encoded, so callers never share an object with it, and it takes the same values as the stores on
-    disk. Every write is atomic, those of many keys too. A `changes` cursor expires after `remembered_deletions`
+    disk. Every write is atomic, including multi-key writes. A `changes` cursor expires after `remembered_deletions`
     further deletions.
     """
 

@@ -33,7 +33,7 @@ __all__ = [
 ]
 
 POLL_INTERVAL_SEC = 0.005
-"""How often a busy store is polled. Waking the process costs more than the question."""
+"""How often a busy store is polled. Waking the process costs more than the query."""
 
 QUIET_SEC = 1.0
 """After this time without a change, a store that sends no notices is polled less often."""
@@ -42,8 +42,8 @@ QUIET_INTERVAL_SEC = 0.01
 """How often it is polled then: a change is still seen well within 20 ms."""
 
 NOTIFIED_INTERVAL_SEC = 0.5
-"""How often a store that sends notices is polled all the same: a notice may come long before the write can be read,
-and some file systems send none."""
+"""How often a store that sends notices is polled anyway: a notice may come long before the write can be read, and some
+file systems send none."""
 
 _SOON_SEC = 0.0005  # after a notice, the write can be read once it is on the disk
 _LONGER = 1.25  # factor between polls that found nothing: a late write is then seen late by a third of that time
@@ -232,7 +232,7 @@ class Pace:
         self._lock = threading.Lock()
 
     def watch(self, open_notices: Callable[[], Notices | None]) -> None:
-        """Open notices, and use them from now on. For the thread that may wait for the store."""
+        """Open notices, and use them from now on. Call it in a thread that may block on the store."""
         notices = open_notices()
         with self._lock:
             if not self._is_closed and self._notices is None:
@@ -288,9 +288,9 @@ class Pace:
 
 
 def as_of_now(call: Callable[_P, _T]) -> Callable[_P, _T]:
-    """`call`, to be made later in the store thread, where any read of the change feed after this moment will do.
+    """Wrap `call` to run later in the store thread, reusing any read of the change feed made after this moment.
 
-    It still sees all that was written before it was asked for. But it reads tasks and pools once however often it lists
+    It still sees everything written before it was requested. But it reads tasks and pools once however often it lists
     them, and a hundred agents that are woken together share that round trip.
     """
     asked_at = time.perf_counter()
@@ -312,5 +312,5 @@ class LastRead:
 
     @property
     def is_recent(self) -> bool:
-        """Whether that read will do for the present call; never outside of `as_of_now`."""
+        """Whether the current call can reuse that read. Always False outside `as_of_now`."""
         return self.began_at > _asked_at.get() and self.began_at > self.written_at

@@ -19,12 +19,12 @@ __all__ = ["Follower", "Record", "Records", "decoded", "resolve", "update"]
 
 
 def update(store: VersionedStore, key: str, change: Callable[[Plain], Plain], *, is_counter: bool = False) -> Plain:
-    """Store what `change` returns for the value of `key`, None when the key is absent; the stored value.
+    """Store and return `change(value)` for the value of `key`, which is None if the key is absent.
 
     This is the one compare-and-set loop: when another write came first, `change` is called again with the newer value.
-    When it returns the value it got, nothing is written; what it raises leaves the store unchanged. A stored None is a
-    `ForeignRecord`. The change is never made twice: `OutcomeUnknown` is raised when `resolve` cannot confirm it,
-    as for a value that `is_counter`, which two writers would change in the same way.
+    When it returns the value it got, nothing is written; when it raises, the store is unchanged. A stored None is a
+    `ForeignRecord`. The change is never made twice: `OutcomeUnknown` is raised when `resolve` cannot confirm it, as for
+    a value that `is_counter`, which two writers would change in the same way.
     """
     while True:
         value, version = store.get_versioned(key) or (None, 0)
@@ -111,7 +111,7 @@ class Records(Generic[_R]):
         return found
 
     def create(self, record: _R) -> _R | None:
-        """Store a new record; None when it was stored, else the existing record of this id."""
+        """Store a new record. Return None if it was stored, or the existing record with this id."""
         existing: _R | None = None
         plain = record.to_plain()
 
@@ -125,7 +125,7 @@ class Records(Generic[_R]):
         return existing
 
     def change(self, record_id: str, move: Callable[[_R], _R]) -> _R:
-        """Store what `move` returns for the record, and return it. What `move` raises leaves the store unchanged.
+        """Store and return `move(record)`. If `move` raises, the store is unchanged.
 
         `move` may be called several times. When it returns the record it got, nothing is written.
         """
@@ -168,7 +168,7 @@ class Follower:
 
     def __init__(self, store: VersionedStore, prefix: str) -> None:
         self._store, self._prefix = store, prefix
-        self.cursor: int | None = None  # 0 on a store that nobody has written to: changes(0) tells of no deletions
+        self.cursor: int | None = None  # 0 on a store that nobody has written to: changes(0) reports no deletions
 
     def may_have_changed(self) -> bool:
         """Whether `poll` could return anything; cheap, and never False by mistake."""

@@ -1,7 +1,7 @@
-"""What an agent tells about itself, and how that is stored.
+"""Agent descriptors and their storage format.
 
-A plain record is `AgentDescriptor.to_dict()`, with `"lease": [issued, lifetime]` when it ends by itself. A signed one
-is `{"body", "public_key", "signature"}`, all bytes: the body is the msgpack array `[1, issued, lifetime, fields]`, and
+A plain record is `AgentDescriptor.to_dict()`, with `"lease": [issued, lifetime]` when it expires. A signed one is
+`{"body", "public_key", "signature"}`, all bytes: the body is the msgpack array `[1, issued, lifetime, fields]`, and
 what is signed is `PURPOSE` and then the body, byte for byte. The signature is verified before the body is decoded.
 
 `issued` is in Unix microseconds. The lifetime is in microseconds, or the id of the node that the agent runs on, or nil.
@@ -38,19 +38,19 @@ __all__ = [
 ]
 
 DEFAULT_TTL_SEC = 60.0
-"""How long an agent without a node stays when it is not renewed."""
+"""How long an agent without a node stays registered without renewal."""
 
 MAX_TTL_SEC = 86_400.0
 """The longest lease: a day."""
 
 PURPOSE = b"converge/descriptor/v1\0"
-"""What every signed byte string begins with, so that no signature made for another purpose is one of a descriptor."""
+"""The prefix of all signed bytes, so that a signature made for another purpose is never valid for a descriptor."""
 
 MAX_DESCRIPTOR_BYTES = 64 * 1024
 """The largest descriptor, as msgpack of its `to_dict`."""
 
 MAX_CAPABILITIES = 256
-"""The most capabilities of one descriptor; of topics, as many as a message can have."""
+"""The maximum number of capabilities in a descriptor. Topics have the same limit as in a message."""
 
 _FORMAT = 1
 _MAX_BODY_BYTES = MAX_DESCRIPTOR_BYTES + 1100  # the array, its version, the time and the lifetime
@@ -77,9 +77,10 @@ def topics_of(values: Iterable[Topic]) -> tuple[Topic, ...]:
 
 @frozen
 class AgentDescriptor:
-    """What an agent tells about itself.
+    """The information that an agent publishes about itself.
 
-    Making one does not check that `public_key` belongs to `id`; `check_key`, `from_dict` and the discovery service do.
+    The constructor does not check that `public_key` belongs to `id`; `check_key`, `from_dict` and the discovery service
+    do.
     """
 
     id: str = field(validator=validators.and_(validators.instance_of(str), validators.min_len(1)))
@@ -103,7 +104,7 @@ class AgentDescriptor:
 
     @classmethod
     def from_dict(cls, data: Mapping[str, object]) -> AgentDescriptor:
-        """The descriptor that `to_dict` returned `data` for; all fields but the id are optional.
+        """Create a descriptor from the output of `to_dict`. Only the id is required.
 
         Raises `ValueError` for wrong data; when the key is another agent's, it is an `IdentityError`.
         """
@@ -126,11 +127,11 @@ _READERS: dict[str, Callable[[Any], object]] = {
     "capabilities": lambda capabilities: [Capability.from_dict(capability) for capability in capabilities],
     "public_key": lambda key: None if key is None else bytes.fromhex(key),
 }
-"""What turns a field of `to_dict` into what the constructor takes."""
+"""Converters from the fields of `to_dict` to constructor arguments."""
 
 
 def check_size(fields: Mapping[str, Any]) -> None:
-    """Raise `ValueError`, naming what and how much, for the `to_dict` of a descriptor that is too large."""
+    """Raise `ValueError` if a descriptor's `to_dict` exceeds a size limit."""
     for name, most in (("topics", MAX_TOPICS), ("capabilities", MAX_CAPABILITIES)):
         entries = fields.get(name)
         if isinstance(entries, list) and len(entries) > most:
@@ -141,7 +142,7 @@ def check_size(fields: Mapping[str, Any]) -> None:
 
 @frozen
 class Registration:
-    """A descriptor as it is stored: since when, for how long, and whether its agent has signed it."""
+    """A stored descriptor with its issue time, its lifetime, and whether it is signed."""
 
     descriptor: AgentDescriptor
     issued_us: int = 0

@@ -1,4 +1,4 @@
-"""Finding the agents that fit a query without asking each of them: pure data, no store and no clock.
+"""An index for discovery queries. Pure data: no store and no clock.
 
 Agents are listed by terms: each capability, each topic's namespace and version, and each attribute of a topic with its
 value. A query intersects the lists of its terms, beginning with the shortest. Two attributes of one topic may be found

@@ -1,4 +1,4 @@
-"""How senders share what may wait for one agent, so that none of them can silence the others."""
+"""Fair sharing of an agent's mailbox, so that no sender can starve the others."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 __all__ = ["IN_ORDER", "SHARES", "FairQueue", "reserve_share"]
 
 IN_ORDER: Final = 64
-"""So many messages wait in the order of their arrival, which is cheaper. Behind them, senders take turns."""
+"""This many messages are queued in arrival order, which is cheaper. Beyond that, senders take turns."""
 SHARES: Final = 16
 
 _T = TypeVar("_T")

@@ -1,4 +1,4 @@
-"""The mailboxes in a store, as one event loop sees them: who has one, what waits in it, and what is being written."""
+"""One event loop's view of the mailboxes in a store: their owners, queued messages and pending writes."""
 
 from __future__ import annotations
 
@@ -53,10 +53,10 @@ class Receiver(Protocol):
     counters: Counter[str]
 
     def deliver(self, item: Item) -> None:
-        """Take an item, in the order in which they were stored; it may come more than once."""
+        """Accept an item. Items arrive in the order they were stored, possibly more than once."""
 
     def box(self) -> tuple[Iterable[Topic], float]:
-        """What the mailbox is subscribed to, and until when it has to be kept."""
+        """Return the mailbox's subscriptions and expiry time."""
 
     def forget_read(self, now: float) -> list[tuple[str, float]]:
         """Remove the digests of messages that were read too long ago, and return them with their expiry times."""
@@ -71,7 +71,7 @@ class _Box:
     by_sender: dict[str, tuple[int, int]] = field(factory=dict)  # tag -> items, bytes
 
     def count(self, key: str, items: int, size: int) -> None:
-        """Count an item that came, or with negative numbers one that left."""
+        """Count an added item or, with negative numbers, a removed one."""
         self.size += size
         sender = _sender_of(key)
         had_items, had_size = self.by_sender.pop(sender, (0, 0))
@@ -89,8 +89,8 @@ class StoreMailboxes:
     """All mailboxes of `store`, kept in memory from its change feed. For one event loop.
 
     Give one to all store transports of a process, so that they follow the feed once, and what they write while a commit
-    is under way is committed together in the next. Expired messages to agents that are elsewhere or away are counted as
-    `expired` by one of the transports here. `now` returns Unix seconds.
+    is under way is committed together in the next. Expired messages to agents that are in another process or offline
+    are counted as `expired` by one of the transports here. `now` returns Unix seconds.
     """
 
     def __init__(self, store: Store, now: Callable[[], float] = SystemClock.time) -> None:
@@ -103,7 +103,7 @@ class StoreMailboxes:
         self._sent: dict[str, dict[str, int]] = {}  # by mailbox: items that the feed has not shown yet, and their bytes
         self._writes: list[_Write] = []
         self._wake = asyncio.Event()
-        self._job: tuple[asyncio.Task[None], asyncio.Event] | None = None  # and what ends it
+        self._job: tuple[asyncio.Task[None], asyncio.Event] | None = None  # and its stop event
         self._executor: ThreadPoolExecutor | None = None
         self._lock = asyncio.Lock()
         self._read_at = 0.0  # when the last read of the feed began: callers that waited for it need no other
@@ -112,7 +112,7 @@ class StoreMailboxes:
     # -- start and stop
 
     async def open(self, receiver: Receiver) -> list[Item]:
-        """Deliver to `receiver` from now on; returns the items that wait for it, the oldest first."""
+        """Start delivering to `receiver`, and return its queued items, oldest first."""
         if self._executor is None and self.store.blocking:
             self._executor = ThreadPoolExecutor(1, thread_name_prefix="converge-mailboxes")
         if receiver.agent_id in self._receivers:
@@ -127,7 +127,7 @@ class StoreMailboxes:
         return found
 
     async def close(self, receiver: Receiver) -> None:
-        """Undo `open`. The last one ends the background job and the thread, after what waits to be written."""
+        """Undo `open`. The last call flushes pending writes, then stops the background job and the thread."""
         if self._receivers.get(receiver.agent_id) is receiver:
             del self._receivers[receiver.agent_id]
         if self._receivers or self._job is None:
@@ -140,7 +140,7 @@ class StoreMailboxes:
             self._executor.shutdown(wait=False)
             self._executor = None
 
-    # -- what it knows
+    # -- queries
 
     def has_box(self, agent_id: str) -> bool:
         """Whether there is a mailbox of this agent, as far as is known here."""
@@ -148,7 +148,7 @@ class StoreMailboxes:
         return box is not None and box.until > self._now()
 
     def audience(self, topics: Sequence[Topic], sender: str) -> list[str]:
-        """Who subscribed to one of the topics, or everybody when there is none; never the sender."""
+        """Return the subscribers of any of `topics`, or all agents if it is empty. Excludes the sender."""
         agents: Iterable[str] = self._boxes
         if topics:
             agents = {agent: None for topic in topics for agent in self._subscribers.get(topic, ())}
@@ -169,7 +169,7 @@ class StoreMailboxes:
     # -- writing
 
     async def keep_box(self, receiver: Receiver) -> None:
-        """Make or renew the mailbox of `receiver`, with what it subscribed to; known here when this returns."""
+        """Create or renew the mailbox of `receiver`, with its subscriptions, and update the local view."""
         await self.write(_box_record(receiver), ())
         await self.catch_up()
 
@@ -183,7 +183,7 @@ class StoreMailboxes:
         return self.write(puts, ())
 
     def acknowledge(self, agent_id: str, items: Sequence[tuple[str, str, float]]) -> asyncio.Future[None]:
-        """Remove items, given as (key, digest of the message, until when it is to be remembered that it was read).
+        """Remove items, given as (key, message digest, expiry time of the digest).
 
         One without a digest is not remembered.
         """
@@ -196,7 +196,7 @@ class StoreMailboxes:
         return {key.rpartition(":")[2]: _until(key) for key in keys}
 
     def write(self, puts: Mapping[str, Plain], deletes: Sequence[str]) -> asyncio.Future[None]:
-        """Store and remove with the next commit; first the one, then the other."""
+        """Queue puts and deletes for the next commit. The puts are applied first."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._writes.append(_Write(puts, deletes, done))
         self._wake.set()
@@ -229,12 +229,12 @@ class StoreMailboxes:
                 changed = await self.catch_up()
                 await self._clean()
                 failures = 0
-            except Exception:  # noqa: BLE001  # a store that is away for a while; logged, tried again more slowly
+            except Exception:  # noqa: BLE001  # the store may be down; log it and retry with backoff
                 failures = min(failures + 1, 10)
                 _log.exception("following the mailboxes failed (%d in a row)", failures)
 
     async def _flush(self) -> None:
-        """Commit what waits, and tell who waits for it."""
+        """Commit the pending writes and resolve their futures."""
         writes, self._writes = self._writes, []
         if not writes:
             return
@@ -243,7 +243,7 @@ class StoreMailboxes:
         failure: Exception | None = None
         try:
             await self._call(self._commit, puts, deletes)
-        except Exception as error:  # noqa: BLE001  # told to who waits for the write
+        except Exception as error:  # noqa: BLE001  # passed on to the waiting callers
             failure = error
             for key in puts:
                 self._note_stored(key)
@@ -262,21 +262,21 @@ class StoreMailboxes:
             self.store.delete_many(deletes)
 
     def _note_stored(self, key: str) -> None:
-        """An item is stored, or was not written."""
+        """Stop counting an item as in flight: it was stored, or its write failed."""
         sent = self._sent.get(_agent_of(key), {})
         sent.pop(key, None)
         if not sent:
             self._sent.pop(_agent_of(key), None)
 
     async def catch_up(self) -> bool:
-        """Take what has changed in the store by now; whether anything has."""
+        """Apply the store's latest changes, and return whether there were any."""
         if not self.store.blocking and not self._follower.may_have_changed():
             return False
         # The feed returns each change once: what was read is applied also when the caller is cancelled.
         return await asyncio.shield(self._read_changes(time.perf_counter()))
 
     async def _read_changes(self, asked_at: float) -> bool:
-        async with self._lock:  # what another one has read and not yet applied is no news to the follower
+        async with self._lock:  # the follower will not repeat changes that another caller is still applying
             if self._read_at > asked_at:
                 return False
             cursor, began_at = self._follower.cursor, time.perf_counter()
@@ -320,7 +320,7 @@ class StoreMailboxes:
             self._subscribers.setdefault(topic, {})[agent_id] = None
 
     def _items_of(self, agent_id: str) -> list[Item]:
-        """What waits for the agent; reads the store, since no frames are kept in memory."""
+        """Read the agent's queued items from the store. Frames are not kept in memory."""
         _, changes = self.store.changes(0, f"{_MAIL}{agent_id}:")
         found = (_item(change.key, change.value) for change in changes if _agent_of(change.key) == agent_id)
         return [item for item in found if item is not None]
@@ -338,7 +338,7 @@ class StoreMailboxes:
             old += expired
             if expired and agent_id not in self._receivers:  # a transport that reads here counts them itself
                 next(iter(self._receivers.values())).counters["expired"] += len(expired)
-                _log.info("%d messages to %s have expired while it was away", len(expired), agent_id)
+                _log.info("%d messages to %s expired while it was offline", len(expired), agent_id)
         for agent_id, receiver in self._receivers.items():
             old += [_read_key(agent_id, digest, until) for digest, until in receiver.forget_read(now)]
         for agent_id, box in [*self._boxes.items()]:
@@ -371,7 +371,7 @@ def _box_record(receiver: Receiver) -> dict[str, Plain]:
 
 def _note_failure(done: asyncio.Future[None]) -> None:
     if not done.cancelled() and (error := done.exception()) is not None:
-        _log.warning("a mailbox could not be renewed, and is tried again: %s", error)
+        _log.warning("failed to renew a mailbox, will retry: %s", error)
 
 
 def _read_key(agent_id: str, digest: str, until: float) -> str:
@@ -392,7 +392,7 @@ def _until(key: str) -> float:
 
 
 def _item(key: str, value: object) -> Item | None:
-    """The item in a stored value; None for a deleted one, and for what is none."""
+    """Return the item in a stored value, or None if it is deleted or malformed."""
     match value:
         case [int() | float() as expires_at, bytes(frame)]:
             return Item(key, expires_at, frame)

@@ -1,4 +1,4 @@
-"""Messages between agents that share a store, in whatever processes: no server, at least once."""
+"""At-least-once messaging through a shared store, across processes and without a server."""
 
 from __future__ import annotations
 
@@ -44,20 +44,20 @@ class StoreTransportOptions:
 class StoreTransport(Transport):
     """Connects an agent with all others that use the same `store`, each through a mailbox in it.
 
-    At least once, in the order of each sender: a message stays in the store until it is acknowledged, which the
-    runtime does when `decide` has returned and its decisions are carried out, and comes again to who starts anew
-    before that. What was acknowledged is remembered for `retention_sec`, so that nobody can send it again. The same
-    message may so be handled twice after a crash, and only then.
+    Delivery is at least once, and in order per sender. A message stays in the store until it is acknowledged, which the
+    runtime does when `decide` has returned and its decisions are executed. If the agent restarts before that, the
+    message is redelivered. Acknowledged messages are remembered for `retention_sec` to prevent replays. So a message is
+    handled twice only after a crash.
 
-    A mailbox is made by the first `start` of its agent and kept for `retention_sec` after the last: who is away
-    meanwhile finds its messages at the next start. One older than `retention_sec`, or than its `ttl_ms`, is dropped
-    and counted as `expired`. A mailbox holds `maxsize` messages and `max_bytes` bytes, and a little more when several
-    processes send at the same instant; beyond, a direct message is `Undeliverable`, and a copy of a topic message or
-    broadcast is dropped and counted as `dropped_mailbox_full`. A full mailbox has a reserve of the same size for
-    senders that have little in it, and when many messages wait, their senders take turns.
+    A mailbox is created by the first `start` of its agent and kept for `retention_sec` after the last, so an agent that
+    was offline finds its messages at the next start. A message older than `retention_sec`, or than its `ttl_ms`, is
+    dropped and counted as `expired`. A mailbox holds `maxsize` messages and `max_bytes` bytes, and a little more when
+    several processes send at the same instant; beyond that, a direct message is `Undeliverable`, and a copy of a topic
+    message or broadcast is dropped and counted as `dropped_mailbox_full`. A full mailbox has a reserve of the same size
+    for senders that have little in it, and when many messages wait, their senders take turns.
 
-    `send` returns when the message is stored as durably as the store stores. Agents of other processes see it within
-    some 5 ms. Anyone who can write to the store can write into mailboxes: `receive_verified` checks what is authentic.
+    `send` returns when the message is committed to the store. Agents of other processes see it within about 5 ms.
+    Anyone who can write to the store can write into mailboxes: `receive_verified` checks authenticity.
 
     Transports of one event loop should share `mailboxes`, a `StoreMailboxes` of the same store: then they commit
     together and read the change feed once. `now` returns Unix seconds. Errors of the store are raised by `send` as
@@ -83,7 +83,7 @@ class StoreTransport(Transport):
             raise ValueError(f"an agent id in a store has at most {_MOST_ID_BYTES} bytes, as it is part of a key")
         self.replay_window = ReplayWindow(max_age_sec=retention_sec, now=now, started_at=0)
         self._now = now
-        # Shares of a mailbox go by transport: a message can name any sender, and a new key costs nothing.
+        # Mailbox quotas are per transport: a message can name any sender, and a new key costs nothing.
         self._tag = hashlib.blake2b(agent_id.encode(), digest_size=8).hexdigest()
         self._shared = StoreMailboxes(store, now) if mailboxes is None else mailboxes
         self._maxsize, self._max_bytes, self._retention = maxsize, max_bytes, retention_sec
@@ -93,15 +93,15 @@ class StoreTransport(Transport):
         self._early: list[Item] | None = None  # what came during the start
         self._taken: set[str] = set()  # keys of the items that wait here or are held
         self._read: dict[str, float] = {}  # digests of what was acknowledged, and until when they are remembered
-        self._left: dict[str, str] = {}  # acknowledged, but the store did not take it: key, digest
+        self._left: dict[str, str] = {}  # acknowledged, but the write failed: key, digest
 
     @property
     def waiting(self) -> int:
-        """How many messages are here and not received."""
+        """The number of queued messages that have not been received yet."""
         return 0 if self._items is None else len(self._items)
 
     async def start(self) -> None:
-        """Open the mailbox, which is made if it is not there, and take what waits in it."""
+        """Open the mailbox, creating it if necessary, and load its queued messages."""
         if self._mailboxes is not None:
             return
         mailboxes = self._shared
@@ -119,7 +119,7 @@ class StoreTransport(Transport):
             raise
 
     async def stop(self) -> None:
-        """Close the mailbox for now. What was received and not acknowledged comes again after the next start."""
+        """Close the mailbox. Unacknowledged messages are redelivered after the next start."""
         mailboxes, items = self._mailboxes, self._items
         self._mailboxes = self._items = self._early = None
         if mailboxes is None or items is None:
@@ -140,7 +140,7 @@ class StoreTransport(Transport):
             self._items.put(item, item.sender)
 
     def box(self) -> tuple[set[Topic], float]:
-        """What the mailbox is subscribed to, and until when it is kept."""
+        """Return the mailbox's subscriptions and expiry time."""
         return self.subscriptions, self._now() + self._retention
 
     def forget_read(self, now: float) -> list[tuple[str, float]]:
@@ -151,13 +151,13 @@ class StoreTransport(Transport):
         return over
 
     async def subscribe(self, topic: Topic) -> None:
-        """Receive from now on what is sent to `topic`."""
+        """Start receiving messages sent to `topic`."""
         self.subscriptions.add(topic)
         if self._mailboxes is not None:
             await self._mailboxes.keep_box(self)
 
     async def unsubscribe(self, topic: Topic) -> None:
-        """Stop receiving what is sent to `topic`; one not subscribed is no error."""
+        """Stop receiving messages sent to `topic`. Does nothing if not subscribed."""
         self.subscriptions.discard(topic)
         if self._mailboxes is not None:
             await self._mailboxes.keep_box(self)
@@ -176,7 +176,7 @@ class StoreTransport(Transport):
             try:
                 waiting.append((index, message, self._post(message)))
                 results.append(None)
-            except Exception as error:  # noqa: BLE001  # told to the caller, who sent the others too
+            except Exception as error:  # noqa: BLE001  # returned, so that the other messages are still sent
                 results.append(error)
         for index, message, done in waiting:
             try:
@@ -236,7 +236,7 @@ class StoreTransport(Transport):
         try:
             await done
         except (OSError, ValueError, ConvergeError) as error:
-            raise Undeliverable(recipient, f"the store did not take it: {error}") from error
+            raise Undeliverable(recipient, f"the store write failed: {error}") from error
 
     async def receive(self, timeout: float | None = None) -> Message:
         """The next message; see `Transport.receive`."""
@@ -271,9 +271,9 @@ class StoreTransport(Transport):
         self._forget({item.key: ""})
 
     async def acknowledge(self, messages: Sequence[Message]) -> None:
-        """Remove what has been handled from the mailbox, in one commit, and remember it. Unknown ones are no error.
+        """Remove handled messages from the mailbox in one commit, and remember them. Unknown ones are ignored.
 
-        Raises what the store raises; they are then removed with the next ones.
+        Store errors propagate; the messages are then removed by the next call.
         """
         items, self._left = self._left, {}
         for message in messages:
@@ -281,13 +281,13 @@ class StoreTransport(Transport):
             if key is not None and message.verify():
                 digest = items[key] = _digest(message)
                 self._read[digest] = float(int(self._now() + self._retention))
-            elif key is not None:  # anybody can say who sent it: remembered, it would stand in the way of a real one
+            elif key is not None:  # the sender may be forged, so remembering it could block a real message
                 items[key] = ""
         if items:
             await asyncio.shield(self._forget(items))  # a stop that cancels this does not undo the commit
 
     async def discard(self, message: Message) -> None:
-        """As `Transport.discard`: what was refused leaves the mailbox and is not remembered."""
+        """Remove a refused message from the mailbox without remembering it; see `Transport.discard`."""
         key = self._held.pop(message, None)
         if key is not None:
             self._forget({key: ""})
@@ -302,7 +302,7 @@ class StoreTransport(Transport):
     def _forgotten(self, items: Mapping[str, str], done: asyncio.Future[None]) -> None:
         if done.cancelled() or done.exception() is not None:
             self._left |= items
-            _log.warning("%s: the store did not take %d acknowledgements", self.agent_id, len(items))
+            _log.warning("%s: failed to store %d acknowledgements", self.agent_id, len(items))
         else:
             self._taken.difference_update(items)
 
@@ -313,5 +313,5 @@ class StoreTransport(Transport):
 
 
 def _digest(message: Message) -> str:
-    """What an acknowledged message is known by: its sender and id."""
+    """Hash the sender and id that identify an acknowledged message."""
     return hashlib.blake2b(f"{message.sender}\0{message.id}".encode(), digest_size=16).hexdigest()

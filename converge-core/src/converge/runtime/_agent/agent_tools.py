@@ -15,18 +15,18 @@ __all__ = ["AgentTools"]
 
 
 class AgentTools(ToolRegistry):
-    """Tools of an agent's own beside those of `shared`, a registry that it may have in common with others.
+    """An agent's own tools, layered over a `shared` registry.
 
-    What is registered here is the agent's alone. A name is one tool's: what `shared` has cannot be replaced here.
+    Tools registered here are private to the agent, and cannot replace tools of `shared`.
     """
 
     def __init__(self, shared: ToolRegistry | None = None) -> None:
         super().__init__()
         self._shared = shared
-        self._taken: tuple[str, ...] = ()  # nothing that an idle agent has to carry
+        self._taken: tuple[str, ...] = ()  # an empty tuple costs an idle agent no memory
 
     def take(self, tools: Iterable[Tool]) -> None:
-        """Let the agent have `tools`, in place of those of the last `take`. Raises what `register` raises."""
+        """Register `tools`, replacing those of the previous `take`. Raises the same errors as `register`."""
         for name in self._taken:
             self.unregister(name)
         self._taken = ()

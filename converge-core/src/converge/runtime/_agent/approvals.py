@@ -78,12 +78,12 @@ class ApprovalGate:
             return False
         try:
             return self._always.asks(name, decision) or self.policy.asks(name, decision) is not False
-        except BaseException:  # noqa: BLE001  # whatever a policy raises, it does not allow; nothing awaits here
+        except BaseException:  # noqa: BLE001  # a failing policy requires approval; nothing awaits here
             _log.warning("the approval policy failed on %s of %s, so it asks", name, self.agent_id, exc_info=True)
             return True
 
     def hold(self, name: str, decision: Decision) -> Outcome:
-        """Let `decision` wait for a person from now on, or refuse it when it cannot wait."""
+        """Queue `decision` for approval, or refuse it if it cannot be queued."""
         if isinstance(decision, SendMessage) and decision.message.signature:
             error = "a signed message would expire while it waits for approval; send it unsigned"
             return Outcome(decision, "refused", error=error)
@@ -131,7 +131,7 @@ class ApprovalGate:
         return any(one.standing is ApprovalState.WAITING for one in self.approvals.of_agent(self.agent_id))
 
     def notice(self) -> None:
-        """Let the next `settle` look at the store."""
+        """Make the next `settle` read the store."""
         self._noticed = True
 
     async def settle(
@@ -170,7 +170,7 @@ class ApprovalGate:
         if record.standing is ApprovalState.APPROVED:
             return await self._execute_approved(record, decision, execute, on_store)
         if record.standing is ApprovalState.STARTED:  # by an earlier call, which was interrupted
-            error = "it was approved and started, but its process ended; nobody knows how far it got"
+            error = "it was approved and started, but its process ended; the outcome is unknown"
             await on_store(self.approvals.finish, record.id, self.agent_id, "failed", error)
             return None if decision is None else Outcome(decision, "failed", error=error)
         await on_store(self.approvals.tell, record.id, self.agent_id)
@@ -218,9 +218,9 @@ def gate_of(
     handlers: Mapping[type[Decision], Any] | None,
     tasks: TaskManager | None,
 ) -> ApprovalGate | None:
-    """The gate of an agent that was given both, or that `needs_approval`; else None. `ValueError` with only one."""
+    """Return the agent's gate, or None if it needs none. `approvals` and `policy` go together, or `ValueError`."""
     if (approvals is None) is not (policy is None):
-        raise ValueError("approvals and approval_policy go together: where to wait, and what for")
+        raise ValueError("approvals and approval_policy must be given together")
     if approvals is None or policy is None:
         if not agent.needs_approval:
             return None

@@ -1,7 +1,7 @@
-"""What the standard executor does with decisions about auctions, negotiations and delegations.
+"""The standard executor's handlers for auctions, negotiations and delegations.
 
-The agent is always the executor's own. A subclass of a decision may say more than the decision itself: an
-`AcceptProposal` or `RejectProposal` with a `proposal_number`, a `Delegate` with a `parent_id` and an `expires_at`.
+The agent is always the executor's own. A subclass of a decision may add fields: an `AcceptProposal` or `RejectProposal`
+with a `proposal_number`, a `Delegate` with a `parent_id` and an `expires_at`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ __all__ = ["ProtocolHandlers"]
 
 
 class ProtocolHandlers:
-    """The moves of one agent in the protocols that it was given; without the one it needs, a move is `MoveRefused`."""
+    """Executes one agent's protocol decisions. Raises `MoveRefused` if the protocol was not provided."""
 
     def __init__(
         self,

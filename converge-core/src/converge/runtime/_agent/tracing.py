@@ -1,4 +1,4 @@
-"""The spans of an agent's turns, its moves of tasks, and its calls of tools; and which trace each belongs to.
+"""Spans for an agent's turns, task transitions and tool calls, and the choice of their traces.
 
 Attributes `gen_ai.*` are those of OpenTelemetry's semantic conventions.
 """
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 __all__ = ["MoveTrace", "TurnTrace", "trace_tool_call"]
 
 _UNTRACED = nullcontext()
-_NEW = ""  # as a parent: a trace of its own, whatever was open where the runtime was started
+_NEW = ""  # as a parent: starts a new trace, ignoring any span that was open when the runtime started
 _MAX_NAME = 1_024  # as long as a task id may be
 _MOVES = {SubmitTask: "submit task", ClaimTask: "claim task", ReportTask: "report task"}
 
@@ -51,10 +51,10 @@ _turn: ContextVar[_Turn | None] = ContextVar("converge_turn", default=None)
 class TurnTrace:
     """Puts each turn of `agent` into the trace of what caused it.
 
-    The cause is the first of these that belongs to a trace: the messages; the turn before, when its tools have
-    answered; the tasks that the agent holds; those that it could claim. When they belong to one trace, `decide` is a
-    span of it, and what is decided happens within; of several, it begins a trace with links to them. While nobody
-    exports spans there is none, and what is sent and submitted belongs to the one trace that has caused it.
+    The cause is the first of these that belongs to a trace: the messages; the previous turn, if its tools have
+    returned; the tasks that the agent holds; those that it could claim. If the causes share one trace, `decide` is a
+    span in it and the decisions are its children. Otherwise `decide` starts a trace that links to them. Without an
+    exporter there are no spans, but new messages and tasks still inherit a single causing trace.
     """
 
     def __init__(self, agent: Agent) -> None:
@@ -63,7 +63,7 @@ class TurnTrace:
         self._span: Span | None = None
 
     def turn(self, messages: Sequence[Message], tasks: Sequence[Task]) -> AbstractContextManager[None]:
-        """A block for one turn: for deciding and executing."""
+        """Return a context manager around one turn: deciding and executing."""
         if is_tracing():
             return self._traced(messages, tasks)
         if self._before is None and not _names_a_trace(messages, tasks):
@@ -134,7 +134,7 @@ class TurnTrace:
 
 
 def trace_tool_call(decision: Decision) -> AbstractContextManager[object]:
-    """A span around the call of a tool, while somebody exports spans; around other decisions there is none."""
+    """Return a span around a tool call if tracing is on, and a no-op otherwise."""
     if not is_tracing() or not isinstance(decision, InvokeTool):
         return _UNTRACED
     name = _shown(decision.tool_name)
@@ -145,9 +145,9 @@ def trace_tool_call(decision: Decision) -> AbstractContextManager[object]:
 
 
 class MoveTrace:
-    """The spans of decisions that move tasks, which are committed together; they begin here, and `end` ends them.
+    """The spans of a batch of task transitions. The constructor starts them, and `end` ends them.
 
-    A move belongs to the trace of its task if that is known, and is linked with the turn if that is of another.
+    A transition joins its task's trace, if known, and links to the turn if that is in another trace.
     """
 
     def __init__(self, decisions: Sequence[Decision]) -> None:
@@ -182,7 +182,7 @@ def _move_span(decision: Decision) -> Span:
 
 
 def _names_a_trace(messages: Sequence[Message], tasks: Sequence[Task]) -> bool:
-    """Whether there may be a trace to pass on. Asked in each turn, so it is quick."""
+    """Whether there may be a trace to pass on. Called in each turn, so it must be fast."""
     for message in messages:
         if message.headers:
             return True
@@ -193,10 +193,10 @@ def _names_a_trace(messages: Sequence[Message], tasks: Sequence[Task]) -> bool:
 
 
 def _spans(headers: Iterable[str | None]) -> list[SpanContext]:
-    """The spans that well-formed ones of `headers` name, each once."""
+    """Parse `headers`, skipping duplicates and malformed ones."""
     return [span for header in dict.fromkeys(headers) if header and (span := parse_traceparent(header)) is not None]
 
 
 def _shown(name: object) -> str:
-    """A name for an attribute, whatever an agent, or a model, has put there."""
+    """Convert an untrusted name from an agent or model to an attribute value."""
     return name[:_MAX_NAME] if isinstance(name, str) else type(name).__name__

@@ -53,12 +53,12 @@ class ToolCalls:
         isolation: Isolation = "auto",
         claims: Callable[[], Collection[Claim]] = lambda: (),
     ) -> None:
-        if isinstance(allowlist, str | bytes):  # `in` would look for a part of it
+        if isinstance(allowlist, str | bytes):  # `in` would match substrings
             raise TypeError(f"tool_allowlist is a list of names; write [{allowlist!r}]")
         if isolation not in ISOLATIONS:
             raise ValueError(f"isolation is one of {', '.join(ISOLATIONS)}, not {isolation!r}")
         if max_result_bytes < 1:
-            raise ValueError(f"max_result_bytes is {max_result_bytes!r}; a result takes at least a byte")
+            raise ValueError(f"max_result_bytes is {max_result_bytes!r}; it must be at least 1")
         self._agent_id, self._registry, self._timeout = agent_id, registry, timeout_sec
         self._allowlist = None if allowlist is None else frozenset(allowlist)
         self._max_result_bytes, self._isolation, self._claims = max_result_bytes, isolation, claims
@@ -69,10 +69,9 @@ class ToolCalls:
         self._numbers: Counter[tuple[str, int]] = Counter()
 
     async def invoke(self, decision: InvokeTool) -> object:
-        """The result of the tool; raises `Refused`, or what the tool raises.
+        """Call the tool and return its result. Raises `Refused`, or the tool's own exception.
 
-        After its timeout this is a `TimeoutError`; a tool that needs a process and cannot run in one is a
-        `ToolNotImportable`.
+        Raises `TimeoutError` on timeout, and `ToolNotImportable` if the tool needs a process but cannot run in one.
         """
         name = decision.tool_name
         if self._allowlist is not None and name not in self._allowlist:
@@ -85,7 +84,7 @@ class ToolCalls:
         call = self._call(decision, timeout)
         where, reference = self._place(name, tool, timeout)
         if where == "process":
-            assert reference is not None  # it is what makes it a process
+            assert reference is not None  # always set for "process"
             return await self._in_process(reference, call, decision.params, timeout)
         run = _in_thread if where == "thread" else _inline
         return self._sized(await call_with_timeout(timeout, f"the tool {name!r}", run, tool, call, decision.params))
@@ -130,7 +129,7 @@ class ToolCalls:
             return "thread", None
         if wanted == "process":
             if not can_isolate():
-                raise ToolNotImportable(f"the tool {name!r} needs a process that can be killed, which takes Linux")
+                raise ToolNotImportable(f"the tool {name!r} needs a process that can be killed, which requires Linux")
             reference = self._reference(name, tool)
             if isinstance(reference, ToolNotImportable):
                 raise reference
@@ -175,7 +174,7 @@ class ToolCalls:
         return claim
 
     def _sized(self, value: object) -> object:
-        """`value`; a `ToolFailed` for plain data above the size limit. The size of other objects is not limited."""
+        """Return `value`, or raise `ToolFailed` for plain data over the size limit. Other objects have no limit."""
         try:
             size = len(pack(value))
         except TypeError:

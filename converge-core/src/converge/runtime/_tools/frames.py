@@ -41,7 +41,7 @@ def body_length(header: bytes, maximum: int = MAX_FRAME_BYTES) -> int:
 
 
 def decode(body: bytes) -> list[Any]:
-    """The list in a body; `FrameError` when it has none."""
+    """Decode a frame body. Raises `FrameError` unless it is a non-empty list."""
     try:
         value = unpack(body)
     except ValueError as error:
@@ -52,7 +52,7 @@ def decode(body: bytes) -> list[Any]:
 
 
 def receive(channel: socket.socket) -> list[Any] | None:
-    """The next frame from a blocking socket; None at its end."""
+    """Read the next frame from a blocking socket, or return None at EOF."""
     header = _exactly(channel, HEADER_BYTES)
     if header is None:
         return None

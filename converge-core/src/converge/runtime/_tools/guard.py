@@ -176,14 +176,14 @@ def _answer(channel: socket.socket, request: list[Any], limits: ToolLimits, tool
         if tool is None:
             tool = tools[reference] = reference.resolve()
             if isinstance(tool, FunctionTool):
-                _ = tool.parameters  # built at first use, which is not to cost time of the call
+                _ = tool.parameters  # built at first use, which must not count towards the timeout
             channel.sendall(encode(["loaded"]))
         with calling(call), _span_of(call):
             value = tool.run(params)
             if inspect.isawaitable(value):
                 value = asyncio.run(_awaited(value))
         return _result(value, max_bytes)
-    except BaseException as error:  # noqa: BLE001  # whatever a tool raises is its answer
+    except BaseException as error:  # noqa: BLE001  # reported to the caller
         return _failure(describe(as_exception(error)))
 
 

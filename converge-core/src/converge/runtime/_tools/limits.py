@@ -21,11 +21,11 @@ def _check(limits: object, attribute: Attribute[Any], value: object) -> None:
 
 @frozen(kw_only=True)
 class ToolLimits:
-    """The limits of the process that a tool runs in, each inherited by what it starts; None: no limit.
+    """Resource limits for a tool's process, inherited by its children. None means no limit.
 
-    `memory_mb` MiB of address space, `cpu_sec` seconds of processor time for one call, `open_files`, `file_mb` MiB for
-    each file it writes, `processes` of the user that runs it (counted by the kernel for the whole user, and not at all
-    for root; so there is none by default). See setrlimit(2).
+    `memory_mb` is the address space in MiB, `cpu_sec` the CPU seconds per call, `open_files` the number of open files,
+    `file_mb` the size of each written file in MiB, and `processes` the number of processes (counted by the kernel for
+    the whole user, and not at all for root; so there is none by default). See setrlimit(2).
     """
 
     memory_mb: int | None = field(default=2048, validator=_check)
@@ -35,7 +35,7 @@ class ToolLimits:
     processes: int | None = field(default=None, validator=_check)
 
     def apply(self) -> None:
-        """Apply all limits but that of processor time to this process; never raises a limit that it has already."""
+        """Apply all limits except CPU time to this process, without increasing any existing hard limit."""
         import resource  # not on every system
 
         for kind, value in (

@@ -48,10 +48,10 @@ _log = logging.getLogger(__name__)
 class ToolPool:
     """Runs up to `workers` tool calls at a time, each in a process of its own. On Linux only.
 
-    Processes are forked when they are needed and used again while they work as they should. A tool that times out, or
-    whose call is cancelled, is killed with everything it has started, and so is one that leaves a process behind.
-    Nothing is left when the pool is closed, or when the process that owns it ends in any way. Agents may share a pool.
-    For the coroutines of one event loop.
+    Processes are forked when they are needed and reused while they are healthy. A tool that times out, or whose call is
+    cancelled, is killed with everything it has started, and so is one that leaves a process behind. Nothing is left
+    when the pool is closed, or when the process that owns it ends in any way. Agents may share a pool. For the
+    coroutines of one event loop.
     """
 
     def __init__(self, workers: int = DEFAULT_WORKERS) -> None:
@@ -74,11 +74,11 @@ class ToolPool:
         limits: ToolLimits = _DEFAULT_LIMITS,
         max_result_bytes: int = MAX_RESULT_BYTES,
     ) -> object:
-        """The result of the tool, run in a worker process under `limits`.
+        """Run the tool in a worker process under `limits`, and return its result.
 
-        The `timeout` in seconds begins when its `run` does; after it the tool is killed, and this is a `TimeoutError`.
-        What it raises, or the end of its process, is a `ToolFailed`; parameters that are not plain data are a
-        `TypeError`. When this is cancelled, the tool is killed.
+        `timeout` is in seconds from the start of the tool's `run`. When it expires, the tool is killed and
+        `TimeoutError` is raised. Raises `ToolFailed` if the tool raises or its process dies, and `TypeError` for
+        parameters that are not plain data. Cancellation kills the tool.
         """
         async with self._slots, self.worker(limits) as worker:
             return await worker.call(reference, call, params, max_result_bytes=max_result_bytes, timeout=timeout)
@@ -99,7 +99,7 @@ class ToolPool:
 
     @asynccontextmanager
     async def worker(self, limits: ToolLimits) -> AsyncIterator[ToolWorker]:
-        """A process for the calls within the block, one after the other; for a caller that has a limit of its own."""
+        """Reserve a process for sequential calls within the block. The caller must limit concurrency itself."""
         worker = next((worker for worker in reversed(self._idle) if worker.limits == limits), None)
         if worker is not None:
             self._idle.remove(worker)
@@ -111,7 +111,7 @@ class ToolPool:
             if worker.reusable and self._guard is not None:
                 worker.idle_since = asyncio.get_running_loop().time()
                 self._idle.append(worker)
-                if len(self._idle) > self._size:  # of several limits
+                if len(self._idle) > self._size:  # possible when workers have different limits
                     self._end(self._idle.pop(0))
                 self._sweep_later()
             else:
@@ -213,15 +213,15 @@ class ToolWorker:
         lifeline.setblocking(False)
         self._loaded: set[ToolReference] = set()
         self.functions: set[ToolReference] = set()
-        """What else was imported there, as far as the caller has noted it."""
+        """The task functions imported in the worker, as recorded by the caller."""
         self.limits = limits
         self.idle_since = 0.0
-        self.reusable = True  # until a call does not end as it should
+        self.reusable = True  # until a call ends abnormally
 
     async def call(
         self, reference: ToolReference, call: ToolCall, params: object, *, max_result_bytes: int, timeout: float | None
     ) -> object:
-        """The result of the tool. `ToolFailed` has the type and the text of what it raises, or how its process ended.
+        """Return the tool's result. Raises `ToolFailed`, which describes its exception or how its process died.
 
         `TimeoutError` after `timeout` seconds since its `run` began. After a timeout, a failure of the process or a
         cancellation the process is not `reusable`, and has to be ended.

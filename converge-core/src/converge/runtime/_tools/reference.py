@@ -63,7 +63,7 @@ class ToolReference:
         return cls(*_origin(found[0]), found[1], is_class=False)
 
     def resolve(self) -> Tool:
-        """The tool, in this process; whatever importing its module raises, or a `ToolNotImportable`."""
+        """Import and return the tool. Raises `ToolNotImportable`, or the import's own error."""
         value: Any = self.load()
         tool = value() if self.is_class and value is not None else value
         if tool is None or not callable(getattr(tool, "run", None)):
@@ -71,7 +71,7 @@ class ToolReference:
         return tool  # type: ignore[no-any-return]  # it has a run
 
     def load(self) -> object:
-        """What stands at that place, in this process; None for nothing. Raises whatever importing its module raises."""
+        """Import and return the referenced object, or None if it is missing. Import errors propagate."""
         with importing_program():
             value: object = self._imported()
         for part in self.path.split("."):
@@ -84,8 +84,8 @@ class ToolReference:
         return _load_main(self.origin == "main_module", self.module)
 
 
-def _function(tool: Any) -> tuple[str, str, bool] | None:  # noqa: ANN401  # a Tool, looked at for what it may have
-    """A tool made of a function, which is named where the function was."""
+def _function(tool: Any) -> tuple[str, str, bool] | None:  # noqa: ANN401  # a Tool with optional attributes
+    """Locate a decorated function by its qualified name."""
     module, path = getattr(tool, "__module__", None), getattr(tool, "__qualname__", None)
     if isinstance(module, str) and isinstance(path, str) and _at(module, path) is tool:
         return module, path, False
@@ -93,7 +93,7 @@ def _function(tool: Any) -> tuple[str, str, bool] | None:  # noqa: ANN401  # a T
 
 
 def _global(tool: object) -> tuple[str, str, bool] | None:
-    """An object that its class's module has under a name."""
+    """Locate an object among the globals of its class's module."""
     module = type(tool).__module__
     names = vars(sys.modules.get(module, object())) if module in sys.modules else {}
     for name, value in names.items():
