@@ -97,9 +97,9 @@ class Sweeper:
             self._unsaved = None
 
     def step(self) -> bool:
-        """Delete at most some hundred records; whether there is more to do now. Raises what the store raises.
+        """Delete up to a few hundred records, and return whether more are due. Store errors propagate.
 
-        A process that dies in the middle loses nothing that is to be kept.
+        A crash in the middle never loses records that should be kept.
         """
         self.save()
         if not self._has_turn():
@@ -118,8 +118,8 @@ class Sweeper:
     def _has_turn(self) -> bool:
         """Whether no other process has had its turn within the last minute.
 
-        A host whose clock is ahead by years would delete everything. So when time has made a jump, nobody has the next
-        turn, and a host with a right clock can set the time back: until the other clock is set, nobody deletes.
+        A host whose clock is ahead by years would delete everything. So after a time jump nobody gets the next turn,
+        and a host with a correct clock can reset the time. Nothing is deleted until the wrong clock is fixed.
         """
         now = self._clock.time()
         found: Any = self._store.get_versioned(_TURN)

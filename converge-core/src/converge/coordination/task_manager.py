@@ -64,7 +64,7 @@ __all__ = [
 ]
 
 MAX_TOGETHER = 1_000
-"""The most requests in one commit."""
+"""The maximum number of requests in one commit."""
 
 _POLL_SEC, _MAX_POLL_SEC = 0.005, 0.1  # how often a waiting caller reads its task: at first, and after a few seconds
 _TOO_LARGE = (errno.ENOSPC, errno.EFBIG)
@@ -162,11 +162,11 @@ class TaskManager:
     Any number of managers, in any number of processes, may work on one store. Methods are synchronous and may be called
     from any thread; when `blocking` is true they may wait for a disk or a network, so call them from a thread and not
     from an event loop. A method that changes one task and raised has changed nothing, unless it raised
-    `OutcomeUnknown`: the store went away during the write and is not back. Repeating the call is safe then. Task
-    objects given to `submit` are kept up to date while the caller holds them.
+    `OutcomeUnknown`: the store became unavailable during the write and has not recovered. Repeating the call is safe
+    then. Task objects given to `submit` are kept up to date while the caller holds them.
 
-    `counters` has `contended` (writes that another one preceded), `claims_lost` (at renewals), `listener_failed`,
-    `foreign_records`, `dependents_left` and `hints_left`.
+    `counters` has `contended` (write conflicts), `claims_lost` (at renewals), `listener_failed`, `foreign_records`,
+    `dependents_left` and `hints_left`.
     """
 
     def __init__(self, store: Store | None = None, *, clock: Clock | None = None) -> None:
@@ -192,11 +192,11 @@ class TaskManager:
     # -- submitting and reading
 
     def submit(self, task: Task) -> str:
-        """Store `task`; its id. See `submit_many`."""
+        """Store `task` and return its id. See `submit_many`."""
         return self.submit_many([task])[0]
 
     def submit_many(self, tasks: Iterable[Task]) -> list[str]:
-        """Store tasks, in one commit where the store can; their ids.
+        """Store tasks and return their ids. Uses one commit if the store supports it.
 
         A task whose id exists with the same fields is left as it is, even when it has ended: submitting twice is safe.
         Raises `TaskConflict` when it exists with other fields, `ValueError` for invalid fields and `TypeError` for what
@@ -224,15 +224,15 @@ class TaskManager:
         return None if found is None else found[0].to_task()
 
     def get_tasks(self, task_ids: Iterable[str]) -> list[Task]:
-        """Those of the tasks that exist, in the given order; one call of the store for all."""
+        """Return the existing tasks among `task_ids`, in the given order, with one store call."""
         task_ids = [*task_ids]
         found = self._tasks.read_many(task_ids)
         return [found[task_id][0].to_task() for task_id in task_ids if task_id in found]
 
     def list_tasks(self, state: TaskState | None = None, *, limit: int = 100) -> list[Task]:
-        """The tasks in any state, or in this one, that changed last: at most `limit`, the latest first.
+        """Return up to `limit` tasks, most recently changed first, optionally only those in `state`.
 
-        For people. What an earlier version has ended long ago is found once the retention has listed it.
+        Meant for display. Tasks that an earlier version ended long ago appear once retention has indexed them.
         """
         if limit < 0:
             raise ValueError(f"a limit is 0 or more, not {limit}")
@@ -240,7 +240,7 @@ class TaskManager:
         return [record.to_task() for record in self._tasks.latest(states, limit)]
 
     def find_ids(self, start: str) -> list[str]:
-        """The ids of the tasks that begin with `start`, sorted."""
+        """Return the sorted task ids that begin with `start`."""
         return self._tasks.ids(start)
 
     def list_pending_tasks(self) -> list[Task]:
@@ -276,10 +276,10 @@ class TaskManager:
         limit: int | None = None,
         after: int = 0,
     ) -> tuple[list[Task], int]:
-        """The PENDING tasks that an agent could claim and that this manager has seen since `after`, the oldest first.
+        """Return the tasks that an agent could claim and that became ready after position `after`, oldest first.
 
-        Also returns the place of the last of them, to be given as `after` next time; `after` itself when there is none.
-        So an agent sees what is behind the tasks that it leaves to others. A task that was put back is new again.
+        Also returns the position of the last of them, to be given as `after` next time; `after` itself when there is
+        none. This lets an agent page past the tasks that it leaves to others. A task that was put back is new again.
         """
         if limit is not None and limit < 0:
             raise ValueError(f"a limit is 0 or more, not {limit}")
@@ -294,7 +294,7 @@ class TaskManager:
     def claims_of(self, agent_id: str) -> list[Claim]:
         """The claims that the agent made through this manager and still holds, the oldest first.
 
-        As far as this manager has seen: it does not read the store, so it never waits.
+        This uses only what the manager has already seen, so it never blocks.
         """
         return self._cache.claims.of_agent(agent_id)
 
@@ -314,14 +314,14 @@ class TaskManager:
             return index.progress()
 
     def oldest_pending(self) -> dict[str, float]:
-        """The age in seconds of the oldest PENDING task of each kind, as in `samples`. Looks at each of them."""
+        """The age in seconds of the oldest PENDING task of each kind, as in `samples`. Scans them all."""
         with self._cache.synced() as index:
             oldest = index.oldest_pending()
         now = self._clock.time()
         return {kind: max(0.0, now - submitted_at) for kind, submitted_at in oldest.items()}
 
     def samples(self) -> Iterator[Sample]:
-        """What this manager has ended, for `MetricsCollector.add_source`. Never waits.
+        """Yield metrics on the tasks this manager has ended, for `MetricsCollector.add_source`. Never blocks.
 
         The kind of a task is its objective, if that is a short text, else what it requires. There are at most 50 kinds;
         the others are counted as "other".
@@ -332,7 +332,7 @@ class TaskManager:
             yield Sample("converge_task_seconds_total", seconds, labels=labels)
 
     def history(self, task_id: str) -> list[TaskEvent]:
-        """The first and the latest events of the task, at most `MAX_HISTORY`; `UnknownTask` when it does not exist."""
+        """Return the task's first and latest events, at most `MAX_HISTORY`. Raises `UnknownTask`."""
         return self._read(task_id)[0].events()
 
     # -- claims
@@ -345,7 +345,7 @@ class TaskManager:
         pool_ids: Collection[str] | None = None,
         capabilities: Collection[str] | None = None,
     ) -> Claim | Literal[False]:
-        """A lease on the task, or False when another agent holds it, it has ended, does not exist or does not fit.
+        """Claim the task and return the lease, or False if it is taken, ended, unknown or does not match.
 
         `pool_ids` and `capabilities` are those of the agent; None does not check. Claiming a task that the agent holds
         returns the same claim. A task that the same agent holds through another manager, such as a process that died,
@@ -362,13 +362,13 @@ class TaskManager:
         pool_ids: Collection[str] | None = None,
         capabilities: Collection[str] | None = None,
     ) -> list[Claim | Literal[False]]:
-        """`claim` for each task, in one commit where the store can."""
+        """Claim each task like `claim`, in one commit where the store can."""
         wanted = _wanted(pool_ids, capabilities)
         results = self.carry_out([ClaimMove(agent_id, task_id, wanted) for task_id in task_ids])
         return [cast("Claim | Literal[False]", _raised(result)) for result in results]
 
     def renew_claim(self, agent_id: str, task_id: str, *, claim: Claim | None = None) -> Claim:
-        """The claim, extended by its TTL from now.
+        """Extend the claim by its TTL from now, and return it.
 
         Raises `ClaimLost` when the agent no longer holds the task. When the attempt has taken `timeout_sec`, it fails.
         """
@@ -388,9 +388,9 @@ class TaskManager:
         _raised(self._carry_out([ReportMove(agent_id, task_id, result, claim)])[0])
 
     def report_many(self, agent_id: str, results: Mapping[str, Plain]) -> dict[str, Exception]:
-        """`report` for each task (id → result), in one commit where the store can.
+        """Report each result (id → result) like `report`, in one commit where the store can.
 
-        The rejected reports, by task id, with the error that `report` would raise; empty when all were stored.
+        Returns the rejected reports, by task id, with the error that `report` would raise; empty when all were stored.
         """
         moves = [ReportMove(agent_id, task_id, result) for task_id, result in results.items()]
         rejected: dict[str, Exception] = {}
@@ -401,7 +401,7 @@ class TaskManager:
         return rejected
 
     def carry_out(self, moves: Iterable[Move]) -> list[MoveResult]:
-        """The result of each move, by any agents: all in one commit where the store can.
+        """Apply moves by any agents and return their results. Uses one commit if the store supports it.
 
         Moves of different tasks are independent; those of one task are made in order, and a task is submitted after its
         dependencies. A result is what the method for the move returns, or the exception that it raises; nothing is
@@ -436,9 +436,9 @@ class TaskManager:
     ) -> FailedAttempt | None:
         """Record that the task failed.
 
-        By its claimant (`agent_id`): it is PENDING again while `retry` and its `max_retries` allow, else FAILED, as the
-        result says; `ClaimLost` when the agent does not hold it. Without an agent it is administrative and final, and
-        the result None; `InvalidTransition` when it had ended.
+        With `agent_id`, the task is PENDING again if `retry` and its `max_retries` allow, and FAILED otherwise; the
+        return value says which. Raises `ClaimLost` if the agent does not hold it. Without `agent_id`, the failure is
+        administrative and final: this returns None, or raises `InvalidTransition` if the task has already ended.
         """
         if agent_id is None:
             self._change(task_id, TaskRecord.end, TaskState.FAILED, reason)
@@ -446,15 +446,15 @@ class TaskManager:
         return cast("FailedAttempt", _raised(self._carry_out([FailMove(agent_id, task_id, reason, retry, claim)])[0]))
 
     def release_task(self, agent_id: str, task_id: str, *, after_sec: float = 0.0, claim: Claim | None = None) -> None:
-        """Put a task back that the agent holds: it is PENDING again after `after_sec` seconds.
+        """Release a task that the agent holds: it is PENDING again after `after_sec` seconds.
 
-        The attempt does not count, neither as one nor as a failure. Without `after_sec` the first release has no pause
-        and each further one a longer pause, up to 30 s. Raises `ClaimLost` when the agent does not hold the task.
+        This counts as neither an attempt nor a failure. Without `after_sec` the first release has no pause and each
+        further one a longer pause, up to 30 s. Raises `ClaimLost` when the agent does not hold the task.
         """
         _raised(self._carry_out([ReleaseMove(agent_id, task_id, after_sec, claim)])[0])
 
     def revoke_claim(self, task_id: str, *, by: str, attempt: int | None = None) -> None:
-        """Take a task from the agent that holds it and make it PENDING. For an operator, whom `by` names.
+        """Take a task from the agent that holds it and make it PENDING. `by` names the operator.
 
         The attempt does not count, and its result will be rejected. Any agent may claim the task next, including the
         same one. Raises `InvalidTransition` when nobody holds it, or when it is no longer at `attempt`.
@@ -462,7 +462,7 @@ class TaskManager:
         self._change(task_id, TaskRecord.revoke, by, attempt)
 
     def cancel_task(self, task_id: str, reason: str | None = None, *, agent_id: str | None = None) -> bool:
-        """Whether this call cancelled the task; False when it had ended or does not exist.
+        """Cancel the task and return True, or False if it has already ended or does not exist.
 
         `reason` and `agent_id`, the agent or person that cancels it, are kept in its history and in `error`.
         """
@@ -471,7 +471,7 @@ class TaskManager:
     def award(
         self, task_id: str, agent_id: str, *, start_within_sec: float = 30.0, attempt: int | None = None
     ) -> Claim:
-        """Give a PENDING task, submitted with the constraint `award_only`, to an agent; the lease of that agent.
+        """Award a PENDING task with the constraint `award_only` to an agent, and return the lease.
 
         The agent starts by claiming the task or renewing the claim; its runtime does so by itself. If it does not do so
         within `start_within_sec`, `release_expired_claims` makes the task PENDING again, which does not count towards
@@ -486,10 +486,10 @@ class TaskManager:
     # -- keeping and releasing claims
 
     def begin_in(self, agent_id: str, task_id: str, seconds: float) -> None:
-        """Count the `timeout_sec` of the agent's present attempt from then on, and not from its claim.
+        """Start the `timeout_sec` of the agent's current attempt `seconds` from now, instead of at the claim.
 
-        For what is no work on the task, such as loading a model. Nothing is stored. Without a claim made here, this
-        does nothing.
+        Use it to exclude setup time, such as loading a model. Nothing is stored. Without a claim made here, this does
+        nothing.
         """
         if (claim := self._cache.claims.get(agent_id, task_id)) is not None:
             self._cache.claims.begin(claim, self._clock.monotonic() + seconds)
@@ -525,7 +525,7 @@ class TaskManager:
         return min(pauses, default=None)
 
     def release_claims(self, agent_id: str) -> list[str]:
-        """Make the tasks PENDING that the agent holds through this manager; their ids. For an agent that stops."""
+        """Release the tasks that a stopping agent holds through this manager, and return their ids."""
         return self._release([held.record for held in self._held_here(agent_id)], TaskRecord.stop)
 
     def _release(self, held: Iterable[TaskRecord], transition: Callable[..., TaskRecord]) -> list[str]:
@@ -538,13 +538,13 @@ class TaskManager:
         return released
 
     def release_expired_claims(self, now_ts: float | None = None) -> list[str]:
-        """Make tasks PENDING again, or FAILED, whose lease has run out; fail those past their deadline. Their ids.
+        """Requeue or fail tasks whose lease has expired, fail those past their deadline, and return their ids.
 
         Tasks whose dependency failed are failed too, in case the process that ended the dependency did not get to it.
 
         `now_ts` is a `time.monotonic()` reading, by default the present one. A lease has run out when this manager has
-        seen it unchanged for its whole length, whatever the wall clocks say. One that was there before its first look
-        and seems to be over gets half of its length, in which a living holder renews it.
+        seen it unchanged for its whole length, whatever the wall clocks say. A lease that predates the manager's first
+        read and looks expired gets half its length as grace, so that a live holder can renew it.
         """
         now = self._clock.monotonic() if now_ts is None else self._clock.awake_at(now_ts)
         with self._cache.synced() as index:
@@ -558,7 +558,7 @@ class TaskManager:
                 self._announce()
 
     def release_orphans(self, agent_id: str) -> list[str]:
-        """Put back what an earlier process of this agent held when it died, without waiting for the leases to expire.
+        """Release the tasks held by a dead process of this agent, without waiting for their leases to expire.
 
         Returns the ids. One of the tasks may have killed the process, so each comes back after a pause of its own, and
         the others get done in between. The pauses grow from 0.1 s to a minute, until `max_attempts` is reached.
@@ -571,7 +571,7 @@ class TaskManager:
     # -- ended tasks
 
     def wait(self, task_id: str, timeout: float | None = None) -> Task:
-        """The task once it has ended. Blocks this thread, so never call it in an event loop.
+        """Wait for the task to end, and return it. Blocks this thread, so never call it in an event loop.
 
         Raises `TimeoutError` after `timeout` seconds and `UnknownTask` when there is no such task.
         """
@@ -610,9 +610,9 @@ class TaskManager:
             remove()
 
     def list_dead(self, pool_id: str | None = None) -> list[Task]:
-        """The tasks that have FAILED (of one pool, if given), in the order of their ends; `error` says why.
+        """Return the FAILED tasks, optionally of one pool, in the order they ended. `error` says why each failed.
 
-        A task that was requeued is no longer among them. The cost is that of the FAILED tasks, not of all.
+        A task that was requeued is no longer among them. The cost depends only on the number of FAILED tasks.
         """
         dead: list[TaskRecord] = []
         outdated: list[str] = []
@@ -630,7 +630,7 @@ class TaskManager:
         return [record.to_task() for record in sorted(dead, key=lambda record: record.ended_at)]
 
     def requeue(self, task_id: str, *, constraints: Mapping[str, Plain] | None = None, by: str | None = None) -> str:
-        """Submit a copy of a FAILED or CANCELLED task; the id of the copy: `<id>~2`, then `~3`, ….
+        """Submit a copy of a FAILED or CANCELLED task, and return the copy's id: `<id>~2`, then `~3`, ….
 
         The old task stays as it is. The copy has the same request, with `constraints` merged into its own, and depends
         on the latest copies of its dependencies. Calling this twice, or in two processes, creates one copy.
@@ -656,7 +656,7 @@ class TaskManager:
         return task_id
 
     def forget(self, task_id: str) -> bool:
-        """Delete a task that has ended; whether there was one. Its id can be used again.
+        """Delete a task that has ended, and return whether it existed. Its id can be used again.
 
         A COMPLETED task that was forgotten still counts for those that depend on it. Raises `InvalidTransition` when
         the task has not ended: cancel it first.
@@ -673,10 +673,10 @@ class TaskManager:
         return True
 
     def forget_ended(self, older_than_sec: float, *, state: TaskState | None = None, limit: int | None = None) -> int:
-        """Delete the tasks that ended more than `older_than_sec` seconds ago, in `state` if given; how many.
+        """Delete tasks that ended over `older_than_sec` seconds ago, in `state` if given, and return the count.
 
-        With `limit`, it stops when it has deleted so many; they are deleted 100 at a time. Tasks that ended in another
-        process may be missed until that process has listed them, which it does 100 at a time and when it closes.
+        With `limit`, it stops after that many; they are deleted 100 at a time. Tasks that ended in another process may
+        be missed until that process has listed them, which it does 100 at a time and when it closes.
         `converge.coordination.retention` calls this regularly.
         """
         self._fail_dependents()
@@ -691,17 +691,17 @@ class TaskManager:
         return forgotten
 
     def find_ended(self) -> Iterator[None]:
-        """Let `forget_ended` find what versions before it have stored; 100 tasks at each step of the iterator."""
+        """Index the ended tasks that earlier versions stored, for `forget_ended`. Each iteration handles 100."""
         return self._tasks.find_ended()
 
     # -- following the store
 
     def sync(self) -> bool:
-        """Read what changed in the store since the last call; whether anything did. Cheap when nothing did."""
+        """Read the store's new changes, and return whether there were any. Cheap if there are none."""
         return self._cache.sync()
 
     def poll(self) -> bool:
-        """`sync`, and call the listeners when anything has changed since the last `poll`; whether it has.
+        """Call `sync`, then the listeners if anything changed since the last `poll`. Return whether it did.
 
         Changes that another thread has read in between count too, since reading calls no listener.
         """
@@ -719,24 +719,24 @@ class TaskManager:
         return self._cache.cursor
 
     def changes_after(self, place: int) -> tuple[TaskChanges, int]:
-        """Whom the changes after `place` may concern, and the place of the latest one; 0 is before the first."""
+        """Return the agents affected by changes after position `place` (initially 0), and the latest position."""
         with self._cache.synced() as index:
             return index.changes_after(place)
 
     def tick(self) -> None:
-        """Say that this process is awake. Call it about once a second, as the runtime does, or never.
+        """Record that this process is awake. Call it about once a second, as the runtime does, or never.
 
-        When the calls stop for more than 5 s, the process was asleep with all that runs in it, perhaps with its whole
+        When the calls stop for more than 5 s, the process is assumed to have been suspended, perhaps with its whole
         host. That time counts neither for leases nor for timeouts, so that after waking up claims can be renewed.
         """
         self._clock.tick()
 
     def due_in(self) -> float | None:
-        """Seconds until `poll` may find a change although nobody writes to the store; None when there is none."""
+        """Return the seconds until `poll` may find a change without any write, or None if nothing is scheduled."""
         return self._cache.due_in()
 
     def notices(self) -> Notices | None:
-        """Signals that the store was written; see `VersionedStore.notices`."""
+        """Return an object that signals writes to the store; see `VersionedStore.notices`."""
         return self._tasks.store.notices()
 
     def add_listener(self, listener: Callable[[], None]) -> Callable[[], None]:
@@ -755,13 +755,13 @@ class TaskManager:
         return remove
 
     def close(self) -> None:
-        """Write what was delayed to save commits. The store stays open: its creator closes it."""
+        """Flush deferred writes. The store stays open: its creator closes it."""
         self._tasks.remove_hints()
 
     # -- making changes
 
     def _carry_out(self, moves: Sequence[Move]) -> list[MoveResult]:
-        """The results of moves of different tasks."""
+        """Apply moves of distinct tasks, and return their results."""
         results: list[MoveResult] = [None] * len(moves)
         places: list[int] = []
         changes: list[_Change] = []
@@ -833,7 +833,7 @@ class TaskManager:
                 return None
 
     def _change(self, task_id: str, transition: Callable[..., TaskRecord], *arguments: object) -> TaskRecord:
-        """The record after one change; raises what the transition or the store raises."""
+        """Apply one change and return the record. Errors of the transition and the store propagate."""
         return _raised(self._commit([_Change(task_id, transition, arguments)])[0]).record
 
     def _commit(self, changes: Sequence[_Change]) -> list[_Changed | Exception]:
@@ -842,9 +842,9 @@ class TaskManager:
         return results
 
     def _store(self, changes: Sequence[_Change], *, as_one: bool = False) -> list[_Changed | Exception]:
-        """Make changes of different tasks, in one commit where the store can; the result or the error of each.
+        """Apply changes to distinct tasks, in one commit if possible. Return each one's result or error.
 
-        With `as_one`, an error of one is that of all.
+        With `as_one`, one error fails them all.
 
         Every change of a stored task goes through here. The first round works with the records as last known, which
         saves reading them: that is safe for a compare-and-set, but not for an answer. So a change that was rejected, or
@@ -890,7 +890,7 @@ class TaskManager:
         return [result for result in results if result is not None]
 
     def _write(self, writes: Sequence[tuple[TaskRecord, int]], *, as_one: bool) -> list[int | Exception | None]:
-        """The new version of each record, None where another write preceded it, or why it cannot be stored.
+        """Write the records. For each, return its new version, None after a conflict, or the error.
 
         Unless they are `as_one`, a record that can never be stored, or that is too large for what is left of the disk,
         does not keep out the others: they are written in halves, until it is alone.
@@ -945,7 +945,7 @@ class TaskManager:
             self._announce()
 
     def _fail_dependents(self) -> list[str]:
-        """Fail the tasks that depend on a FAILED or CANCELLED one, and those that depend on them; their ids."""
+        """Fail the direct and indirect dependents of FAILED or CANCELLED tasks, and return their ids."""
         failed: list[str] = []
         while True:
             with self._cache.synced() as index:
@@ -1020,7 +1020,7 @@ class TaskManager:
         return self._sorted(new, existing) if any(record.depends_on for record in new.values()) else new
 
     def _sorted(self, new: Mapping[str, TaskRecord], existing: Collection[str]) -> dict[str, TaskRecord]:
-        """The records with dependencies first, in which order a store without commits has to write them.
+        """Sort the records with dependencies first, the order in which a store without commits must write them.
 
         Raises `UnknownTask` for a dependency that does not exist, `ValueError` for a cycle.
         """
@@ -1088,13 +1088,14 @@ class TaskManager:
 
 
 class TaskBatcher:
-    """The front of a task manager for many agents on one event loop.
+    """Batches the task manager calls of many agents on one event loop.
 
     While one commit runs in a thread, new requests are collected, and the next commit takes them all: a hundred agents
-    share one flush of the disk, and nobody waits for more than the commit before. `run_in_thread` calls a function in a
-    thread, as `asyncio.to_thread` does. `submit`, `claim` and `report` have the arguments and errors of `TaskManager`.
+    share one flush of the disk, and nobody waits for more than one earlier commit. `run_in_thread` calls a function in
+    a thread, as `asyncio.to_thread` does. `submit`, `claim` and `report` have the arguments and errors of
+    `TaskManager`.
 
-    Cancelling a request that is not in a commit yet withdraws it; one that is takes effect.
+    Cancelling a request withdraws it, unless its commit has already started.
     """
 
     def __init__(self, tasks: TaskManager, run_in_thread: Callable[..., Awaitable[Any]] = asyncio.to_thread) -> None:
@@ -1114,7 +1115,7 @@ class TaskBatcher:
         pool_ids: Collection[str] | None = None,
         capabilities: Collection[str] | None = None,
     ) -> Claim | Literal[False]:
-        """A lease on the task, or False. See `TaskManager.claim`."""
+        """Claim the task and return the lease, or False. See `TaskManager.claim`."""
         result = await self._one(ClaimMove(agent_id, task_id, Filter(pool_ids, capabilities)))
         return cast("Claim | Literal[False]", result)
 
@@ -1123,7 +1124,7 @@ class TaskBatcher:
         await self._one(ReportMove(agent_id, task_id, result, claim))
 
     async def carry_out(self, moves: Callable[[], Sequence[Move]]) -> list[MoveResult]:
-        """The result of each move that `moves()` returns. See `TaskManager.carry_out`.
+        """Apply the moves that `moves()` returns, and return their results. See `TaskManager.carry_out`.
 
         `moves` is called in the thread that commits; what it raises is raised here. A manager that does not block is
         called directly.
@@ -1165,7 +1166,7 @@ class TaskBatcher:
                 answer.cancel()
 
     def _commit(self, requests: Sequence[Callable[[], Sequence[Move]]]) -> list[list[MoveResult] | Exception]:
-        """Carry out the moves of all requests in one commit. For the thread."""
+        """Carry out the moves of all requests in one commit. Runs in the commit thread."""
         wanted: list[Sequence[Move] | Exception] = []
         for moves in requests:
             try:
@@ -1179,7 +1180,7 @@ class TaskBatcher:
 
 
 def _raised(result: _R | Exception) -> _R:
-    """`result` itself, unless it is an exception, which is raised."""
+    """Return `result`, or raise it if it is an exception."""
     if isinstance(result, Exception):
         raise result
     return result
@@ -1205,7 +1206,7 @@ def _check_same(known: TaskRecord, record: TaskRecord, _now: float) -> TaskRecor
 
 
 def _expire(record: TaskRecord, due: TaskRecord, now: float) -> TaskRecord:
-    """The transition of a task whose lease or deadline is over; nothing when it has changed since it was `due`."""
+    """Expire a task's lease or deadline, unless the task has changed since it was `due`."""
     if not is_same_lease(record, due):
         return record
     return record.miss_deadline(now) if record.is_pending else record.expire(now)

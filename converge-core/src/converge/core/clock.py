@@ -18,10 +18,10 @@ _ASLEEP_SEC = 5.0
 
 
 class Clock(Protocol):
-    """Where managers take the time from."""
+    """The source of time for managers."""
 
     def time(self) -> float:
-        """Unix seconds, for what is stored: other hosts, and this one after a reboot, can read it."""
+        """Return Unix seconds. Use this for stored times, which other hosts and later boots must understand."""
 
     def monotonic(self) -> float:
         """Seconds that never go backwards, comparable within this process only."""
@@ -45,7 +45,7 @@ class SystemClock:
 
     @property
     def origin(self) -> str | None:
-        """What processes have in common whose monotonic readings can be compared; None when that is not known."""
+        """An id shared by processes whose monotonic readings are comparable, or None if unknown."""
         return _origin()
 
 
@@ -54,15 +54,15 @@ def _origin() -> str | None:
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()[-12:]
         return f"{boot}-{Path('/proc/self/ns/time').stat().st_ino}"  # a container may have a clock of its own
-    except OSError:  # another system than Linux
+    except OSError:  # not Linux
         return None
 
 
 class AwakeClock:
-    """A clock whose monotonic time stands still while this process does: in a suspended laptop or a paused container.
+    """A clock whose monotonic time stops while the process is suspended, as in a sleeping laptop or paused container.
 
-    Whoever works regularly calls `tick` every second or so. When nothing was called for more than 5 s after a tick, the
-    process was asleep from then on, and that time does not count. Without ticks, all time counts. Thread-safe.
+    Call `tick` about once a second. Any time beyond 5 s after the latest tick is taken as suspension and does not
+    count. Without ticks, all time counts. Thread-safe.
 
     A `stamp` is a moment as plain data, which other processes on this host can compare with theirs.
     """
@@ -83,7 +83,7 @@ class AwakeClock:
         return self.awake_at(self._clock.monotonic())
 
     def awake_at(self, reading: float) -> float:
-        """What `monotonic` was, or will be, at a reading of the underlying monotonic clock."""
+        """Convert a reading of the underlying monotonic clock to this clock's time."""
         now = self._clock.monotonic()
         with self._lock:
             if self._ticked is not None and now > (start := self._ticked + _ASLEEP_SEC):
@@ -92,17 +92,17 @@ class AwakeClock:
             return reading - sum(length for start, length in self._sleeps if start < reading)
 
     def stamp(self) -> list[Plain]:
-        """Now, as plain data."""
+        """Return the current time as plain data."""
         return [self._origin, self._clock.monotonic()]
 
     def stamped_at(self, stamp: object) -> float | None:
-        """What `monotonic` was at a stamp; None when that was on another host, or before a restart of this one."""
+        """Convert a stamp to this clock's monotonic time. Return None for one from another host or boot."""
         match stamp:
             case [str(origin), float(reading)] if origin == self._origin and reading <= self._clock.monotonic():
                 return self.awake_at(reading)
         return None
 
     def tick(self) -> None:
-        """Say that this process is awake, and that the next tick follows soon."""
+        """Record that this process is awake, and that the next tick follows soon."""
         self.monotonic()
         self._ticked = self._clock.monotonic()

@@ -34,7 +34,7 @@ ENCRYPTION = "A256GCM"
 """The value of the `enc` header of an encrypted payload: AES-256-GCM under a shared key."""
 
 BATCH_SIZE = 64
-"""The most messages that `sign_batch` puts under one signature; larger trees save nothing more."""
+"""The maximum number of messages that `sign_batch` puts under one signature; larger trees gain nothing."""
 
 _MAX_ADDRESS_BYTES = 8192  # what an unsigned message without topics has beside its payload: 7 texts of 1,024 bytes
 _NO_HEADERS: Mapping[str, str | int] = MappingProxyType({})
@@ -85,22 +85,22 @@ def _checked_headers(headers: Mapping[str, str | int]) -> Mapping[str, str | int
 
 
 class _Signed(NamedTuple):
-    """What was signed, or received under a signature."""
+    """The exact bytes that a signature covers."""
 
     body: bytes
     payload: bytes
     """The packed payload inside `body`: the message's payload is a dict, and one that was changed must not verify."""
     verified: bool
-    """Whether the signature is known to be good for `body`."""
+    """Whether the signature is known to be valid for `body`."""
 
 
 @frozen(slots=False, init=False)
 class Message:
     """One message; immutable, so that what was signed is what is read.
 
-    With a `recipient` it is direct, with `topics` and no recipient topic-scoped, with neither a broadcast. `timestamp`
-    is Unix time in milliseconds. `payload` is a dict of plain data; it is checked when the message is encoded, and a
-    signed message has a copy of its own. `headers` are `in_reply_to`, `ttl_ms`, `traceparent` and `enc`.
+    A message with a `recipient` is direct. One with only `topics` is topic-scoped, and one with neither is a broadcast.
+    `timestamp` is Unix time in milliseconds. `payload` is a dict of plain data; it is checked when the message is
+    encoded, and a signed message has a copy of its own. `headers` are `in_reply_to`, `ttl_ms`, `traceparent` and `enc`.
 
     Raises `TypeError` or `ValueError` for a field of the wrong type or out of bounds (docs/reference/wire-format.md).
     """
@@ -190,7 +190,7 @@ class Message:
 
     @property
     def is_signed(self) -> bool:
-        """Whether it has a signature; `verify` tells whether that is a good one."""
+        """Whether it has a signature; `verify` tells whether it is valid."""
         return bool(self.signature)
 
     @property
@@ -230,7 +230,7 @@ class Message:
         return lambda: _with(self, payload=unpack_own(payload))
 
     def reply(self, payload: dict[str, Any], *, sender: str = "") -> Self:
-        """An unsigned answer to this message: to its sender, about the same task, in the same trace.
+        """Return an unsigned reply to this message's sender, with the same task and trace.
 
         Raises `ValueError` when the message has no sender to answer to.
         """
@@ -242,7 +242,7 @@ class Message:
         return type(self)(sender=sender, recipient=self.sender, payload=payload, task_id=self.task_id, headers=headers)
 
     def sign(self, identity: Identity) -> Self:
-        """A copy that is signed by `identity`, which becomes its sender, with a payload of its own.
+        """Return a copy signed by `identity`, which becomes its sender. The payload is copied too.
 
         Encrypt before you sign: `encrypt_payload` returns an unsigned message. Raises `SigningError` when the message
         names another sender or the identity has no private key, `TypeError` when the payload is not plain data,
@@ -269,7 +269,7 @@ class Message:
         return signed.verified or _wire.verify(signed.body, self.signature)
 
     def to_bytes(self) -> bytes:
-        """The frame that travels; of a signed message, with exactly the bytes that were signed or received.
+        """Encode the message as a frame. A signed message keeps exactly the bytes that were signed or received.
 
         Raises `TypeError` when the payload is not plain data, `ValueError` when the message is too large or has a
         signature without the bytes it was made over (a signature passed to the constructor).
@@ -282,7 +282,7 @@ class Message:
 
     @classmethod
     def from_bytes(cls, data: bytes | bytearray | memoryview, max_size: int = DEFAULT_FRAME_BYTES) -> Self:
-        """The message in a frame, signed or not, **without verifying it**: call `verify()`, or use `open` instead.
+        """Decode a frame, signed or not, **without verifying it**: call `verify()`, or use `open` instead.
 
         `max_size` is the limit of the frame in bytes, at most 1 MiB. Raises `MessageDecodeError` for everything that
         is not a message of wire format 1.
@@ -294,10 +294,10 @@ class Message:
 
     @classmethod
     def open(cls, data: bytes | bytearray | memoryview, *, max_size: int = DEFAULT_FRAME_BYTES) -> Self:
-        """The message in a signed frame. The signature is verified first, and nothing is decoded before.
+        """Verify a signed frame and return its message. Nothing is decoded before the signature is checked.
 
-        Raises `SignatureError` (a MessageDecodeError) when it is unsigned or the signature is not good,
-        `MessageDecodeError` when it is no message for another reason.
+        Raises `SignatureError` (a MessageDecodeError) when it is unsigned or the signature is invalid, and
+        `MessageDecodeError` when it is otherwise malformed.
         """
         body, signature = _wire.split(data, max_size)
         if not signature:
@@ -327,7 +327,7 @@ class Message:
 
     @classmethod
     def from_dict(cls, data: Mapping[str, object]) -> Self:
-        """The message that `to_dict` wrote as `data`. It is not verified here, and verifies if the original did.
+        """Create a message from the output of `to_dict`, without verifying it. A valid signature stays valid.
 
         Raises `MessageDecodeError` for anything else: unknown or missing keys, wrong types, or fields that differ
         from the signed body that comes with them.
@@ -369,9 +369,9 @@ class Message:
     def encrypt_payload(self, key: bytes) -> Self:
         """An unsigned copy whose payload is encrypted with AES-256-GCM under the 32-byte `key`.
 
-        The ciphertext is bound to sender, recipient and task id: it cannot be decrypted in a message with others. Sign
+        The ciphertext is bound to sender, recipient and task id: it cannot be decrypted if any of them differs. Sign
         afterwards; a signature covers the ciphertext. Raises `ValueError` when there is no sender, the payload is
-        encrypted already or the key has not 32 bytes.
+        already encrypted or the key is not 32 bytes long.
         """
         if not self.sender:
             raise ValueError(
@@ -422,7 +422,7 @@ class Message:
         return message
 
     def _fields(self) -> dict[str, Any]:
-        """What the constructor takes."""
+        """Return the constructor's arguments."""
         fields = dict(vars(self))
         del fields["_signed"]
         return fields
@@ -437,11 +437,11 @@ class Message:
         )
 
     def _encode_sorted(self, public_key: bytes) -> bytes:
-        """The body with sorted payload keys: what a dict stands for, since keys of JSON objects may be reordered."""
+        """Encode the body with sorted payload keys. The dict form uses this, because JSON may reorder keys."""
         return self._encode(public_key, repack(sorted_copy(self.payload)))
 
     def _is_unchanged(self, signed: _Signed) -> bool:
-        """Whether the payload still says what was signed."""
+        """Whether the payload still matches what was signed."""
         try:
             packed = repack(self.payload)
         except (TypeError, ValueError):
@@ -449,7 +449,7 @@ class Message:
         return packed == signed.payload or packed == repack(_wire.decode_payload(signed.payload))
 
     def _verify_fields(self, public_key: bytes) -> bool:
-        """For a signature that was passed to the constructor: whether it is that of a message with these fields."""
+        """Verify a signature that was passed to the constructor against this message's fields."""
         try:
             body = self._encode(public_key, pack_limited(self.payload, "payload"))
         except (TypeError, ValueError):
@@ -488,13 +488,13 @@ def _from_hex(value: object) -> bytes | None:
 
 
 def sign_batch(messages: Iterable[_M], identity: Identity) -> list[_M]:
-    """Copies of `messages`, in their order, signed by `identity` with one signature for every `BATCH_SIZE` of them.
+    """Return signed copies of `messages`, in order, using one signature per `BATCH_SIZE` messages.
 
-    Each is an ordinary signed message with `identity` as sender: it travels alone and anybody verifies it alone. Its
-    signature field holds the signature over the root of a Merkle tree (RFC 9162 section 2.1) and its inclusion path,
-    72 bytes and at most 6 hashes; a message that is alone in its tree has the plain signature that `sign` makes.
+    Each is an ordinary signed message with `identity` as sender: it can be sent and verified on its own. Its signature
+    field holds the signature over the root of a Merkle tree (RFC 9162 section 2.1) and its inclusion path, 72 bytes and
+    at most 6 hashes; a message that is alone in its tree has the plain signature that `sign` makes.
 
-    Raises as `Message.sign` does, and before anything is signed. Thread-safe.
+    Raises the same errors as `Message.sign`, before signing anything. Thread-safe.
     """
     batch, sender = list(messages), identity.fingerprint
     payloads, bodies = [], []

@@ -42,7 +42,7 @@ __all__ = [
 ]
 
 Plain: TypeAlias = Union[bool, int, float, str, bytes, "list[Plain]", "dict[str, Plain]", None]
-"""What a value may be made of."""
+"""The type of plain data."""
 
 Json: TypeAlias = Union[bool, int, float, str, "list[Json]", "dict[str, Json]", None]
 """What `json.dumps` accepts."""
@@ -135,7 +135,7 @@ def check_text(value: object, where: str, *, empty: bool = False) -> None:
 
 
 def check_count(value: object, where: str) -> None:
-    """Raise `TypeError` or `ValueError` unless `value` is an int (and no bool) from 0 to `MAX_INT`."""
+    """Raise `TypeError` or `ValueError` unless `value` is an int (not a bool) from 0 to `MAX_INT`."""
     if type(value) is not int:
         raise TypeError(f"{where} must be an int, not {type(value).__name__}")
     if not 0 <= value <= MAX_INT:
@@ -143,7 +143,7 @@ def check_count(value: object, where: str) -> None:
 
 
 def pack(value: object, where: str = "$") -> bytes:
-    """`value` as msgpack in shortest forms; `TypeError` with the path of what is not plain data."""
+    """Encode `value` as minimal msgpack. Raises `TypeError` with the path of anything that is not plain data."""
     try:
         packed = ormsgpack.packb(value, option=_NATIVE_TYPES_ONLY)
     except TypeError:
@@ -162,12 +162,12 @@ def repack(value: object) -> bytes:
 
 
 def unpack(data: bytes) -> Any:  # noqa: ANN401  # the shape is the writer's
-    """The value in `data`; `ValueError` when it is not exactly one msgpack value of plain data."""
+    """Decode `data`. Raises `ValueError` unless it is exactly one msgpack value of plain data."""
     try:
         value = msgpack.unpackb(data, raw=False, strict_map_key=True, max_ext_len=0)
     except ValueError:
         raise
-    except Exception as error:  # noqa: BLE001  # msgpack has error classes that are no ValueError
+    except Exception as error:  # noqa: BLE001  # msgpack has error classes that are not ValueErrors
         raise ValueError(f"not msgpack: {type(error).__name__}: {error}") from None
     try:
         check_packed(value, data)
@@ -177,7 +177,7 @@ def unpack(data: bytes) -> Any:  # noqa: ANN401  # the shape is the writer's
 
 
 def unpack_own(packed: bytes) -> Any:  # noqa: ANN401  # as above
-    """The value in bytes that this process packed itself; nothing is checked."""
+    """Decode bytes that this process packed itself, without any checks."""
     return ormsgpack.unpackb(packed)
 
 
@@ -206,7 +206,7 @@ def check_packed(value: object, packed: bytes, where: str = "$") -> None:
 
 
 def _may_not_be_plain(packed: bytes, ordinary: bytes = _ORDINARY) -> bool:
-    """Whether msgpack that the libraries accepted may hold something else than plain data; True means: look closer.
+    """Return whether msgpack that the libraries accepted might not be plain data, and needs a full check.
 
     They accept a bytearray, bytes as a key, extensions, integers from 2**63 up, and deep nesting. Each of these begins
     with a byte that is rare in text and small numbers, so searching the bytes saves a walk over most values.
@@ -257,7 +257,7 @@ def sorted_copy(value: Any) -> Any:  # noqa: ANN401  # any plain data
 
 
 def to_json(value: Any) -> Any:  # noqa: ANN401  # Plain in, Json out; the shape is the caller's
-    """`value`, which is plain data, as data that `json.dumps(…, allow_nan=False)` accepts."""
+    """Convert plain data to a form that `json.dumps(…, allow_nan=False)` accepts."""
     if isinstance(value, dict):
         encoded = {key: to_json(item) for key, item in value.items()}
         return {"$dict": encoded} if _looks_tagged(encoded) else encoded
@@ -271,7 +271,7 @@ def to_json(value: Any) -> Any:  # noqa: ANN401  # Plain in, Json out; the shape
 
 
 def from_json(value: object, where: str = "$", depth: int = 0) -> Plain:
-    """The plain data that `to_json` wrote as `value`; `ValueError` with the path of what it cannot have written."""
+    """Convert the output of `to_json` back to plain data. Raises `ValueError` with the path of invalid input."""
     if value is None or isinstance(value, bool | int | float | str):
         return value
     if depth > MAX_DEPTH:

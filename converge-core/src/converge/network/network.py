@@ -26,16 +26,16 @@ __all__ = [
 ]
 
 MAX_REQUESTS = 1024
-"""Requests of one network that may wait at the same time; and how many given-up ones are remembered."""
+"""The maximum number of pending requests per network, and of abandoned ones that are remembered."""
 
 
 def build_descriptor(agent: Agent) -> AgentDescriptor:
-    """What `agent` tells about itself: id, topics, capabilities and public key."""
+    """Return the descriptor of `agent`: its id, topics, capabilities and public key."""
     return AgentDescriptor(agent.id, agent.topics, list(agent.capabilities), agent.identity.public_key)
 
 
 class AgentNetwork:
-    """Sends for the agents that are registered with it, and finds others.
+    """Sends messages for its registered agents, and discovers other agents.
 
     Without a `discovery` service it finds only those that are registered here. `on_sent` is awaited with each message
     that the transport has taken.
@@ -64,11 +64,11 @@ class AgentNetwork:
     def register_agent(
         self, agent: Agent, descriptor: AgentDescriptor | None = None, *, node_id: str | None = None
     ) -> None:
-        """Sign for `agent` from now on, and make it discoverable, as it describes itself unless a descriptor is given.
+        """Start signing for `agent` and make it discoverable. `descriptor` defaults to `build_descriptor(agent)`.
 
         Where other processes can see it, the agent signs the descriptor if it can, and stays discoverable while the
         node of `node_id` is alive. Without a node, call `discovery.renew` more often than `discovery.lease_ttl_sec`.
-        Errors as `DiscoveryService.register`.
+        Raises the same errors as `DiscoveryService.register`.
         """
         if descriptor is None:
             descriptor = build_descriptor(agent)
@@ -100,13 +100,13 @@ class AgentNetwork:
         return agent_id in self._agents and agent_id == self.transport.agent_id
 
     async def send(self, message: Message) -> Message:
-        """Send `message`, signed if it is not yet and its sender is registered here; the message as it was sent.
+        """Send `message` and return it as sent. An unsigned message is signed if its sender is registered here.
 
-        Without a sender it is the message of the agent whose transport this is. One that is signed goes as it is,
-        whoever signed it; one of an unregistered sender goes unsigned. Errors as `Transport.send`, `SigningError` when
-        the agent has no private key, and what `Message.sign` raises for a payload that cannot travel.
+        The sender defaults to the transport's agent. A signed message is sent unchanged, and one from an unregistered
+        sender stays unsigned. Raises the errors of `Transport.send`, `SigningError` if the agent has no private key,
+        and the errors of `Message.sign` for a payload that cannot be encoded.
 
-        An unsigned message that names no trace belongs to the one that is open here (`converge.observability.tracing`).
+        An unsigned message without a trace joins the current one (`converge.observability.tracing`).
         """
         if is_tracing():
             with sending((message,)):
@@ -118,7 +118,7 @@ class AgentNetwork:
         return message
 
     async def send_many(self, messages: Sequence[Message]) -> list[Message | Exception]:
-        """`send` for each message, in their order: the message as it was sent, or the error that kept it from that.
+        """Send the messages in order. For each, return the message as sent or the error that prevented it.
 
         The unsigned ones of an agent share a signature (`sign_batch`), or have one each if one cannot be signed.
         """
@@ -152,7 +152,7 @@ class AgentNetwork:
             together: list[Message | Exception] = []
             try:
                 together += agent.sign_messages([messages[index] for index in indexes])
-            except Exception:  # noqa: BLE001  # whose fault it is shows when each is signed by itself
+            except Exception:  # noqa: BLE001  # sign them one by one to find the bad one
                 together += [_signed_alone(agent, messages[index]) for index in indexes]
             for index, each in zip(indexes, together, strict=True):
                 signed[index] = each
@@ -195,14 +195,14 @@ class AgentNetwork:
         """Send the direct `message` as `send` does, and wait for the answer of its recipient.
 
         The answer names the request in `in_reply_to`; `Message.reply` makes one. It has to come from the recipient and,
-        to a signed request, with a good signature; an answer that comes too late is dropped and counted in
+        to a signed request, with a valid signature; an answer that comes too late is dropped and counted in
         `requests.counters`. A request to an agent carries its `ttl_ms` as any message; the timeout is not sent along.
 
         Raises `TimeoutError` after `timeout` seconds, `ValueError` for a message without a recipient, `RuntimeError`
-        when too many requests wait, and what `send` raises. Cancelling gives the request up.
+        when too many requests wait, and the errors of `send`. Cancelling abandons the request.
 
-        In a runtime the answer comes to whoever awaits it here, never to `decide`; nobody else has to read. Without
-        one, this reads the transport meanwhile, and what is no answer waits for `receive`.
+        In a runtime, the answer is returned here and never passed to `decide`. Without a runtime, this reads the
+        transport while it waits, and queues other messages for `receive`.
         """
         if not is_tracing():
             return await self._ask(message, timeout)
@@ -224,7 +224,7 @@ class AgentNetwork:
             self.requests.close(message)
 
     async def receive(self, timeout: float | None = None) -> Message:
-        """The next message that passes the transport's checks and answers no request. For who has no runtime.
+        """Return the next verified message that is not a reply to a request. For use without a runtime.
 
         Acknowledge it (`transport.acknowledge`) once it is handled, so that no transport delivers it again.
         Raises `TimeoutError`, and what `Transport.receive_verified` raises.
@@ -238,7 +238,7 @@ class AgentNetwork:
                         await self._read_one()
 
     def unread(self) -> list[Message]:
-        """What was read while a request waited and answered none; it is for the caller now."""
+        """Remove and return the other messages that were read while waiting for replies."""
         messages = [*(self._unread or ())]
         self._unread = None
         return messages
@@ -267,7 +267,7 @@ class AgentNetwork:
         """Send `message` to everybody, whatever its recipient and topics were; as `send`.
 
         Raises `SigningError` when it is signed as a direct or topic message of an agent that is not registered here and
-        so cannot sign it anew.
+        so cannot sign it again.
         """
         if message.recipient is not None or message.topics:
             if message.is_signed and message.sender not in self._agents:
@@ -279,7 +279,7 @@ class AgentNetwork:
         return await self.send(message)
 
     def discover(self, query: DiscoveryQuery) -> list[AgentDescriptor]:
-        """The agents that fit `query`, sorted by id, in every process that shares the discovery service's store."""
+        """The agents that match `query`, sorted by id, in every process that shares the discovery service's store."""
         if self.discovery is not None:
             return self.discovery.query(query, refresh_from_store=True)
         found = [descriptor for _, descriptor in self._agents.values() if query.matches(descriptor)]
@@ -299,13 +299,14 @@ class Requests:
         self._given_up: dict[str, str] = {}  # request id -> who was asked, the oldest first
 
     def __len__(self) -> int:
-        """How many wait for an answer."""
+        """Return the number of pending requests."""
         return len(self._waiting)
 
     def open(self, request: Message) -> asyncio.Future[Message]:
-        """The future answer to `request`, which is about to be sent.
+        """Register `request` before it is sent, and return a future for its answer.
 
-        Raises `ValueError` for a message that is not direct, or is asked already, `RuntimeError` when too many wait.
+        Raises `ValueError` for a message that is not direct, or already pending, and `RuntimeError` if too many are
+        pending.
         """
         if request.recipient is None:
             raise ValueError("a request has one recipient, who answers it; broadcasts and topic messages have none")
@@ -326,7 +327,7 @@ class Requests:
                 del self._given_up[next(iter(self._given_up))]
 
     def take(self, message: Message) -> bool:
-        """Whether `message`, which `receive_verified` returned, answers a request; the one who waits for it gets it."""
+        """If the verified `message` answers a request, hand it to the waiter and return True."""
         if not message.headers or (asked := message.in_reply_to) is None:
             return False
         if self._given_up.get(asked) == message.sender:
@@ -345,5 +346,5 @@ class Requests:
 def _signed_alone(agent: Agent, message: Message) -> Message | Exception:
     try:
         return agent.sign_message(message)
-    except Exception as error:  # noqa: BLE001  # told to who wanted to send this message
+    except Exception as error:  # noqa: BLE001  # returned to this message's sender
         return error

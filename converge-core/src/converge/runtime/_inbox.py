@@ -35,10 +35,10 @@ __all__ = [
 DEFAULT_INBOX_SIZE = 1024
 
 MAX_BATCH = 64
-"""The most messages that one call of `decide` is shown."""
+"""The maximum number of messages that one call of `decide` is shown."""
 
 MAX_TASKS_SHOWN = 32
-"""The most pending tasks that one call of `decide` is shown."""
+"""The maximum number of pending tasks that one call of `decide` is shown."""
 
 MAX_FAILURES = 5
 """After that many failures of a message that was shown alone, it becomes a dead letter (GUARANTEES.md, G17)."""
@@ -50,7 +50,7 @@ FAILURES_BEFORE_ERROR = 5
 """After that many failures in a row of different causes, the agent is in `AgentState.ERROR`."""
 
 _FIRST_PAUSE_SEC = 0.1
-_GROWTH = 5.0  # 0.1, 0.5, 2.5 and 12.5 s: a hitch is over soon, and an outage of some seconds gives up no message
+_GROWTH = 5.0  # 0.1, 0.5, 2.5 and 12.5 s: brief errors retry quickly, and a short outage loses no message
 _MAX_BACKOFF_SEC = 30.0
 _SHORT_BACKOFF_SEC = 1.0  # where it may be the fault of one sender, or of a task, while others wait
 _UNSIGNED = "unsigned"
@@ -59,7 +59,7 @@ _MAX_REFUSED_SEC = 3600.0  # for one that the agent was not allowed to claim; th
 _AFTER_REFUSAL_SEC = 0.1  # until the agent is shown the other tasks
 _MAX_CALM_SEC = 30.0  # between calls of an agent that answers tasks with more tasks
 _MAX_LEFT = 1024
-_BUSY_PAGE_SEC = 0.25  # before an agent that holds a task is shown what is behind a full list that it has left
+_BUSY_PAGE_SEC = 0.25  # before a busy agent that skipped a full page of tasks is shown the next one
 _Signature: TypeAlias = "tuple[tuple[str, TaskState, int], ...]"
 
 
@@ -94,7 +94,7 @@ class Inbox:
         self._messages.append(message)
 
     def poll(self, batch_size: int = 10) -> list[Message]:
-        """Up to `batch_size` messages, the oldest first; an empty list when there is none. Never waits."""
+        """Remove and return up to `batch_size` messages, the oldest first. Never waits."""
         taken = self._messages[: max(batch_size, 0)]
         del self._messages[: len(taken)]
         if self._pushers:
@@ -113,7 +113,7 @@ class Inbox:
             if room in self._pushers:
                 self._pushers.remove(room)
             elif not room.cancelled():
-                self._wake_pushers(1)  # the room this one was woken for is another's
+                self._wake_pushers(1)  # pass the free slot on to another pusher
             raise
 
     def _wake_pushers(self, most: int) -> None:
@@ -147,7 +147,7 @@ class Backlog:
         self._retried_last = False
         self.failures = 0
         """How often in a row the agent has failed, each message counted once."""
-        self._blamed: set[str] = set()  # who sent what has failed since a success; "" when it was no message
+        self._blamed: set[str] = set()  # senders of the failures since the last success; "" if not a message
         self._avoided: str | None = None  # whose messages wait for those of others
 
     def __len__(self) -> int:
@@ -194,7 +194,7 @@ class Backlog:
         heapq.heappush(self._retries, (self._clock() + pause, self._number, attempt))
 
     def succeeded(self) -> None:
-        """The agent has dealt with what it was shown."""
+        """Record that the agent handled its input."""
         self.failures = 0
         self._blamed.clear()
 
@@ -205,7 +205,7 @@ class Backlog:
         tasks before `FAILURES_BEFORE_ERROR`: the others go on.
         """
         self.failures += not again  # one message, however often it fails, does not put the agent into ERROR
-        if len(messages) < 2 and len(self._blamed) < 2:  # whether it is one sender is all that is asked
+        if len(messages) < 2 and len(self._blamed) < 2:  # we only need to know if it is one sender
             self._blamed.add((messages[0].sender or _UNSIGNED) if messages else "")
         if again or self.failures == 1 or ((messages or of_task) and self.failures < FAILURES_BEFORE_ERROR):
             return 0.0
@@ -247,9 +247,10 @@ class TaskView:
     """The tasks of one agent: which of them it is shown, and whether that is something new.
 
     - The tasks of a call that failed are shown again without messages, then one by one, to find the one that failed.
-    - An agent that takes nothing from a full list is shown the tasks behind it, so that nobody's tasks hide others.
+    - An agent that takes nothing from a full list is shown the tasks on the next page, so that unwanted tasks do not
+      hide the rest.
     - An agent that answers its own tasks with more tasks is not called for them again, and one that answers the tasks
-      of others so is called less and less often.
+      of others that way is called less and less often.
     """
 
     def __init__(self, agent_id: str, clock: Callable[[], float] = loop_time) -> None:
@@ -275,11 +276,11 @@ class TaskView:
 
     @property
     def has_more(self) -> bool:
-        """Whether another look is worth it at once, without a notice of a change."""
+        """Whether to check again immediately, without waiting for a change."""
         return self._known is None or self._may_have_more or bool(self._trials)
 
     def due_in(self) -> float | None:
-        """Seconds until there may be something new although no task has changed; None when that cannot be."""
+        """Return the seconds until the view may change without any task changing, or None if it cannot."""
         if not (self._skipped or self._calm_until or self._page_at):
             return None
         times = [until for _, until in self._skipped.values()]
@@ -307,7 +308,7 @@ class TaskView:
     def look(self, held: Sequence[Task], pending: Sequence[Task], place: int = 0) -> tuple[list[Task], bool]:
         """The tasks to show, and whether that is something new.
 
-        `place` is that of the last of `pending` if they come from behind those that the agent has left.
+        `place` is the position of the last of `pending`, if they come from a later page.
         """
         if not (held or pending or self._known) and self.due_in() is None:  # as for an agent that only answers messages
             is_new, self._known = self._known is None, ()
@@ -376,7 +377,7 @@ class TaskView:
             self._known = () if self._place else self._signature(tasks)
 
     def _pass(self, tasks: Iterable[Task]) -> None:
-        """Go on to the tasks behind `tasks`, if there are any."""
+        """Advance to the page after `tasks`, if there is one."""
         if self._place:
             self.passed, self._may_have_more = self._place, True
         elif self._is_full:
@@ -387,7 +388,7 @@ class TaskView:
             self._may_have_more = True
 
     def suspects(self, tasks: Sequence[Task], *, with_messages: bool) -> list[Task]:
-        """Those of `tasks` that may be the reason why a call failed which showed them.
+        """Return those of `tasks` that may have caused the call to fail.
 
         A single one, in a call without messages, is the reason. Otherwise they are shown again without the messages, or
         one by one, to find out. Tasks that the agent did not fail on before are not suspected when there are messages.
@@ -407,10 +408,10 @@ class TaskView:
         self._skipped[task.id] = task.attempt, self._clock() + seconds
 
     def claimed(self, tasks: Iterable[Task], outcomes: Iterable[Outcome]) -> None:
-        """Do not show those of `tasks` for a while that the agent has just not been allowed to claim.
+        """Temporarily hide the tasks whose claim was just refused.
 
-        It may choose the same one again and again, and never come to the others. One that waits for a person is not
-        shown again, so that nobody is asked twice.
+        Otherwise the agent might keep choosing the same task and never reach the others. One that waits for a person is
+        not shown again, so that nobody is asked twice.
         """
         shown = {task.id: task for task in tasks}
         for outcome in outcomes:

@@ -90,10 +90,10 @@ _log = logging.getLogger(__name__)
 
 
 class Executor(Protocol):
-    """What executes the decisions of one agent. If it has a `close`, plain or async, stopping the agent calls it."""
+    """Executes one agent's decisions. An optional `close` method, sync or async, is called when the agent stops."""
 
     async def execute(self, decisions: Iterable[Decision]) -> Sequence[Outcome] | None:
-        """Execute `decisions` in order; one that fails does not stop the rest. Their outcomes, if it keeps any."""
+        """Execute `decisions` in order, continuing after failures. Return their outcomes, or None."""
 
 
 Handler: TypeAlias = Callable[[Any], object]
@@ -125,7 +125,7 @@ class ProcessExecutorOptions:
 
 @frozen(kw_only=True)
 class StandardExecutorOptions(ProcessExecutorOptions):
-    """`executor = { use = "standard", … }`: the same, and where tools run, whatever a tool says of itself."""
+    """`executor = { use = "standard", … }`: the same options, plus an override of every tool's isolation."""
 
     tool_isolation: Isolation = "auto"
 
@@ -148,24 +148,24 @@ class StandardExecutor:
     """The executor named "standard".
 
     `safety_policy` is a pair (ResourceLimits | None, ActionPolicy | None): the action policy is asked before every
-    decision, by the name of the class whose handler takes it (a subclass of SendMessage is a SendMessage, whatever it
-    calls itself); the limits before SubmitTask and ClaimTask. A policy that raises, or answers with anything but True,
+    decision, by the name of the class whose handler takes it (a subclass of SendMessage is a SendMessage, regardless of
+    its name); the limits before SubmitTask and ClaimTask. A policy that raises, or answers with anything but True,
     refuses. A task is claimed only if it fits the agent's pools and what `capabilities()` returns (None: not checked).
 
     `bidding_protocols` maps auction ids to auctions; ones that are added to it later are found. `votes_store` is a
-    mapping id → {agent: option} or a store. `custom_handlers` maps decision classes to functions, plain or
-    async, and goes before the built-in ones. A decision without a handler, or whose manager or protocol is missing, is
+    mapping id → {agent: option} or a store. `custom_handlers` maps decision classes to functions, plain or async, and
+    takes precedence over the built-in ones. A decision without a handler, or whose manager or protocol is missing, is
     refused with the reason, and so is a move that an auction, a negotiation or a delegation does not allow.
 
     Tools (docs/tools.md): an async one runs on the event loop and is cancelled at `tool_timeout_sec` (None: no limit).
     A plain one that another process can import runs in a process, under `tool_limits`, and is killed then; any other
     runs in a thread of its own, which Python cannot end, so at the timeout its result is given up and the thread is
-    left behind. `tool_isolation` other than `auto` overrides what a tool says. A result of more than
+    left behind. `tool_isolation` other than `auto` overrides a tool's own setting. A result of more than
     `max_result_bytes` is an error. The processes are those of the `node`; without one, `close` ends them.
     `tool_allowlist` None allows every registered tool, an empty one none.
 
-    `approvals` holds back what a person has to allow (docs/approvals.md): its outcome is `waiting`. `limits` are asked
-    last (docs/policy.md).
+    `approvals` holds back decisions that need approval (docs/approvals.md), with the outcome `waiting`. `limits` are
+    checked last (docs/policy.md).
 
     With a `node`, calls that may wait for a store are made in its store thread: neighbouring decisions share one hop,
     and what they do to tasks is committed together with the decisions of the node's other agents. Without one, they
@@ -225,14 +225,14 @@ class StandardExecutor:
             else node.caller(task_manager, pool_manager, self._ballots, self._protocols, approvals, limits)
         )
         self._custom_handlers = dict(custom_handlers or {})
-        self._found: dict[type, _Route] = {}  # by the very class of a decision
+        self._found: dict[type, _Route] = {}  # by the exact class of a decision
 
     async def close(self) -> None:
-        """End the processes of its own tool pool. It can execute again."""
+        """Shut down the executor's own tool processes. It remains usable."""
         await self._tool_calls.close()
 
     async def execute(self, decisions: Iterable[Decision]) -> list[Outcome]:
-        """Execute `decisions` in order; one outcome for each. Raises only when it is cancelled."""
+        """Execute `decisions` in order and return their outcomes. Raises only when it is cancelled."""
         decisions, outcomes = [*decisions], list[Outcome]()
         if self._rates is not None:
             self._rates.begin_turn()
@@ -351,7 +351,7 @@ class StandardExecutor:
         ]
 
     def _hold(self, decisions: Iterable[Decision]) -> list[Outcome]:
-        """Let decisions wait for a person, unless they are refused anyway."""
+        """Queue decisions for approval, unless they are refused anyway."""
         assert self._approvals is not None  # only with it a decision needs approval
         outcomes = []
         for decision in decisions:
@@ -373,7 +373,7 @@ class StandardExecutor:
         is_free = was_counted or isinstance(decision, _ENDINGS)
         if reason is None and self._rates is not None and isinstance(decision, Decision) and not is_free:
             reason = self._rates.refusal(decision, self._metrics)
-        return None if reason is None else Outcome(decision, "refused", error=reason)  # type: ignore[arg-type]  # it may be no decision
+        return None if reason is None else Outcome(decision, "refused", error=reason)  # type: ignore[arg-type]  # it may not be a Decision
 
     def _not_allowed(self, decision: object) -> str | None:
         if not isinstance(decision, Decision):
@@ -400,7 +400,7 @@ class StandardExecutor:
         task = decision.task if isinstance(decision, SubmitTask) else self._task_manager().get_task(decision.task_id)
         constraints = {} if task is None else task.constraints
         cpu, memory = constraints.get("cpu", 0), constraints.get("memory_mb", 0)
-        if validate_safety(self._limits, cpu, memory):  # type: ignore[arg-type]  # what is no number is refused by it
+        if validate_safety(self._limits, cpu, memory):  # type: ignore[arg-type]  # it rejects non-numbers
             return None
         return f"the task asks for cpu {cpu!r} and memory_mb {memory!r}, beyond {self._limits}"
 
@@ -412,7 +412,7 @@ class StandardExecutor:
             self._replay_log.record_message(message)
 
     def _to_send(self, decision: SendMessage) -> Message | Outcome:
-        """What is to be sent, or the outcome of what is not."""
+        """Return the message to send, or the outcome if it cannot be sent."""
         if (refusal := self._refusal(decision)) is not None:
             return refusal
         try:
@@ -456,7 +456,7 @@ class StandardExecutor:
         return SubmitMove(task, submitted_by=self.agent_id)
 
     def _is_for_its_pool(self, task: Task) -> bool:
-        """Whether the pool takes tasks of this type; one that does not exist yet has no say."""
+        """Return whether the pool accepts tasks of this type. True if the pool does not exist yet."""
         if self._pools is None or task.pool_id is None:
             return True
         try:

@@ -94,7 +94,7 @@ _FINISH_SEC = 0.5
 _LOOP_END_SEC = 0.25
 _STEP_SEC = 1.5
 _WORKING_SEC = 10.0  # without a sign of work, before an agent that holds a task is called idle
-_MAX_PAUSE_SEC = 30.0  # before a decision is tried again that the store could not take
+_MAX_PAUSE_SEC = 30.0  # between retries of a decision that could not be stored
 _ENDINGS = (ReportTask, FailTask, ReleaseTask)
 _Call = tuple[Any, ...]  # a coroutine function and its arguments
 _log = logging.getLogger(__name__)
@@ -105,34 +105,34 @@ class AgentRuntime:
 
     One turn: wait for work (a message, a tool result, a change of tasks, or `receive_timeout_sec`) → take messages from
     the inbox → list the tasks the agent holds and could claim (its pools, its capabilities; at most 32 pending ones) →
-    `on_tick` → `decide` → execute. `decide` is called at the start, and then when there are messages, tool results or
-    a changed set of tasks. What the store could not take because it was full or away is tried again, after pauses that
+    `on_tick` → `decide` → execute. `decide` is called at the start, and then when there are messages, tool results or a
+    changed set of tasks. Decisions that fail because the store is full or unavailable are retried, after pauses that
     grow from 1 to 30 s, without asking the agent again.
 
-    Claims are renewed while the agent runs and given back when it stops. An async `decide` is cancelled when the agent
+    Claims are renewed while the agent runs and released when it stops. An async `decide` is cancelled when the agent
     loses a task that it was shown as held: it timed out, or somebody cancelled it. An agent that holds a task and shows
     no sign of working on it for `idle_timeout_sec` loses it. Signs are a call of `decide` that runs or has returned a
     decision about the task, `context.call_again` and `context.wake`.
 
-    A `decide` that fails (raises, or returns no list) while the agent holds a task is a failed attempt of that task.
-    Each failure is counted as `converge_decide_failures_total`. When several tasks or messages may be the reason, they
-    are shown again one by one. A pending task that the agent fails on is not shown to it for a minute. A message that
-    fails alone (`converge_messages_failed_total`) is shown again after 0.1, 0.5, 2.5 and 12.5 s while the others go on.
-    After its fifth failure it is a dead letter: acknowledged, counted as `converge_dead_letters_total`, and kept in
-    `dead_letters` with the reason. Failures of different causes back off; five in a row put the agent into ERROR, where
-    it is unhealthy until a call succeeds.
+    A `decide` that fails (raises, or does not return a list) while the agent holds a task is a failed attempt of that
+    task. Each failure is counted as `converge_decide_failures_total`. When several tasks or messages may be the reason,
+    they are shown again one by one. A pending task that the agent fails on is not shown to it for a minute. A message
+    that fails alone (`converge_messages_failed_total`) is shown again after 0.1, 0.5, 2.5 and 12.5 s while the others
+    go on. After its fifth failure it is a dead letter: acknowledged, counted as `converge_dead_letters_total`, and kept
+    in `dead_letters` with the reason. Failures of different causes back off; five in a row put the agent into ERROR,
+    where it is unhealthy until a call succeeds.
 
     With `identity_registry`, only verified messages of the senders in it are taken; without one, unsigned ones too, but
     never a forged one. `claim_ttl_interval_sec` makes this runtime release expired claims, of any agent, at that
     interval. With `checkpoint_store`, the Unix time of the last activity is written to `checkpoint:<agent id>` every
     `checkpoint_interval_sec`. `store`, by default the same, is for the agent's own use (`agent.context.store`).
 
-    Decisions that `approval_policy` asks a person about wait in `approvals` (docs/approvals.md). The listeners of
-    `lifecycle` are told what happens (docs/hooks.md). `node` is what the runtimes of a process share; without one the
+    Decisions that need approval under `approval_policy` wait in `approvals` (docs/approvals.md). The listeners of
+    `lifecycle` receive its events (docs/hooks.md). `node` is what the runtimes of a process share; without one the
     runtime makes its own. `executor_factory` is called with the arguments of `StandardExecutor`, `executor_kwargs`
-    included. `on_last_turn` is called when the agent has set itself OFFLINE, before anything is stopped.
-    `keep_claims` is for an agent whose work goes on in another process: neither a stop nor the next start gives its
-    claims back, so they last until their leases run out.
+    included. `on_last_turn` is called when the agent has set itself OFFLINE, before anything is stopped. `keep_claims`
+    is for an agent whose work goes on in another process: neither a stop nor the next start releases its claims, so
+    they last until their leases run out.
 
     For one event loop. `async with runtime:` starts and stops it; it can be started again.
     """
@@ -223,7 +223,7 @@ class AgentRuntime:
         self._forget_the_past()
 
     def _forget_the_past(self) -> None:
-        """Begin as an agent that has seen nothing."""
+        """Reset the per-run state."""
         self._backlog = Backlog(self._inbox)
         self._trace = TurnTrace(self.agent)
         self.agent.outcomes = ()
@@ -238,13 +238,13 @@ class AgentRuntime:
         self._last_traceback = ""
         self._last_activity = 0.0
         self._is_executing = False
-        self._unsaved: list[Decision] = []  # what the store could not take
+        self._unsaved: list[Decision] = []  # decisions that could not be stored yet
         self._save_failures = 0
         self._save_at: float | None = None  # when they are tried again
         self._was_told = False  # the agent has just been called to hear of a task that cannot be submitted
         self._wished_at: float | None = None  # when the agent has asked to be called
 
-    # -- what others may ask
+    # -- status
 
     @property
     def running(self) -> bool:
@@ -253,23 +253,23 @@ class AgentRuntime:
 
     @property
     def is_receiving(self) -> bool:
-        """Whether it runs, and its transport does not fail at receiving again and again."""
+        """Whether it is running and its transport is not persistently failing to receive."""
         return self.running and not self._receiving.lasts
 
     def is_healthy(self) -> bool:
         """Whether the loop runs, messages can be received, the agent is not in ERROR, and `health_check` agrees.
 
-        True within a second of what it says; a check that raises says no. A `decide` that takes long is no failure. One
-        that blocks the event loop also blocks this call, so ask from outside with a timeout.
+        The result is at most a second out of date. A check that raises counts as False. A slow `decide` is not a
+        failure. One that blocks the event loop also blocks this call, so ask from outside with a timeout.
         """
         return self.is_receiving and self.agent.state is not AgentState.ERROR and self._agrees(self._health_check)
 
     def is_ready(self) -> bool:
-        """Whether the agent takes work, and `ready_check` agrees; a check that raises says no."""
+        """Return whether the agent accepts work and `ready_check` agrees. A check that raises counts as False."""
         return self.is_receiving and self._agrees(self._ready_check)
 
     def status(self) -> AgentStatus:
-        """What the agent is and does now. For the event loop."""
+        """Return the agent's current status. Call it on the event loop."""
         task = min(self._held, key=lambda task: task.claimed_at or 0.0) if self._held else None
         idle_sec = 0.0
         is_busy = self.agent.state is AgentState.BUSY or (self._gate is not None and self._gate.is_executing)
@@ -293,14 +293,14 @@ class AgentRuntime:
         return self._dead_letters.letters
 
     async def requeue(self, message_id: str) -> int:
-        """Show dead letters with this id to the agent again, as if they had never failed; how many there were."""
+        """Redeliver the dead letters with this id as if they had never failed, and return their number."""
         messages = self._dead_letters.requeue(message_id)
         self._backlog.show_alone(messages)
         self._scheduler.notify()
         return len(messages)
 
     async def drop_dead_letter(self, message_id: str) -> int:
-        """Forget dead letters with this id for good. Returns how many there were; raises what the store raises."""
+        """Delete the dead letters with this id, and return their number. Store errors propagate."""
         return await self._dead_letters.drop(message_id, self._on_store)
 
     # -- starting and stopping
@@ -312,8 +312,8 @@ class AgentRuntime:
     async def start(self) -> None:
         """Start the agent. When this raises or is cancelled, nothing is left running.
 
-        Raises `RuntimeError` when it runs already or is stopped meanwhile, and what the transport, the store or
-        `on_start` raise.
+        Raises `RuntimeError` if it is already running or is stopped during startup. Errors from the transport, the
+        store and `on_start` propagate.
         """
         if self._life is not None and not self._life.done():
             raise RuntimeError(f"the runtime of {self.agent.name} runs already; stop it first")
@@ -335,7 +335,7 @@ class AgentRuntime:
     async def stop(self) -> None:
         """Stop the agent; returns within `STOP_TIMEOUT_SEC` seconds, also when something that it calls hangs.
 
-        Stopping twice, or before a start, is no error.
+        Safe to call twice, or before `start`.
         """
         life = self._life
         if life is None:
@@ -347,9 +347,9 @@ class AgentRuntime:
             life.cancel()
 
     def begin_stop(self) -> None:
-        """Let the agent take no more turns, and begin to stop; `stop` waits for the end. For the event loop.
+        """Stop taking turns and begin to shut down, without waiting as `stop` does. Call it on the event loop.
 
-        On a busy event loop each step of a coroutine waits for all the others, so this comes first for many agents.
+        To stop many agents, call this on all of them first: on a busy event loop, each step of a coroutine is slow.
         """
         if self._life is None or self._is_ending:
             return
@@ -360,7 +360,7 @@ class AgentRuntime:
             self._life.cancel()  # it is still starting
 
     async def wait_stopped(self) -> None:
-        """Return when the agent has stopped, by `stop` or by itself; raise the error if it ended by one."""
+        """Wait until the agent has stopped, by `stop` or by itself. Raises the error that ended it, if any."""
         life = self._life
         if life is not None:
             await asyncio.wait({life})
@@ -377,7 +377,7 @@ class AgentRuntime:
         await self.stop()
 
     async def _live(self, started: asyncio.Future[None], stop_requested: asyncio.Future[None]) -> None:
-        """Everything from the start to the end of the stop. No user code runs in this task once it has started."""
+        """Run the agent from startup to shutdown. No user code runs in this task once it has started."""
         logged_agent.set(self.agent.name)
         undo: list[_Call] = [(self._go_offline,)]
         try:
@@ -399,7 +399,7 @@ class AgentRuntime:
         await self._emit("runtime_stopped")
 
     async def _wait_for_end(self, stop_requested: asyncio.Future[None]) -> None:
-        """Wait until the agent is to stop, has ended by itself, or has failed, which `wait_stopped` tells."""
+        """Wait until the agent is asked to stop, ends or fails. Record any failure for `wait_stopped`."""
         name = self.agent.name
         try:
             await asyncio.wait({stop_requested, *self._jobs}, return_when=asyncio.FIRST_COMPLETED)
@@ -482,7 +482,7 @@ class AgentRuntime:
             await self._step("giving the claims back", self._on_store, as_of_now(tasks.release_claims), self.agent.id)
 
     async def _end_jobs(self) -> None:
-        """End the loop, after a moment for what is being executed, and what runs beside it."""
+        """Cancel the loop and the background jobs, after a moment for running decisions to finish."""
         if self._working is not None and self._working.call.cancel():  # at once, or it could return in between
             self._working = None
         if self._is_executing or self._working is not None:  # a `decide` has just returned
@@ -495,7 +495,7 @@ class AgentRuntime:
             self._dead_letters.restore()
 
     async def _step(self, what: str, call: Callable[..., object], *args: object) -> None:
-        """One step of stopping: neither its failure nor its hanging keeps the others from being done."""
+        """Run one shutdown step. A failure or a hang does not prevent the other steps."""
         try:
             await call_with_timeout(_STEP_SEC, what, call, *args)
         except Exception:  # noqa: BLE001  # counted and logged; the other steps follow
@@ -519,7 +519,7 @@ class AgentRuntime:
     # -- the loop
 
     def _work(self) -> dict[str, Awaitable[None]]:
-        """What runs from the start to the stop, by name; the first of these to end ends the agent."""
+        """Return the runtime's jobs by name. The agent ends when any of them does."""
         self._network.is_read = True
         jobs: dict[str, Awaitable[None]] = {
             "loop": self._loop(),
@@ -577,13 +577,13 @@ class AgentRuntime:
         return max(patience, 0.0)
 
     def _call_again(self, after_sec: float) -> None:
-        """Call `decide` in so many seconds, also if nothing is new then; the earliest of several wishes counts."""
+        """Schedule `decide` in `after_sec` seconds, even if nothing is new. The earliest request wins."""
         at = loop_time() + max(after_sec, 0.0)
         self._wished_at = at if self._wished_at is None else min(at, self._wished_at)
         self._active_at = max(self._active_at, at)
 
     def _wake(self) -> None:
-        """Call `decide` now, also if nothing is new. For any thread."""
+        """Schedule `decide` now, even if nothing is new. Thread-safe."""
         self._wished_at = 0.0
         self._scheduler.notify()
 
@@ -639,7 +639,7 @@ class AgentRuntime:
         return self._view.look(self._held, pending, place)
 
     def _list_tasks(self, tasks: TaskManager) -> tuple[list[Task], list[Task], int]:
-        """What the agent holds, what it could claim, and how far down the list that is; one hop to the store thread."""
+        """Return the held tasks, the claimable ones and their list position, in one hop to the store thread."""
         agent, view = self.agent, self._view
         pool_ids = None if self._pools is None else self._pools.get_pools_for_agent(agent.id)
         self._pool_ids = pool_ids or ()
@@ -697,7 +697,7 @@ class AgentRuntime:
             self._scheduler.notify()  # the pool may have tasks, and nothing about them has changed
 
     def _note_work(self, decisions: Sequence[Decision], seconds: float) -> None:
-        """Note that `decide` has worked for so long, and on which of the tasks that the agent holds."""
+        """Record that `decide` ran for `seconds`, and which held tasks it worked on."""
         about = {getattr(decision, "task_id", None) for decision in decisions}
         if None in about and len(self._worked_at) == 1:  # a message, say, or a new task
             about |= self._worked_at.keys()
@@ -729,7 +729,7 @@ class AgentRuntime:
         return await call
 
     def _claims(self) -> set[tuple[str, int]]:
-        """What the agent holds, as far as is known here without waiting."""
+        """Return the agent's claims as last seen, without blocking."""
         assert self._tasks is not None  # only called for an agent that holds something
         return {(claim.task_id, claim.attempt) for claim in self._tasks.claims_of(self.agent.id)}
 
@@ -744,7 +744,7 @@ class AgentRuntime:
     # -- executing what the agent has decided
 
     async def _carry_out(self, decisions: Sequence[Decision]) -> tuple[Outcome, ...]:
-        """The outcomes of `decisions`. What the store could not take is kept for later, and is `waiting`."""
+        """Execute `decisions` and return their outcomes. Those that cannot be stored yet are kept as `waiting`."""
         outcomes = await self._execute(decisions)
         have_failed = any(one.status in ("failed", "refused") or isinstance(one.decision, FailTask) for one in outcomes)
         if have_failed:
@@ -757,12 +757,12 @@ class AgentRuntime:
             self._save_at, self._save_failures = None, 0
         is_told = have_failed and _has(outcomes, SubmitTask, status="failed")
         if is_told and not self._was_told:
-            self._view.refresh()  # the agent hears of it at once, but not again and again
+            self._view.refresh()  # tell the agent immediately, but only once
         self._was_told = is_told
         return outcomes
 
     def _logged_or_kept(self, outcome: Outcome) -> Outcome:
-        """`outcome`, logged if it failed; `waiting` if its decision is to be tried again."""
+        """Log a failed `outcome` and return it, as `waiting` if its decision will be retried."""
         self._log_outcome(outcome)
         if outcome.status != "failed" or not outcome.is_temporary:
             return outcome
@@ -770,14 +770,14 @@ class AgentRuntime:
         return evolve(outcome, status="waiting")
 
     def _save_later(self, decision: Decision) -> None:
-        """Try `decision` again with the others that the store could not take; what the agent does now puts off none."""
+        """Queue `decision` for the next retry, without postponing that retry."""
         self._unsaved.append(decision)
         if self._save_at is None:
             self._save_at = loop_time() + min(2.0**self._save_failures, _MAX_PAUSE_SEC)
             self._save_failures = min(self._save_failures + 1, 10)
 
     async def _save_again(self) -> None:
-        """Try again what the store could not take."""
+        """Retry the decisions that could not be stored."""
         decisions, self._unsaved, self._save_at = self._unsaved, [], None
         known = [one for one in self.agent.outcomes if one.decision not in decisions]
         try:
@@ -787,7 +787,7 @@ class AgentRuntime:
             raise
 
     async def _save_at_last(self) -> None:
-        """Try it one last time; what is left then is logged, and lost."""
+        """Retry one last time. Decisions that still cannot be stored are logged and lost."""
         if self._unsaved:
             await self._save_again()
         for decision in self._unsaved:
@@ -818,7 +818,7 @@ class AgentRuntime:
         return True
 
     async def _take_idle_tasks(self) -> None:
-        """Take the tasks from the agent on which it does not work, unless it waits for a person."""
+        """Fail the held tasks that the agent is not working on, unless it is waiting for approval."""
         since = loop_time() - self._idle_timeout
         idle = [task for task in self._held if max(self._worked_at[task.id], self._active_at) <= since]
         if not idle:
@@ -847,7 +847,7 @@ class AgentRuntime:
             _log.warning("%s: its work on task %s was cancelled: %s", self.agent.name, task_id, reason)
 
     def _log_attempt(self, failed: FailedAttempt, details: str | None) -> None:
-        """One line, while the task is tried again; the details once, when it is not."""
+        """Log a failed attempt: one line if it will be retried, and the details if not."""
         is_last = failed.retry_in_sec is None
         level = logging.ERROR if is_last else logging.WARNING
         log_with_details(_log, level, f"{self.agent.name}: {failed}", details if is_last else None)
@@ -886,7 +886,7 @@ class AgentRuntime:
             raise as_exception(error) from error
 
     async def _settle_approvals(self) -> bool:
-        """Whether the agent is to be told about decisions that a person has answered."""
+        """Handle answered approvals, and return whether the agent has new outcomes."""
         assert self._gate is not None  # only called with one
         try:
             outcomes = await self._gate.settle(self._execute, self._on_store)
@@ -1006,12 +1006,12 @@ class AgentRuntime:
         if not self.transport.redelivers:
             self._count("converge_messages_dropped_at_stop_total", len(messages))
 
-    # -- beside the loop: each is one step, taken again and again
+    # -- background jobs: each repeats one step
 
     async def _repeat(
         self, counter: str, step: Callable[[], Awaitable[None]], streak: FailureStreak | None = None
     ) -> None:
-        """Take `step` until the agent ends. One that fails is counted, logged, and tried again after up to 1 s."""
+        """Repeat `step` until the agent ends. A failure is counted, logged, and retried after up to 1 s."""
         streak = FailureStreak() if streak is None else streak
         while not self._is_ending:
             try:
@@ -1087,7 +1087,7 @@ class AgentRuntime:
         await asyncio.sleep(self._checkpoint_interval)
         await self._on_store(self._checkpoints.put, f"checkpoint:{self.agent.id}", self._last_activity)
 
-    # -- small things
+    # -- helpers
 
     async def _emit(self, event: str, **what: Any) -> None:  # the arguments of the event's hook
         if self._lifecycle is not None and self._lifecycle.listens(event):
@@ -1132,7 +1132,7 @@ def _future() -> asyncio.Future[None]:
 
 
 def _task(work: Any, name: str) -> asyncio.Task[None]:  # noqa: ANN401  # a coroutine
-    """A task that takes its first step later, also where the task factory is an eager one."""
+    """Create a task that does not start eagerly, whatever the task factory."""
     return asyncio.Task(work, loop=asyncio.get_running_loop(), name=name)
 
 

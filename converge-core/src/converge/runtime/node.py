@@ -1,4 +1,4 @@
-"""What the agents of one process share: `Node`, and what it does for task managers and approvals."""
+"""`Node`, which holds what the agents of one process share, and its task and approval services."""
 
 from __future__ import annotations
 
@@ -57,11 +57,11 @@ class _HasStatus(Protocol):
     """An agent's runtime, as its node sees it."""
 
     def status(self) -> AgentStatus:
-        """What the agent is and does now."""
+        """Return the agent's current status."""
 
 
 class Node:
-    """A process (and event loop) that runs agents: their store thread, and what watches, renews, commits for them.
+    """The services that agents on one event loop share: store thread, change watching, renewals and commits.
 
     Give one `Node` to all the runtimes of a process; a runtime without one makes its own. It is open within
     `async with`, and can be opened again.
@@ -80,7 +80,7 @@ class Node:
         self.id, self._ttl_sec = str(uuid4()) if node_id is None else node_id, ttl_sec
         self._retention = retention
         self.awaited: dict[asyncio.Task[Any], dict[object, Task]] = {}
-        """The tasks that work of the agents here waits for: one for each wait, by what does the work."""
+        """The tasks that jobs on this node are awaiting, by job and then by wait."""
         self._started_at = 0.0
         self._agents: dict[str, _HasStatus] = {}
         self._thread: ThreadPoolExecutor | None = None
@@ -123,7 +123,7 @@ class Node:
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
-        """The event loop in which it was opened last, and to which all that it serves belongs."""
+        """The event loop in which the node was last opened. All of its services belong to that loop."""
         if self._loop is None:
             raise RuntimeError("this node was never opened; write `async with node:`")
         return self._loop
@@ -131,9 +131,9 @@ class Node:
     # -- the store thread
 
     async def run(self, call: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        """What `call` returns or raises, called in the store thread with the caller's context variables.
+        """Run `call` in the store thread, with the caller's context variables, and return its result.
 
-        Calls are made one after the other. Cancelling withdraws one that has not begun; one that has goes on.
+        Calls are made one after the other. Cancelling withdraws one that has not begun; a running call continues.
         SystemExit and the like become `CallFailed`.
         """
         if self._thread is None:
@@ -151,13 +151,13 @@ class Node:
         return await asyncio.get_running_loop().run_in_executor(self._thread, made)
 
     def caller(self, *parts: object) -> Callable[..., Awaitable[Any]]:
-        """How to call `parts` from the event loop: through `run` if one of them is `blocking`, else directly."""
+        """Return a function for calling `parts`: `run` if any of them is `blocking`, or else a direct call."""
         return self.run if any(getattr(part, "blocking", False) for part in parts) else call_directly
 
-    # -- what it does for its agents
+    # -- shared services
 
     def tasks(self, manager: TaskManager) -> TaskService:
-        """What follows the store of `manager`, renews claims and commits moves, for all agents here that use it."""
+        """Return the shared service that follows the store of `manager`, renews claims and commits moves."""
         service = self._tasks.get(manager)
         if service is None:
             service = TaskService(manager, self.caller(manager), self._retention)
@@ -166,7 +166,7 @@ class Node:
         return service
 
     def approvals(self, approvals: Approvals) -> ApprovalService:
-        """What wakes the agents here when somebody has answered."""
+        """Return the shared service that wakes agents when their approvals are answered."""
         service = self._approvals.get(approvals)
         if service is None:
             service = self._approvals[approvals] = ApprovalService(approvals, self.caller(approvals))
@@ -174,7 +174,7 @@ class Node:
         return service
 
     def tool_pool(self) -> ToolPool:
-        """The processes in which the tools of all agents here run; made for the first call, ended with the node."""
+        """Return the shared pool of tool processes. It is created on first use and closed with the node."""
         if self._tool_pool is None:
             from converge.runtime._tools.pool import ToolPool  # most nodes run no tool in a process
 
@@ -210,7 +210,7 @@ class Node:
         self._changed.set()
 
     def notice(self) -> None:
-        """What an agent does has changed: let the record say so within a second."""
+        """Signal that an agent's status has changed. The record is updated within a second."""
         self._changed.set()
 
     def _record(self) -> NodeRecord:
@@ -266,8 +266,8 @@ class _Member(NamedTuple):
 class TaskService:
     """Serves the agents of one node that share `tasks`, from `open` to `close`.
 
-    It wakes those whom a change of tasks may concern, here or in another process, renews claims at a third of the TTL,
-    and deletes what `retention` does not keep. `on_store` makes a call that may wait for the store.
+    It wakes the agents affected by task changes, here or in another process, renews claims at a third of the TTL, and
+    deletes what `retention` does not keep. `on_store` makes a call that may wait for the store.
     """
 
     def __init__(
@@ -289,7 +289,7 @@ class TaskService:
         self._jobs: list[asyncio.Task[None]] = []
 
     def open(self) -> None:
-        """Begin."""
+        """Start the background jobs."""
         self._remove_listener = self._tasks.add_listener(self._changed)
         self._jobs = [
             _start_job(self._follow(self._pace), name="converge-follow-tasks"),
@@ -309,7 +309,7 @@ class TaskService:
             self._is_watching = True
 
     async def close(self) -> None:
-        """End, and wait for the end."""
+        """Cancel the background jobs and wait for them."""
         if self._remove_listener is not None:
             self._remove_listener()
         self._pace.close()
@@ -329,7 +329,7 @@ class TaskService:
         self._due.pop(agent_id, None)
 
     def look_at_claims(self, agent_id: str) -> None:
-        """The agent may hold a task that it did not hold before. For the event loop."""
+        """Check the agent's claims soon, because it may hold a new task. Call it on the event loop."""
         self._due[agent_id] = 0.0
         self._claimed.set()
 
@@ -358,7 +358,7 @@ class TaskService:
                         _log.exception("%s could not be woken", agent.name)
 
     async def _follow(self, pace: Pace) -> None:
-        """Ask the store again and again whether it has changed, and let the manager tell its listeners."""
+        """Poll the store for changes, so that the manager notifies its listeners."""
         failures, changed = 0, True
         while True:
             pause = pace.pause(changed=changed)
@@ -405,7 +405,7 @@ class TaskService:
                     self._plan(agent_id, pause, streaks)
 
     async def _renewed(self, agent_ids: set[str]) -> dict[str, float | Exception]:
-        """Renew what is due; the seconds until the next renewal of each agent that holds a task, or what failed."""
+        """Renew due claims. For each task holder, return the seconds until its next renewal, or the error."""
 
         def renew() -> dict[str, float | Exception]:
             pauses: dict[str, float | Exception] = {}
@@ -465,11 +465,11 @@ class ApprovalService:
         self._job: asyncio.Task[None] | None = None
 
     def open(self) -> None:
-        """Begin."""
+        """Start the background job."""
         self._job = _start_job(self._follow(), name="converge-approvals")
 
     async def close(self) -> None:
-        """End, and wait for the end."""
+        """Cancel the background job and wait for it."""
         if self._job is not None:
             self._job.cancel()
             await asyncio.wait({self._job})

@@ -83,7 +83,7 @@ def _names(names: Collection[str] | None) -> frozenset[str] | None:
 
 @frozen
 class Filter:
-    """What an agent can take. None does not filter; an empty collection selects the tasks that require nothing."""
+    """Selects an agent's tasks. None does not filter; an empty collection selects the tasks that require nothing."""
 
     pools: frozenset[str] | None = field(default=None, converter=_names)
     capabilities: frozenset[str] | None = field(default=None, converter=_names)
@@ -121,7 +121,7 @@ class TimedTask(NamedTuple):
 
 @frozen
 class TaskChanges:
-    """Whom changes of tasks may concern: agents that can do what is `required` by one of them, or held one."""
+    """The agents that task changes may affect: `holders`, and those with one of the `required` capability sets."""
 
     required: Collection[frozenset[str]]
     holders: Collection[str]
@@ -173,7 +173,7 @@ class _Bucket:
         return self._size > 0
 
     def in_order(self) -> Iterator[TaskRecord]:
-        """Higher priority first, then the longest waiting."""
+        """Yield the tasks by descending priority, then by waiting time."""
         for priority in sorted(self._by_priority, reverse=True):
             yield from self._by_priority[priority].values()
 
@@ -295,7 +295,7 @@ class TaskIndex:
         self._latest_concerned += 1
 
     def changes_after(self, place: int) -> tuple[TaskChanges, int]:
-        """Whom the changes after the one at `place` may concern, and the place of the latest."""
+        """Return the agents affected by changes after position `place`, and the latest position."""
         new = self._latest_concerned - place
         if new > len(self._concerned):
             return TaskChanges([frozenset()], []), self._latest_concerned  # anybody
@@ -316,7 +316,7 @@ class TaskIndex:
                 self._make_ready(self._pending[waiting])
 
     def release_delayed(self, now: float) -> bool:
-        """Make tasks ready whose pause is over; whether there were any."""
+        """Make tasks ready once their pause is over. Return whether there were any."""
         found = False
         while self._delayed and self._delayed[0][0] <= now:
             _, version, task_id = heappop(self._delayed)
@@ -337,7 +337,7 @@ class TaskIndex:
             return None
 
     def unsatisfiable(self) -> list[tuple[str, tuple[str, str]]]:
-        """(id, (dependency, its state)) of each task whose dependency has FAILED or was CANCELLED."""
+        """Return (id, (dependency, its state)) of each task whose dependency has FAILED or was CANCELLED."""
         return [*self._unsatisfiable.items()]
 
     def clear_open(self) -> None:
@@ -376,7 +376,7 @@ class TaskIndex:
         return list(islice(_rotated(window, seed), limit))
 
     def arrived_after(self, place: int, wanted: Filter, limit: int | None) -> tuple[list[TaskRecord], int]:
-        """Ready tasks that `wanted` takes and that became ready after the one at `place`, the oldest first.
+        """Return ready tasks that `wanted` takes and that became ready after the one at `place`, the oldest first.
 
         Also returns the place of the last of them, or `place` when there is none.
         """
@@ -392,7 +392,7 @@ class TaskIndex:
                     yield bucket
 
     def is_ready(self, task_id: str) -> bool:
-        """Whether an agent could claim the task, as far as it is not for a certain agent."""
+        """Return whether the task can be claimed, ignoring agent-specific requirements."""
         return task_id in self._places
 
     def held_by(self, agent_id: str) -> list[TimedTask]:
@@ -467,7 +467,7 @@ class ClaimBook:
             return self._claims.get(task_id, {}).get(agent_id)
 
     def remember(self, record: TaskRecord, monotonic: float) -> Claim:
-        """Add the claim of an ASSIGNED record, unless a later one is known; the claim."""
+        """Record and return the claim of an ASSIGNED record. A later known claim is not replaced."""
         claim = record.to_claim()
         with self._lock:
             of_task = self._claims.setdefault(record.id, {})
@@ -480,7 +480,7 @@ class ClaimBook:
         return claim
 
     def begin(self, claim: Claim, monotonic: float) -> None:
-        """Let the attempt of a claim begin at this monotonic time."""
+        """Set the monotonic start time of a claim's attempt."""
         with self._lock:
             if self._begun.get(claim.task_id, (0, 0.0))[0] == claim.attempt:
                 self._begun[claim.task_id] = claim.attempt, monotonic
@@ -641,13 +641,13 @@ class TaskCache:
 
     @contextmanager
     def synced(self) -> Iterator[TaskIndex]:
-        """The current index, locked while the block runs."""
+        """Sync the index and hold its lock during the block."""
         with self._lock:
             self.sync()
             yield self._index
 
     def sync(self) -> bool:
-        """Apply what changed in the store since the last call; whether anything did. After an error, call it again."""
+        """Apply the store's new changes, and return whether there were any. Safe to call again after an error."""
         with self._lock:
             if self._tasks.last_read.is_recent or not self.may_have_changed():
                 return False
@@ -745,10 +745,9 @@ class TaskCache:
     def _over_at(self, record: TaskRecord, until: float | None, grace: float = 0.0) -> float:
         """The monotonic time of `until`, a Unix time by the clock of the host that stored the record.
 
-        That clock and ours may differ by hours, so we ask how long it lasts, and since when. This is known of what was
-        stored on this host, and of what another one stored since our last look. Only what was there before our first
-        look needs the wall clocks. Then we wait at least for `grace`, in which a living holder renews its claim; what
-        has been over for days needs none.
+        That clock may differ from ours by hours, so we use the duration and the time of the write. We know the latter
+        for writes on this host, and for writes since our last read. Only records that predate our first read need the
+        wall clocks. For those we wait at least `grace`, so that a live holder can renew, unless they expired days ago.
         """
         if until is None or until == math.inf:
             return math.inf
@@ -788,7 +787,7 @@ class TaskCache:
         self.confirm(record)
 
     def confirm(self, record: TaskRecord) -> None:
-        """Take the claim of a stored record as made here, if it is one whose write had an unknown outcome."""
+        """Adopt the claim in a stored record if it is our own write whose outcome was unknown."""
         written = self.unconfirmed.get(record.id)
         if written is not None and (record.attempt >= written.attempt or not record.is_open):
             self.unconfirmed.pop(record.id, None)

@@ -1,4 +1,4 @@
-"""Kinds of tasks, for metrics: a bounded number, whatever is submitted."""
+"""Task kinds for metrics, with bounded cardinality."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ class EndedTasks:
             self._seconds[key] += max(0.0, record.ended_at - record.claimed_at)  # type: ignore[assignment]  # Counter is typed for int
 
     def __iter__(self) -> Iterator[tuple[str, str, int, float]]:
-        """Kind, state, number of tasks, and their seconds in all."""
+        """Iterate over (kind, state, number of tasks, total seconds)."""
         return iter([(*key, count, self._seconds[key]) for key, count in self._counts.items()])
 
 
 def oldest_by_kind(records: Iterable[TaskRecord]) -> dict[str, float]:
-    """When the oldest task of each kind was submitted, in Unix seconds; of the kinds, those that wait longest."""
+    """Return the Unix submission time of the oldest task of each kind, for the longest-waiting kinds."""
     oldest: dict[str, float] = {}
     for record in records:  # there may be a million
         kind = _kind(record)

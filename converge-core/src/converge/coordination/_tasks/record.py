@@ -33,15 +33,16 @@ if TYPE_CHECKING:
 __all__ = ["MAX_HISTORY", "Claim", "FailedAttempt", "TaskEvent", "TaskRecord", "retry_id"]
 
 DEFAULT_CLAIM_TTL_SEC = 300.0
-_SHORTEST_SEC = 0.1  # of a lease and a timeout, so that nobody renews all the time or is late before the start
+_SHORTEST_SEC = 0.1  # for leases and timeouts: less would mean constant renewals or instant timeouts
 DEFAULT_MAX_ATTEMPTS = 20
-"""Claims before a task that never ends is given up; the delivery limit of RabbitMQ's quorum queues."""
+"""The number of claims before a task that never ends is given up. This is the delivery limit of RabbitMQ's quorum
+queues."""
 
 MAX_RETRY_PAUSE_SEC = 3600.0
 """The longest pause before a retry."""
 
 MAX_HISTORY = 100
-"""Events kept of a task: the first and the latest ones."""
+"""The number of events kept per task: the first and the latest ones."""
 
 _MAX_REASON_IN_HISTORY = 500
 _MAX_REASON_IN_LOG = 300
@@ -277,7 +278,7 @@ class TaskRecord:
             id=task_id, state=_PENDING, idempotency_key=None, traceparent=None, submitted_by=None, **never
         ).to_task()
 
-    # -- what holds now
+    # -- current state
 
     @property
     def ended_at(self) -> float:
@@ -375,14 +376,14 @@ class TaskRecord:
 
     @property
     def stored_at(self) -> float:
-        """When an open task was stored as it is, by the clock of the host that did so."""
+        """The time of an open task's last write, by the clock of the host that wrote it."""
         is_running = self.state == _ASSIGNED and not self.is_awarded
         return (self.lease_expires_at or 0.0) - self.lease_sec if is_running else self.ended_at
 
     # -- transitions
 
     def try_claim(self, agent_id: str, now: float, *, fits: bool, is_expired: bool) -> TaskRecord:
-        """What a claim by `agent_id` makes of the task: claimed, ended without an attempt left, or unchanged.
+        """Return the record after a claim by `agent_id`: claimed, ended for lack of attempts, or unchanged.
 
         `is_expired` says whether the present lease has run out. The agent's own claims that the caller knows of must be
         handled before: this takes over any others.
@@ -399,7 +400,7 @@ class TaskRecord:
         return record.claim(agent_id, now)
 
     def claim(self, agent_id: str, now: float) -> TaskRecord:
-        """Assigned to `agent_id` under the next attempt. The task must be PENDING."""
+        """Assign the task to `agent_id` under the next attempt. The task must be PENDING."""
         attempt = self.attempt + 1
         return self._with(
             state=_ASSIGNED,
@@ -412,12 +413,12 @@ class TaskRecord:
         )
 
     def start(self, now: float) -> TaskRecord:
-        """Started by the agent it was awarded to, under the attempt of the award."""
+        """Start an awarded task, under the attempt of the award."""
         event = self._history(now, "started", self.assigned_to, self.attempt, None)
         return self._with(claimed_at=now, lease_expires_at=self._lease_from(now), history=event)
 
     def award(self, agent_id: str, start_within_sec: float, attempt: int | None, now: float) -> TaskRecord:
-        """Assigned to `agent_id`, which must start within `start_within_sec` seconds."""
+        """Assign the task to `agent_id`, which must start within `start_within_sec` seconds."""
         if attempt not in (None, self.attempt + 1):
             raise InvalidTransition(f"task {self.id} is at attempt {self.attempt}; {attempt} is not the next", self.id)
         if self.state != _PENDING:
@@ -438,12 +439,12 @@ class TaskRecord:
         )
 
     def renew(self, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
-        """The lease begun again. Its holder ends the attempt at `timeout_sec`; see `time_out`."""
+        """Renew the lease. Its holder ends the attempt at `timeout_sec`; see `time_out`."""
         self._check_claimant(agent_id, attempt)
         return self.start(now) if self.is_awarded else self._with(lease_expires_at=self._lease_from(now))
 
     def report(self, agent_id: str, attempt: int | None, result: Plain, now: float) -> TaskRecord:
-        """COMPLETED with `result`; unchanged when the same claim has already reported an equal result."""
+        """Complete the task with `result`. Unchanged if the same claim already reported an equal result."""
         again = self.state == _COMPLETED and self.assigned_to == agent_id
         if again and attempt in (None, self.attempt) and same(self.result, result):
             return self
@@ -451,7 +452,7 @@ class TaskRecord:
         return self._end(TaskState.COMPLETED, "completed", now, result=result)
 
     def fail(self, agent_id: str, attempt: int | None, reason: str, now: float, *, retry: bool = True) -> TaskRecord:
-        """Failed by its claimant: PENDING again while `retry` and `max_retries` allow, else FAILED."""
+        """Fail the claimant's attempt: PENDING again while `retry` and `max_retries` allow, else FAILED."""
         self._check_claimant(agent_id, attempt)
         return self._fail("failed", _storable(reason), now, retry=retry)
 
@@ -468,7 +469,7 @@ class TaskRecord:
         return failed._requeue(event, reason, now, now + pause if pause else None)
 
     def release(self, agent_id: str, attempt: int | None, after_sec: float, now: float) -> TaskRecord:
-        """Put back by its claimant: PENDING after `after_sec`; the attempt does not count.
+        """Release the claim: PENDING after `after_sec`; the attempt does not count.
 
         Without `after_sec` each release pauses longer, so that agents which pass a task around do not spin.
         """
@@ -478,7 +479,7 @@ class TaskRecord:
         return released._requeue("released", None, now, now + pause if pause else None)
 
     def revoke(self, by: str, attempt: int | None, now: float) -> TaskRecord:
-        """Taken from its claimant by an operator: PENDING at once; the attempt does not count."""
+        """Revoke the claim for an operator: PENDING at once; the attempt does not count."""
         if not self.is_assigned:
             raise InvalidTransition(f"task {self.id} is {self.state}; only a running one can be released", self.id)
         if attempt not in (None, self.attempt):
@@ -486,12 +487,12 @@ class TaskRecord:
         return self._with(not_started=self.not_started + 1)._requeue("released", _storable(f"released by {by}"), now)
 
     def stop(self, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
-        """Given back by a claimant that stops, perhaps half done: PENDING again while attempts are left."""
+        """Give up the claim of an agent that stops, possibly mid-work: PENDING again while attempts are left."""
         self._check_claimant(agent_id, attempt)
         return self.expire(now, "given back")
 
     def lose_process(self, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
-        """Taken from a process that died, perhaps because of it: PENDING after a pause, FAILED at the fifth time.
+        """Take the task from a process that it may have killed: PENDING after a pause, FAILED the fifth time.
 
         The pause is twice as long each time, and differs from those of the tasks that were held with this one.
         """
@@ -504,7 +505,7 @@ class TaskRecord:
         return self.expire(now, _PROCESS_DIED, spread * _growing(0.1, deaths, 60.0))
 
     def expire(self, now: float, reason: str = "lease expired", pause: float = 0.0) -> TaskRecord:
-        """Taken from its claimant: PENDING again while attempts are left, else FAILED."""
+        """Expire the claim: PENDING again while attempts are left, else FAILED."""
         if self.is_awarded:
             return self._with(not_started=self.not_started + 1)._requeue("not started", reason, now)
         if self.is_exhausted:
@@ -513,19 +514,19 @@ class TaskRecord:
         return self._requeue("expired", reason, now, now + pause if pause else None)
 
     def miss_deadline(self, now: float) -> TaskRecord:
-        """FAILED because the deadline has passed."""
+        """Fail the task because the deadline has passed."""
         error = "the deadline has passed: no attempt may start any more"
         return self._end(TaskState.FAILED, "overdue", now, error=error)
 
     def miss_dependency(self, dependency: str, state: str, now: float) -> TaskRecord:
-        """FAILED because a dependency will never be COMPLETED; unchanged unless the task is PENDING."""
+        """Fail the task because a dependency will never be COMPLETED; unchanged unless it is PENDING."""
         if self.state != _PENDING:
             return self
         error = f"it depends on task {dependency}, which is {state}"
         return self._end(TaskState.FAILED, "dependency failed", now, error=error)
 
     def end(self, state: TaskState, reason: str, now: float, *, by: str | None = None) -> TaskRecord:
-        """Ended from outside as FAILED or CANCELLED, even while an agent holds it; `by` is the agent that did so."""
+        """End the task as FAILED or CANCELLED, even while it is held. `by` is the agent that ends it."""
         if not self.is_open:
             raise InvalidTransition(f"task {self.id} is {self.state} already and stays so", self.id)
         return self._end(state, state.value, now, error=_storable(reason), by=by)
@@ -626,7 +627,7 @@ def retry_id(task_id: str) -> str:
 
 
 def _storable(reason: str) -> str:
-    """`reason` without lone surrogates, which the names of files may bring: a task has to fail, whatever the text."""
+    """Escape lone surrogates, which file names may contain, so that any `reason` can be stored."""
     if not isinstance(reason, str):
         raise TypeError(f"a reason is a str, not {type(reason).__name__}")
     return reason.encode(errors="backslashreplace").decode()
@@ -638,7 +639,7 @@ def _growing(first: float, number: int, longest: float) -> float:
 
 
 def _check_submitted(constraints: Mapping[str, Plain]) -> None:
-    """`ValueError` for what only a new task may not have, because an earlier version has stored it."""
+    """Raise `ValueError` for constraints that are invalid in a new task, but that older versions stored."""
     for name in constraints.keys() - _CONSTRAINTS:
         hint = did_you_mean(name, _CONSTRAINTS) or f" There are {', '.join(sorted(_CONSTRAINTS))}."
         raise ValueError(f"there is no constraint {name!r}.{hint} What your agents need to know belongs in inputs")

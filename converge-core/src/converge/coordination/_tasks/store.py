@@ -41,7 +41,7 @@ _TASK, _OPEN, _DEAD, _ENDED = "task:", "open:", "dead:", "ended:"
 _CONTRACT = "contract:"  # of `ContractNet`, under the id of its task
 _HINTS_PER_COMMIT = 100
 _KNOWN = 10_000
-_LATEST_WRITES = 5_000  # among which the tasks that changed last are looked for
+_LATEST_WRITES = 5_000  # how far back in the feed to look for recently changed tasks
 _log = logging.getLogger(__name__)
 
 
@@ -93,7 +93,7 @@ class TaskStore:
         return known if known and self.store.versions_of([key]).get(key) == known[1] else self.read(task_id)
 
     def last_known(self, task_id: str) -> tuple[TaskRecord, int] | None:
-        """The record as this object last saw it. Good enough to try a write at that version, not to answer a caller."""
+        """Return the last seen record. It is good enough for trying a write, but not for answering a caller."""
         return self._known.get(task_id)
 
     def existing(self, task_ids: Iterable[str]) -> list[str]:
@@ -127,7 +127,7 @@ class TaskStore:
         return [key.removeprefix(_TASK) for key in self.store.list(_TASK + start)]
 
     def latest(self, states: Collection[str], limit: int) -> list[TaskRecord]:
-        """Of the tasks in `states`, the `limit` that changed last, the latest first.
+        """Return the `limit` most recently changed tasks in `states`, newest first.
 
         Reads all open tasks when there are not enough among the latest changes.
         """
@@ -153,14 +153,14 @@ class TaskStore:
         return ids
 
     def ended_here(self) -> list[tuple[str, str, int, float]]:
-        """Of the tasks that were ended through this object: kind, state, number, and their seconds in all."""
+        """Return (kind, state, count, total seconds) for the tasks ended through this object."""
         with self._lock:
             return [*self._ended_here]
 
     # -- writing
 
     def write_many(self, writes: Sequence[tuple[TaskRecord, int]]) -> list[int | None]:
-        """Store each record if its task has the given version, 0 for a new task; the new versions, None where not.
+        """Store each record if its version matches (0 for new). Return the new versions, None for conflicts.
 
         One commit where the store has commits.
         """
@@ -213,7 +213,7 @@ class TaskStore:
         return [hint.removeprefix(_DEAD) for hint in self.store.list(_DEAD)]
 
     def note_ended(self, record: TaskRecord) -> None:
-        """Remove the hint that the task is open, together with later ones."""
+        """Queue the task's `open:` hint for batched removal."""
         with self._lock:
             self._ended[record.id] = record
 
@@ -253,7 +253,7 @@ class TaskStore:
         return [*takewhile(lambda key: int(key.split(":")[2]) <= before, keys)]
 
     def forget_list(self, key: str, before: float) -> int:
-        """Delete the tasks of such a list, and then the list; how many there were.
+        """Delete the tasks of such a list, and then the list. Return the number deleted.
 
         A task that was submitted again under the same id, after the first one was forgotten, stays.
         """
@@ -265,7 +265,7 @@ class TaskStore:
         return len(old)
 
     def forget(self, task_ids: Iterable[str]) -> None:
-        """Delete all that is stored of these tasks."""
+        """Delete everything stored about these tasks."""
         self.store.delete_many(prefix + task_id for task_id in task_ids for prefix in (_TASK, _OPEN, _DEAD, _CONTRACT))
 
     def find_ended(self) -> Iterator[None]:
@@ -288,7 +288,7 @@ class TaskStore:
         return record
 
     def _remember(self, record: TaskRecord, version: int | None) -> None:
-        """Remember the newest record of a task; forget it when `version` is None. To be called with the lock."""
+        """Remember the newest record of a task; forget it when `version` is None. Call it with the lock held."""
         known = self._known.pop(record.id, None)
         if version is None:
             return

@@ -1,4 +1,4 @@
-"""What a transport is: it carries the messages of one agent, and checks those that arrive."""
+"""The transport interface. A transport carries the messages of one agent, and checks those that arrive."""
 
 from __future__ import annotations
 
@@ -69,19 +69,19 @@ class Transport(ABC):
 
     @abstractmethod
     async def stop(self) -> None:
-        """Disconnect. Stopping twice, or before a start, is no error."""
+        """Disconnect. Safe to call twice, or before `start`."""
 
     @abstractmethod
     async def send(self, message: Message) -> None:
         """Deliver `message` to its recipient, to the subscribers of its topics, or to everybody.
 
-        Raises `Undeliverable` when it is known to reach nobody it is addressed to (a topic without subscribers and a
-        broadcast with nobody there are no error, and counted), or when it cannot travel: it is too large, or its
-        payload is not plain data. `TransportClosed` when not started.
+        Raises `Undeliverable` if the message is known to reach none of its addressees, is too large, or has a payload
+        that is not plain data. A topic without subscribers or a broadcast without an audience is only counted. Raises
+        `TransportClosed` if the transport is not started.
         """
 
     async def send_many(self, messages: Sequence[Message]) -> list[Exception | None]:
-        """Send each message, in their order; for each None, or the error.
+        """Send the messages in order. For each, return None or the error.
 
         This default awaits one `send` after the other. Override it where sending together is cheaper.
         """
@@ -96,29 +96,29 @@ class Transport(ABC):
 
     @abstractmethod
     async def receive(self, timeout: float | None = None) -> Message:
-        """The next message as it came, unverified. Raises `TimeoutError` after `timeout` seconds (None: waits).
+        """Return the next message, unverified. Raises `TimeoutError` after `timeout` seconds (None: no limit).
 
-        Also raises `MessageDecodeError` when the received bytes are no message, and `TransportClosed` when not started
-        or stopped meanwhile. Cancelling a receive loses no message.
+        Also raises `MessageDecodeError` when the received bytes are not a message, and `TransportClosed` when not
+        started or stopped meanwhile. Cancelling a receive loses no message.
         """
 
     @abstractmethod
     async def subscribe(self, topic: Topic) -> None:
-        """Receive from now on what is sent to `topic`."""
+        """Start receiving messages sent to `topic`."""
 
     @abstractmethod
     async def unsubscribe(self, topic: Topic) -> None:
-        """Stop receiving what is sent to `topic`; one not subscribed is no error."""
+        """Stop receiving messages sent to `topic`. Does nothing if not subscribed."""
 
     async def acknowledge(self, messages: Sequence[Message]) -> None:  # noqa: B027  # most have nothing to do here
-        """The messages, received here, have been handled.
+        """Mark received messages as handled.
 
         A transport that delivers at least once forgets them now; one that was never acknowledged comes again after a
         restart. One that delivers at most once has nothing to do.
         """
 
     async def discard(self, message: Message) -> None:  # noqa: B027  # as above
-        """`message`, received here, was refused: `receive_verified` awaits this.
+        """Drop a received message that was refused. Called by `receive_verified`.
 
         A transport that delivers at least once forgets it now, and does not remember that it came: a forgery must not
         block the message that it imitates.
@@ -135,7 +135,7 @@ class Transport(ABC):
 
         Authentic: signed by the key that hashes to its sender, and that sender in `identity_registry` when one is
         given. Fresh: accepted by `replay_window`. Addressed to this agent: it is the recipient, or subscribed to one of
-        the topics, or it is a broadcast. Every refusal is counted as `refused_<reason>`; bytes that are no message as
+        the topics, or it is a broadcast. Every refusal is counted as `refused_<reason>`; undecodable bytes as
         `refused_malformed`. With `allow_unsigned`, an unsigned message only has to be addressed to this agent. Raises
         `TimeoutError` when none came within `timeout` seconds.
         """
@@ -174,7 +174,7 @@ class Transport(ABC):
         return None
 
     async def _save_acceptance(self, message: Message) -> str | None:
-        """Why `message` is refused although it is good: its acceptance cannot be saved. None when it is."""
+        """Persist that `message` was accepted. Return None, or a refusal reason if that fails."""
         try:
             await self.replay_window.save(message)
         except Exception:  # noqa: BLE001  # whatever a store raises, the message is refused and the agent goes on
@@ -221,7 +221,7 @@ class Mailbox(Generic[_T]):
         return len(self._items) + (0 if self._backlog is None else self._backlog.count)
 
     def put(self, item: _T, sender: str = "") -> NotTaken | None:
-        """Add an item; None, or why it was not taken. `sender` should be a name that the sender cannot choose."""
+        """Add an item and return None, or why it was refused. `sender` should be a name that cannot be forged."""
         if asyncio.get_running_loop() is not self._loop:
             return "other_event_loop"
         if self._closed:
@@ -259,7 +259,7 @@ class Mailbox(Generic[_T]):
         return self._items.popleft()
 
     def close(self) -> int:
-        """Take no more items and end every `get`; returns how many items were left, which are dropped."""
+        """Close the mailbox, failing every pending `get`. Return the number of items dropped."""
         left = len(self)
         self._backlog = None
         self._items.clear()
@@ -268,14 +268,14 @@ class Mailbox(Generic[_T]):
         return left
 
     def _wake(self) -> None:
-        """Let all who wait look again: the first takes the item."""
+        """Wake all waiters. The first one takes the item."""
         for waiter in self._waiters:
             if not waiter.done():
                 waiter.set_result(None)
 
 
 def frame_of(message: Message, max_bytes: int = DEFAULT_FRAME_BYTES) -> bytes:
-    """`message` as bytes; `Undeliverable` when it cannot travel: not plain data, or more than `max_bytes`."""
+    """Encode `message`. Raises `Undeliverable` if it is not plain data or exceeds `max_bytes`."""
     try:
         frame = message.to_bytes()
     except (TypeError, ValueError) as error:

@@ -30,7 +30,7 @@ _REASONS: dict[NotTaken, str] = {
     ),
 }
 _Mailbox: TypeAlias = "Mailbox[Callable[[], Message]]"
-"""What waits for an agent: functions that return its own copy of a message."""
+"""An agent's queue, of functions that each return a fresh copy of a message."""
 
 _log = logging.getLogger(__name__)
 
@@ -64,7 +64,7 @@ class LocalTransportRegistry:
         self._topics_of.setdefault(agent_id, set()).add(topic)
 
     def unsubscribe(self, agent_id: str, topic: Topic) -> None:
-        """Undo `subscribe`; one not subscribed is no error."""
+        """Undo `subscribe`. Does nothing if not subscribed."""
         agents, topics = self._subscribers.get(topic, {}), self._topics_of.get(agent_id, set())
         agents.pop(agent_id, None)
         topics.discard(topic)
@@ -88,7 +88,7 @@ class LocalTransportRegistry:
         return [mailboxes[agent] for agent in agents if agent != sender and agent in mailboxes]
 
     def clear(self) -> None:
-        """Forget everybody."""
+        """Remove all agents and subscriptions."""
         self._mailboxes.clear()
         self._subscribers.clear()
         self._topics_of.clear()
@@ -108,12 +108,12 @@ class LocalOptions:
 class LocalTransport(Transport):
     """Connects an agent with the others that use the same registry in this process.
 
-    At most once, in order for each sender. Unsigned messages are carried too. A mailbox holds `maxsize` messages. When
-    it is full, `send` lets the others run once; if it is still full then, a direct message raises `Undeliverable`, and
-    a copy of a topic message or broadcast is dropped and counted by the sender as `dropped_mailbox_full`, or raises
-    when no copy at all was taken. A message that reaches nobody is counted as `no_subscriber` (topics) or
-    `no_audience` (broadcast); the sender never receives its own. A full mailbox keeps a reserve for other
-    senders; see `Mailbox`.
+    Delivery is at most once, in order for each sender. Unsigned messages are carried too. A mailbox holds `maxsize`
+    messages. When it is full, `send` lets the others run once; if it is still full then, a direct message raises
+    `Undeliverable`, and a copy of a topic message or broadcast is dropped and counted by the sender as
+    `dropped_mailbox_full`, or raises when no copy at all was taken. A message that reaches nobody is counted as
+    `no_subscriber` (topics) or `no_audience` (broadcast); the sender never receives its own. A full mailbox keeps a
+    reserve for other senders; see `Mailbox`.
     """
 
     converge_options: ClassVar[type[LocalOptions]] = LocalOptions
@@ -191,13 +191,13 @@ class LocalTransport(Transport):
         return copier()
 
     async def subscribe(self, topic: Topic) -> None:
-        """Receive from now on what is sent to `topic`; kept over a restart of this object."""
+        """Start receiving messages sent to `topic`. The subscription survives a restart of this object."""
         self.subscriptions.add(topic)
         if self._is_registered():
             self._registry.subscribe(self.agent_id, topic)
 
     async def unsubscribe(self, topic: Topic) -> None:
-        """Stop receiving what is sent to `topic`; one not subscribed is no error."""
+        """Stop receiving messages sent to `topic`. Does nothing if not subscribed."""
         self.subscriptions.discard(topic)
         if self._is_registered():
             self._registry.unsubscribe(self.agent_id, topic)
@@ -213,5 +213,5 @@ class LocalTransport(Transport):
 
 
 def _put(copier: Callable[[], Message], sender: str, mailboxes: Iterable[_Mailbox]) -> dict[_Mailbox, NotTaken]:
-    """Put a message into mailboxes; those that did not take it, and why."""
+    """Put a message into mailboxes. Return those that refused it, with the reasons."""
     return {mailbox: reason for mailbox in mailboxes if (reason := mailbox.put(copier, sender)) is not None}
