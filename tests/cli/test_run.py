@@ -149,7 +149,7 @@ asyncio.run(main())
     )
     failed = run(project)
     assert (failed.returncode, failed.stdout) == (2, "")
-    assert "importing 'walkers' fails: MissingMainGuard: put the lines that start the program under" in failed.stderr
+    assert "importing 'walkers' failed: MissingMainGuard: put the lines that start the program under" in failed.stderr
 
 
 def test_paths_of_the_store_and_of_keys_are_relative_to_the_file(project: Path, tmp_path: Path) -> None:
@@ -217,7 +217,7 @@ def test_a_file_that_is_not_there_or_not_toml_is_named(project: Path, rejected: 
 
 def test_an_agent_that_cannot_be_imported_shows_why(project: Path, rejected: Callable[..., str]) -> None:
     (project / "walkers.py").write_text("import a_module_that_is_not_there\n")
-    assert "importing 'walkers' fails: No module named 'a_module_that_is_not_there'" in rejected()
+    assert "importing 'walkers' failed: No module named 'a_module_that_is_not_there'" in rejected()
 
 
 def test_a_whitelist_that_does_not_name_an_agent_keeps_it_out(rejected: Callable[..., str]) -> None:

@@ -378,7 +378,7 @@ def test_repair_prints_what_it_moved_aside_and_checks_again(converge: Converge, 
     site.store("mending", "from dummy_shelf_shelf import Store as Base\n" + REPAIRING)
     name = made("mending:s", {"a": 1, "b": 2})
     Path("s", b"b".hex()).write_bytes(b"\xc1")
-    text = "here\\x1b[2J: the record of 'b' is corrupt (why); restore it from a backup or put it anew"
+    text = "here\\x1b[2J: the record of 'b' is corrupt (why); restore it from a backup or write it again"
     assert converge("store", "check", name).out == f"{text}\n1 problem found\n"
     done = converge("store", "check", name, "--repair")
     assert (done.code, done.out) == (0, f"moved aside: {text}\n1 problem repaired\nsound: no problems found\n")

@@ -111,7 +111,7 @@ def test_a_second_run_at_the_same_time_is_refused(audit: Audit) -> None:
         out = audit.finish(audit.start(), code=1)
     finally:
         first.send_signal(signal.SIGCONT)
-    assert f"these agents run already, in process {first.pid}" in out
+    assert f"these agents are already running, in process {first.pid}" in out
     assert "Traceback" not in out
     audit.finish(first)
     audit.check_report()

@@ -118,12 +118,12 @@ def test_a_hint_that_cannot_be_stored_is_refused_at_the_decorator() -> None:
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"retries": -1}, "retries is an int of at least 0, not -1"),
-        ({"retries": True}, "retries is an int of at least 0, not True"),
-        ({"retries": 1, "backoff": math.nan}, "backoff is a finite number of seconds of at least 0, not nan"),
-        ({"timeout": timedelta(0)}, "timeout is a finite number of seconds of at least 0.1, not 0.0"),
-        ({"timeout": "5"}, "timeout is a finite number of seconds of at least 0.1, not '5'"),
-        ({"concurrency": 0}, "concurrency is an int of at least 1, not 0"),
+        ({"retries": -1}, "retries must be an int of at least 0, not -1"),
+        ({"retries": True}, "retries must be an int of at least 0, not True"),
+        ({"retries": 1, "backoff": math.nan}, "backoff must be a finite number of seconds of at least 0, not nan"),
+        ({"timeout": timedelta(0)}, "timeout must be a finite number of seconds of at least 0.1, not 0.0"),
+        ({"timeout": "5"}, "timeout must be a finite number of seconds of at least 0.1, not '5'"),
+        ({"concurrency": 0}, "concurrency must be an int of at least 1, not 0"),
     ],
 )
 def test_an_option_with_which_nothing_would_ever_run_is_refused_at_the_decorator(
@@ -279,7 +279,7 @@ async def test_an_app_is_open_once_at_a_time_and_can_be_opened_after_its_closing
             double.submit(1)
 
     one, other = asyncio.create_task(use()), asyncio.create_task(use())
-    with pytest.raises(RuntimeError, match="open already"):
+    with pytest.raises(RuntimeError, match="already open"):
         await other
     await until(writing.is_set)
     one.cancel()

@@ -67,7 +67,7 @@ def test_each_process_has_a_worker_of_each_function_and_one_has_the_agent(tmp_pa
     ("name", "text", "error"),
     [
         ("empty.py", "from converge.app import App\napp = App()\n", "empty.py: it has no App with functions; write"),
-        ("broken.py", "import nothing_like_it", "broken.py: importing it fails: ModuleNotFoundError: No module named"),
+        ("broken.py", "import nothing_like_it", "broken.py: importing it failed: ModuleNotFoundError: No module named"),
         ("careless.py", "import os\n\n\nos.environ['NO_KEY']", "KeyError: 'NO_KEY' ({folder}/careless.py, line 4)"),
         ("first-steps.py", PROGRAM, "first-steps.py: other processes import it by its name; use letters, digits and"),
         ("nameless.py", PROGRAM.replace("critic = ", ""), "nameless.py: other processes cannot find 'reviewer'; write"),

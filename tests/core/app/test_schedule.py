@@ -105,7 +105,7 @@ def test_what_is_no_schedule_is_refused_at_the_decorator() -> None:
     for when, text in [
         ("* * * *", r"'\* \* \* \*' is not a cron expression: Wrong number of fields; write minute, hour"),
         ("0 0 30 2 *", "Bad day-of-month"),
-        (0.5, "an interval is at least 1 s, not 0.5"),
+        (0.5, "an interval must be at least 1 s, not 0.5"),
     ]:
         with pytest.raises(ValueError, match=text):
             app.every(when)  # type: ignore[arg-type]  # a mixed list

@@ -76,7 +76,9 @@ def test_a_second_run_is_refused_and_told_who_holds_the_first(tmp_path: Path) ->
     waits = list[float]()
     with run_lock(tmp_path / "state"):
         with (
-            pytest.raises(AlreadyRunning, match=f"run already, in process {os.getpid()}; for more of them, stop it"),
+            pytest.raises(
+                AlreadyRunning, match=f"already running, in process {os.getpid()}; for more of them, stop it"
+            ),
             run_lock(tmp_path / "state", timeout_sec=1.0, sleep=waits.append),
         ):
             raise AssertionError("two runs at once")
@@ -127,7 +129,7 @@ def test_sigkill_frees_the_lock(tmp_path: Path) -> None:
         assert holder.stdout is not None
         assert holder.stdout.readline() == "held\n"
         with (
-            pytest.raises(AlreadyRunning, match=f"run already, in process {holder.pid};"),
+            pytest.raises(AlreadyRunning, match=f"already running, in process {holder.pid};"),
             run_lock(tmp_path, timeout_sec=0),
         ):
             raise AssertionError("two runs at once")

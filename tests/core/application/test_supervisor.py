@@ -131,7 +131,7 @@ async def test_the_only_process_of_a_run_logs_what_blocks_it(caplog: pytest.LogC
     assert blocked.startswith("all agents of this process wait: its event loop has been blocked for 0 s; it is at ")
     assert f"{__file__}:" in blocked.partition("\n")[0]
     assert "in block" in blocked.partition("\n")[0]
-    assert goes_on == "the event loop goes on"
+    assert goes_on == "the event loop is no longer blocked"
 
 
 def read(url: str) -> str:

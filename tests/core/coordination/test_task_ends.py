@@ -47,7 +47,7 @@ def test_a_released_task_comes_back_after_its_pause(manager: TaskManager, clock:
     assert manager.claim("b", "t")
     with pytest.raises(ClaimLost, match="b holds it"):
         manager.release_task("a", "t")
-    with pytest.raises(ValueError, match="after_sec is a finite number of seconds from 0 up, not nan"):
+    with pytest.raises(ValueError, match="after_sec must be a finite number of seconds from 0 up, not nan"):
         manager.release_task("b", "t", after_sec=float("nan"))
 
 
@@ -105,7 +105,7 @@ def test_a_wait_that_makes_no_sense_is_refused() -> None:
     with pytest.raises(TimeoutError):
         manager.wait("t", timeout=0)
     for timeout in (-1, float("nan")):
-        with pytest.raises(ValueError, match="a timeout is"):
+        with pytest.raises(ValueError, match="a timeout must be"):
             manager.wait("t", timeout)
 
 

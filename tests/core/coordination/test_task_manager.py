@@ -221,7 +221,7 @@ def test_a_limit_bounds_the_list_and_spreads_the_agents(manager: TaskManager) ->
     assert set().union(*seen) <= {"urgent", *(f"t{n:03}" for n in range(5 * 16))}
     assert manager.list_pending_tasks_for_agent("a", limit=0) == []
     assert len(manager.list_pending_tasks_for_agent("a", limit=1_000)) == 101
-    with pytest.raises(ValueError, match="a limit is 0 or more"):
+    with pytest.raises(ValueError, match="a limit must be 0 or more"):
         manager.list_pending_tasks_for_agent("a", limit=-1)
 
 
@@ -363,7 +363,7 @@ def test_a_result_that_is_not_plain_data_is_refused_and_the_claim_stays(manager:
     assert manager.claim("a", "t")
     with pytest.raises(TypeError, match=r"\$\.x: builtins\.object is not plain data"):
         manager.report("a", "t", {"x": object()})  # type: ignore[dict-item]  # the mistake
-    with pytest.raises(TypeError, match="a reason is a str"):
+    with pytest.raises(TypeError, match="a reason must be a str"):
         manager.fail_task("t", 5)  # type: ignore[arg-type]  # the mistake
     manager.report("a", "t", {"x": 1})
 

@@ -139,26 +139,26 @@ def test_the_history_keeps_the_first_event_and_the_latest_and_cuts_long_reasons(
 
 
 def test_a_reason_is_text() -> None:
-    with pytest.raises(TypeError, match="a reason is a str, not ValueError"):
+    with pytest.raises(TypeError, match="a reason must be a str, not ValueError"):
         record().end(TaskState.FAILED, ValueError("x"), NOW)  # type: ignore[arg-type]  # the mistake
 
 
 @pytest.mark.parametrize(
     ("constraints", "said"),
     [
-        ({"claim_ttl_sec": float("nan")}, "claim_ttl_sec is a finite number"),
-        ({"claim_ttl_sec": float("inf")}, "claim_ttl_sec is a finite number"),
-        ({"claim_ttl_sec": 0}, "claim_ttl_sec is above 0"),
-        ({"claim_ttl_sec": True}, "claim_ttl_sec is a finite number"),
-        ({"timeout_sec": -1}, "timeout_sec is above 0"),
-        ({"timeout_sec": 0.001}, "timeout_sec is at least 0.1, not 0.001"),
-        ({"cpu": "two"}, "cpu is a finite number of at least 0, not 'two'"),
-        ({"memory_mb": -1}, "memory_mb is a finite number of at least 0, not -1"),
-        ({"timeout_sec": "5"}, "timeout_sec is a finite number"),
-        ({"deadline": float("-inf")}, "deadline is a finite number"),
-        ({"max_retries": -1}, "max_retries is an int of at least 0"),
-        ({"max_attempts": 0}, "max_attempts is an int of at least 1"),
-        ({"max_attempts": 2.0}, "max_attempts is an int of at least 1"),
+        ({"claim_ttl_sec": float("nan")}, "claim_ttl_sec must be a finite number"),
+        ({"claim_ttl_sec": float("inf")}, "claim_ttl_sec must be a finite number"),
+        ({"claim_ttl_sec": 0}, "claim_ttl_sec must be above 0"),
+        ({"claim_ttl_sec": True}, "claim_ttl_sec must be a finite number"),
+        ({"timeout_sec": -1}, "timeout_sec must be above 0"),
+        ({"timeout_sec": 0.001}, "timeout_sec must be at least 0.1, not 0.001"),
+        ({"cpu": "two"}, "cpu must be a finite number of at least 0, not 'two'"),
+        ({"memory_mb": -1}, "memory_mb must be a finite number of at least 0, not -1"),
+        ({"timeout_sec": "5"}, "timeout_sec must be a finite number"),
+        ({"deadline": float("-inf")}, "deadline must be a finite number"),
+        ({"max_retries": -1}, "max_retries must be an int of at least 0"),
+        ({"max_attempts": 0}, "max_attempts must be an int of at least 1"),
+        ({"max_attempts": 2.0}, "max_attempts must be an int of at least 1"),
     ],
 )
 def test_constraints_that_make_no_sense_are_refused(constraints: dict[str, Plain], said: str) -> None:
@@ -193,7 +193,7 @@ def test_a_lease_is_never_too_short_to_be_renewed() -> None:
         ({"priority": 1.5}, "priority is int"),
         ({"pool_id": 7}, "pool_id is str or None"),
         ({"inputs": [1]}, "inputs is dict"),
-        ({"topic": "news"}, "topic is a Topic or None"),
+        ({"topic": "news"}, "topic must be a Topic or None"),
         ({"required_capabilities": [["a"]]}, "required_capabilities holds names"),
     ],
 )

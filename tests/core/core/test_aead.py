@@ -40,7 +40,7 @@ def test_any_changed_byte_is_noticed() -> None:
 def test_another_key_or_other_associated_data_do_not_open_it() -> None:
     sealed = encrypt(b"hello", KEY, b"a")
     for key, associated_data in [(bytes(32), b"a"), (KEY, b"b"), (KEY, None)]:
-        with pytest.raises(DecryptionError, match="does not open"):
+        with pytest.raises(DecryptionError, match="decryption failed"):
             decrypt(sealed, key, associated_data)
 
 

@@ -392,7 +392,7 @@ def test_checks_name_the_place() -> None:
         check_text(1, "id")
     with pytest.raises(TypeError, match="timestamp must be an int, not bool"):
         check_count(True, "timestamp")
-    with pytest.raises(ValueError, match="'nope' is no header of wire format 1; known ones are enc, in_reply_to"):
+    with pytest.raises(ValueError, match="'nope' is not a header of wire format 1; known ones are enc, in_reply_to"):
         check_headers({"nope": 1})
 
 

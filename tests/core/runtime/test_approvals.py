@@ -167,7 +167,7 @@ async def test_what_was_begun_when_the_process_ended_is_not_begun_again(store: S
     await world.started(again, **options(store, bank, "InvokeTool"))
     outcome = await last_outcome(again, calls=1)
     assert (outcome.decision, outcome.status, bank.wired) == (hang, "failed", [0])
-    assert "nobody knows how far it got" in str(outcome.error)
+    assert "the outcome is unknown" in str(outcome.error)
 
 
 async def test_the_other_rules_hold_when_it_is_carried_out(store: Store, world: World, bank: Bank) -> None:
@@ -259,7 +259,7 @@ async def test_a_store_that_is_away_for_a_while_delays_an_approval(
 
 async def test_approvals_need_a_policy_and_a_policy_needs_approvals(world: World) -> None:
     agent = Scripted()
-    with pytest.raises(ValueError, match="approvals and approval_policy go together"):
+    with pytest.raises(ValueError, match="approvals and approval_policy must be given together"):
         AgentRuntime(agent, world.runtime(agent).transport, approvals=Approvals())
 
 

@@ -127,7 +127,7 @@ class Wrapping:
 @pytest.mark.parametrize(
     ("plugin", "text"),
     [
-        (Misspelt(), "'converge_agent_startet' is no lifecycle hook. Did you mean 'converge_agent_started'?"),
+        (Misspelt(), "'converge_agent_startet' is not a lifecycle hook. Did you mean 'converge_agent_started'?"),
         (TooMuch(), "does not fit the lifecycle hooks"),
         (Wrapping(), "is a wrapper"),
         (object(), "implements no lifecycle hook; mark methods like converge_agent_started with hookimpl"),

@@ -37,7 +37,7 @@ async def test_only_one_waits_for_a_notice() -> None:
     scheduler = Scheduler()
     first = asyncio.create_task(scheduler.wait_for_work(PATIENCE_SEC))
     await asyncio.sleep(0)
-    with pytest.raises(RuntimeError, match="somebody waits for work already"):
+    with pytest.raises(RuntimeError, match="another coroutine is already waiting for work"):
         await scheduler.wait_for_work(0)
     scheduler.notify()
     assert await first is True

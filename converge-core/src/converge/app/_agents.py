@@ -65,7 +65,7 @@ class AgentFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         return cast("R_co", self.typed.from_result(answer.get("result")))
 
     async def _find(self, context: AgentContext) -> str:
-        """The id of the agent that runs in this process, or else of one that runs elsewhere."""
+        """Return the id of the agent that runs in this process, or else of one that runs elsewhere."""
         if self._here is not None and self._here.state is not AgentState.OFFLINE:
             return self._here.id
         from converge.network.discovery import DiscoveryQuery  # the processes of functions import this module
@@ -148,7 +148,7 @@ class AppAgent:
         return agent
 
     def __call__(self, identity: Identity) -> Agent:
-        """As `agent`."""
+        """Like `agent`."""
         return self.agent(identity)
 
     def __repr__(self) -> str:

@@ -173,9 +173,7 @@ class App:
             raise RuntimeError("app.run() starts an event loop, and one runs here; write `async with app:`, and await")
         if wanted is not None:
             if not inspect.isawaitable(wanted):
-                raise TypeError(
-                    f"app.run() takes an awaitable, such as main() or add.submit(1, 2), not {wanted!r:.80}"
-                )
+                raise TypeError(f"app.run() takes an awaitable, such as main() or add.submit(1, 2), not {wanted!r:.80}")
             try:
                 return asyncio.run(self._result_of(wanted))
             except KeyboardInterrupt as interrupt:

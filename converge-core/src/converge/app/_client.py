@@ -333,7 +333,7 @@ async def _after(write: Future[object] | None, call: Callable[..., Awaitable[obj
 
 
 def in_event_loop() -> bool:
-    """Whether this thread runs an event loop now."""
+    """Return whether this thread runs an event loop now."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:

@@ -121,7 +121,7 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         is_number = isinstance(value, kinds or (int, float)) and not isinstance(value, bool)
         if not is_number or not least <= cast("float", value) < math.inf:
             what = "an int" if kinds else "a finite number of seconds"
-            raise ValueError(f"{self.name}: {option} is {what} of at least {least}, not {value!r}")
+            raise ValueError(f"{self.name}: {option} must be {what} of at least {least}, not {value!r}")
 
     def _task(self, inputs: dict[str, Plain], key: str | None = None) -> Task:
         return Task(

@@ -35,7 +35,7 @@ class NotImportable(Exception):
 
 
 def reference_of(function: object) -> ToolReference | None:
-    """How a process finds `function`; None if it cannot, or if this system has no such processes."""
+    """Return how a process finds `function`, or None if it cannot, or if this system has no such processes."""
     try:
         return ToolReference.of_function(function) if can_isolate() else None
     except ToolNotImportable:

@@ -21,7 +21,7 @@ __all__ = ["agents_of"]
 
 
 def agents_of(file: Path) -> str:
-    """The agents of the apps in a program, as a setting for `load_config`. Imports the program.
+    """Return the agents of the apps in a program, as a setting for `load_config`. Imports the program.
 
     Raises `ConfigError` for a program that cannot be imported or has none.
     """

@@ -46,7 +46,7 @@ async def running(agents: Sequence[Agent], client: Client, config: Path) -> Asyn
 
 
 def _retention(file: Path, *, works: bool) -> Retention | None:
-    """The retention in `file`, if it exists. `ConfigError` if it has rules that the agents here would not follow."""
+    """Return the retention in `file`, if any. Raises `ConfigError` for rules that would not be enforced here."""
     if not file.exists():
         return None
     from converge.application.config import Config, load_config  # most apps have no configuration

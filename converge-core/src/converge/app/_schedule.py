@@ -60,7 +60,7 @@ class Schedule:
             return
         self._interval = when.total_seconds() if isinstance(when, timedelta) else float(when)
         if not _MIN_INTERVAL_SEC <= self._interval < float("inf"):
-            raise ValueError(f"an interval is at least {_MIN_INTERVAL_SEC:g} s, not {when!r}")
+            raise ValueError(f"an interval must be at least {_MIN_INTERVAL_SEC:g} s, not {when!r}")
 
     def latest(self, now: float) -> float:
         """Return the last scheduled time up to `now`, in Unix seconds."""
@@ -91,7 +91,7 @@ class Timetable:
         self.name, self._schedule, self._make_task = name, schedule, make_task
 
     def submit_due(self, tasks: TaskManager, store: Store, now: float) -> None:
-        """Submit the task of the present period, unless that was done. May wait for the store."""
+        """Submit the task of the current period, unless that was done. May wait for the store."""
         key, due = f"schedule:{self.name}", self._schedule.latest(now)
         period = {"at": due, "next": self._schedule.following(now)}  # `next` is for `converge tasks`
         last: Any = store.get(key)

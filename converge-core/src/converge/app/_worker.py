@@ -67,7 +67,7 @@ class Retry(Exception):
 
     def __init__(self, after: float = 0.0) -> None:
         if not 0 <= after < math.inf:
-            raise ValueError(f"after is a number of seconds, not {after!r}")
+            raise ValueError(f"after must be a number of seconds, not {after!r}")
         super().__init__(after)
         self.after = after
 
@@ -218,14 +218,14 @@ def reason_of(error: Exception) -> str:
 
 
 def details_of(error: Exception) -> str | None:
-    """The traceback of what user code raised; None if there is none, or if another agent has logged it."""
+    """Return the traceback of what user code raised, or None if there is none, or if another agent has logged it."""
     if isinstance(error, ToolFailed):
         return next(iter(getattr(error, "__notes__", ())), None)  # from the process in which it was raised
     return None if isinstance(error, TaskFailed | AnswerFailed) else traceback_of(error)
 
 
 def _span(task: Task) -> AbstractContextManager[object]:
-    """A block in the trace of `task`, so that what the work submits and sends belongs to it."""
+    """Return a block in the trace of `task`, so that what the work submits and sends belongs to it."""
     if not is_tracing():
         return continuing(task.traceparent or "")
     return trace("work", {"converge.task.id": task.id, "converge.task.attempt": task.attempt}, parent=task.traceparent)

@@ -77,7 +77,7 @@ class ChildOptions:
     """The read ends of its output pipes. While it holds them, `print` cannot fail a task when the parent is killed."""
 
     def to_json(self) -> str:
-        """The options as the value of `OPTIONS_VARIABLE`."""
+        """Return the options as the value of `OPTIONS_VARIABLE`."""
         return json.dumps(asdict(self))
 
 

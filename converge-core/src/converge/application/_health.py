@@ -86,7 +86,7 @@ class Report:
     families: list[Family]
 
     def to_plain(self) -> dict[str, Any]:
-        """The report as JSON data."""
+        """Return the report as JSON data."""
         return {
             "health": [self.health.ok, self.health.agents, list(self.health.problems)],
             "ready": [self.ready.ok, self.ready.agents, list(self.ready.problems)],
@@ -141,7 +141,7 @@ class ProcessMonitor:
         self._remove()
 
     async def report(self) -> Report:
-        """The present state. Task counts that the store does not return within 0.5 s are left out."""
+        """Return the current state. Task counts that the store does not return within 0.5 s are left out."""
         await self._count_tasks()
         healthy = {name: runtime.is_healthy() for name, runtime in self._runtimes.items()}
         ready = {name: runtime.is_ready() for name, runtime in self._runtimes.items()}
@@ -212,7 +212,7 @@ class ReportClient:
         self._number = 0
 
     async def ask(self) -> Report:
-        """The present report; `TimeoutError` when the process hangs, `EOFError` when it has ended."""
+        """Return the current report. Raises `TimeoutError` when the process hangs, `EOFError` when it has ended."""
         async with asyncio.timeout(REPORT_TIMEOUT_SEC), self._lock:
             if self._streams is None:
                 self._streams = await asyncio.open_connection(sock=self._socket, limit=_MAX_LINE_BYTES)
@@ -288,7 +288,7 @@ async def serve_health(
 ) -> AsyncIterator[None]:
     """Serve `/health`, `/ready` and `/metrics` as `[http]` asks for, while the block runs. `on_listening` gets the URL.
 
-    With a token, the task API on `store` is served too. `OSError` when the address cannot be listened on.
+    With a token, the task API on `store` is served too. Raises `OSError` when the address cannot be listened on.
     """
 
     async def health() -> Response:

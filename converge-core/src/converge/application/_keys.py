@@ -40,7 +40,7 @@ class Member:
 
 
 def members(config: Config, process: int | None = None) -> list[Member]:
-    """The agents of `config`, in its order, or those of process number `process` (from 0).
+    """Return the agents of `config`, in its order, or those of process number `process` (from 0).
 
     Agent number n of the config runs in process n modulo `[run] processes`. The keys are in
     `<state>/keys/<name>-<n>.pem`; missing ones are created. Raises `IdentityError` for a key file that is damaged or
@@ -58,7 +58,7 @@ def members(config: Config, process: int | None = None) -> list[Member]:
 
 
 def agent_names(state: Path) -> dict[str, str]:
-    """The names, by id, of the agents that have their keys in this state folder or in one below it."""
+    """Return the names, by id, of the agents that have their keys in this state folder or in one below it."""
     names: dict[str, str] = {}
     for key in state.glob("**/keys/*-*.pem"):
         with suppress(IdentityError, OSError):
@@ -73,7 +73,7 @@ def _key_file(config: Config, agent: AgentConfig, number: int) -> Path:
 
 
 def identity_at(path: Path) -> Identity:
-    """The identity in a key file, which is created if it is missing."""
+    """Return the identity in a key file, which is created if it is missing."""
     if not path.exists():
         with suppress(FileExistsError):  # another process of this run has just created it
             Identity.generate().save(path)

@@ -33,7 +33,7 @@ class LogHooks:
 
     @hookimpl
     def converge_agent_stopped(self, agent: Agent) -> None:
-        """Log it."""
+        """Log the event."""
         _info("agent stopped", agent)
 
     @hookimpl
@@ -43,17 +43,17 @@ class LogHooks:
 
     @hookimpl
     def converge_message_received(self, agent: Agent, message: Message) -> None:
-        """Log it."""
+        """Log the event."""
         _info("message received", agent, message=message.id, sender=message.sender)
 
     @hookimpl
     def converge_message_sent(self, agent: Agent, message: Message) -> None:
-        """Log it."""
+        """Log the event."""
         _info("message sent", agent, message=message.id, recipient=message.recipient)
 
     @hookimpl
     def converge_message_dead_lettered(self, agent: Agent, message: Message, failures: int) -> None:
-        """Log it."""
+        """Log the event."""
         _warning("message dead-lettered", agent, message=message.id, sender=message.sender, failures=failures)
 
     @hookimpl
@@ -64,17 +64,17 @@ class LogHooks:
 
     @hookimpl
     def converge_decision_waiting(self, agent: Agent, outcome: Outcome) -> None:
-        """Log it."""
+        """Log the event."""
         _info("decision waits", agent, decision=type(outcome.decision).__name__, approval=outcome.value)
 
     @hookimpl
     def converge_task_claimed(self, agent: Agent, claim: Claim) -> None:
-        """Log it."""
+        """Log the event."""
         _info("task claimed", agent, task=claim.task_id, attempt=claim.attempt)
 
     @hookimpl
     def converge_task_reported(self, agent: Agent, task_id: str) -> None:
-        """Log it."""
+        """Log the event."""
         _info("task reported", agent, task=task_id)
 
     @hookimpl

@@ -64,8 +64,8 @@ class ConfiguredPlugins:
     """The plugins of one configuration.
 
     `manager` finds them: a copy of `plugins` (by default of the process's manager) without those that `[plugins]
-    disabled` names, which stay enabled for everybody else. Methods raise `ConfigError` or a `PluginError` with the
-    place in the configuration.
+    disabled` names, which stay enabled foreverybody else. Methods raise `ConfigError` or a `PluginError` with the place
+    in the configuration.
     """
 
     def __init__(self, config: Config, plugins: PluginManager | None = None) -> None:
@@ -102,7 +102,7 @@ class ConfiguredPlugins:
         return bool(getattr(self._find("store", self._config.store, self._config.place("[store]")), what, False))
 
     def transport_table(self) -> dict[str, object]:
-        """`[transport]`; by default the store, if it connects several machines."""
+        """Return `[transport]`; by default the store, if it connects several machines."""
         default = "store" if self.store_is("networked") else "local"
         return self._config.transport or {"use": default}
 
@@ -162,7 +162,7 @@ class ConfiguredPlugins:
         return registry
 
     def handlers(self, **context: object) -> dict[type[Decision], Handler]:
-        """The handlers that `[run] handlers` names, built for one agent from `context`."""
+        """Return the handlers that `[run] handlers` names, built for one agent from `context`."""
         handlers: dict[type[Decision], Handler] = {}
         for index, table in enumerate(self._config.run.handlers):
             where = self._config.place(f"[run] handlers {index}")
@@ -173,7 +173,7 @@ class ConfiguredPlugins:
         return handlers
 
     def executor_factory(self, agent: AgentConfig) -> Callable[..., Executor]:
-        """A function that builds the executor of an agent of this entry, for its runtime."""
+        """Return a function that builds the executor of an agent of this entry, for its runtime."""
         table, where = self._executor_of(agent)
 
         def make(
@@ -193,7 +193,7 @@ class ConfiguredPlugins:
         return make
 
     def lifecycle(self, metrics: MetricsCollector | None) -> Lifecycle | None:
-        """The listeners that `[plugins] hooks` names, in that order; None when it names none."""
+        """Return the listeners that `[plugins] hooks` names, in that order, or None if it names none."""
         if not self._config.plugins.hooks:
             return None
         from converge.runtime.lifecycle import Lifecycle  # imports pluggy
@@ -272,7 +272,7 @@ class ConfiguredPlugins:
         _check_takes(driver, [name for name, given in needed.items() if given], where)
 
     def _agent_driver(self, agent: AgentConfig) -> object:
-        """The plugin that an entry of `[[agents]]` uses, or the user's own class or function in the config's folder."""
+        """Return the plugin that an agent entry uses, or the user's own class or function in the config's folder."""
         if agent.kind == "use":
             return self._find("agent", {"use": agent.driver}, agent.place)
         where = f"{agent.place} {agent.kind}"
@@ -344,7 +344,7 @@ class ToolSources:
     ) -> None:
         """Put the tool `made` into `registry`, or, if it is a source, its tools once it is open.
 
-        Sources with an equal `table` and `owner` are opened once. `ConfigError` for what is not a tool.
+        Sources with an equal `table` and `owner` are opened once. Raises `ConfigError` for anything that is not a tool.
         """
         if isinstance(made, Tool) or not isinstance(made, ToolSource):
             _register([cast("Tool", made)], registry, where)  # the registry checks it

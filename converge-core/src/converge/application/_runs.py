@@ -212,7 +212,7 @@ class LeaseThread:
         self._thread.start()
 
     def release(self, *, finished: bool) -> None:
-        """As `RunLease.release`, once the agents have stopped. Blocks; after a signal only briefly."""
+        """Like `RunLease.release`, once the agents have stopped. Blocks; after a signal only briefly."""
         self._finished = finished
         self._stop.set()
         self._thread.join(None if finished else 4 * _POLL_SEC)

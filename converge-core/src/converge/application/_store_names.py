@@ -111,13 +111,13 @@ def named_store(text: str) -> NamedStore:
 
 
 def without_password(text: str) -> str:
-    """The name of a store as it may be shown and logged."""
+    """Return the name of a store as it may be shown and logged."""
     masked = re.sub(r"(password\s*=).*", r"\1***", text, flags=re.DOTALL)  # where it ends depends on the syntax
     return re.sub(r"(:/+[^:/]*):.*@", r"\1:***@", masked)
 
 
 def same_data(one: NamedStore, other: NamedStore) -> bool:
-    """Whether two names stand for the same store, judging by their options: the same path, or equal options."""
+    """Return whether two names stand for the same store, judging by their options: the same path, or equal options."""
     if one.path is None or other.path is None:
         return one.table == other.table
     if one.path.exists() and other.path.exists():
@@ -136,7 +136,7 @@ def _configured(text: str) -> NamedStore:
 
 
 def _checked(named: NamedStore) -> NamedStore:
-    """`named` itself; a `PluginError` when its plugin does not exist."""
+    """Return `named`. Raises `PluginError` when its plugin does not exist."""
     _driver(named)
     return named
 
@@ -173,7 +173,7 @@ def _toml(value: object) -> str:
 
 
 def _value(text: str) -> object:
-    """A TOML scalar, or else the text itself."""
+    """Return a TOML scalar, or else the text itself."""
     try:
         table = tomllib.loads(f"value = {text}")
     except tomllib.TOMLDecodeError:
@@ -188,7 +188,7 @@ def _known_options(named: NamedStore) -> dict[str, attrs.Attribute[object]]:
 
 
 def _default_path(named: NamedStore) -> Path | None:
-    """The default `path` of the plugin's options; None when it has no such option."""
+    """Return the default `path` of the plugin's options, or None if it has no such option."""
     option = _known_options(named).get("path")
     default = None if option is None else option.default
     return Path(default) if isinstance(default, str | Path) else None

@@ -37,9 +37,7 @@ _STOP_TIMEOUT_SEC = 15.0
 _MAX_STARTS = 3  # of a process that has never started
 _MAX_PAUSE_SEC = 10.0  # before a restart
 _LONG_LIFE_SEC = 60.0  # uptime after which the backoff resets
-_HANGING_CHECKS = (
-    120  # missed checks before a restart: long after others have taken over its agents' tasks
-)
+_HANGING_CHECKS = 120  # missed checks before a restart: long after others have taken over its agents' tasks
 _STACK_TIMEOUT_SEC = 0.5
 _LAST_WORDS_SEC = 0.5  # for output that is not read yet when a process has ended
 _MAX_LINE_BYTES = 1024 * 1024
@@ -147,7 +145,7 @@ class _Supervisor:
     _stopping: asyncio.Event = field(factory=asyncio.Event)
 
     async def report(self) -> Report:
-        """The report of the run."""
+        """Return the report of the run."""
         self._metrics.gauge("converge_processes", sum(process.child is not None for process in self._processes))
         expected = [process for process in self._processes if not process.is_done]
         answers = await asyncio.gather(*(process.report() for process in expected))
@@ -155,7 +153,7 @@ class _Supervisor:
         return merge_reports(dict(zip(numbers, answers, strict=True)), self._metrics.collect())
 
     async def run(self, stop: asyncio.Event) -> bool:
-        """As `run` of this module."""
+        """Like `run` of this module."""
         stopped: asyncio.Task[object] = asyncio.create_task(stop.wait())
         running: dict[asyncio.Task[object], int] = {
             asyncio.create_task(self._keep_running(process)): process.number for process in self._processes
@@ -180,7 +178,7 @@ class _Supervisor:
                 await process.close()
 
     def _processes_to_wait_for(self) -> set[int]:
-        """The processes of the agents that `until` names, or all: each ends by itself when these agents have ended."""
+        """Return the processes of the agents that `until` names, or all: each exits once these agents have ended."""
         names = [agent.name for agent in self._config.agents for _ in range(agent.count)]
         until, count = self._config.run.until, self._config.run.processes
         return {n % count for n, name in enumerate(names) if name == until or until not in names}
@@ -229,7 +227,7 @@ class _Process:
     _outputs: set[asyncio.Task[None]] = field(factory=set)
 
     async def report(self) -> Report | str:
-        """Its report, or why there is none."""
+        """Return its report, or why there is none."""
         if self._client is not None:
             with suppress(TimeoutError, EOFError, OSError, ValueError):
                 return await self._client.ask()
@@ -371,7 +369,7 @@ async def _has_begun(lifeline: socket.socket) -> bool:
 
 
 async def _stack(child: asyncio.subprocess.Process, lifeline: socket.socket) -> str:
-    """The stack of the main thread of `child`, latest call first; empty if it does not respond."""
+    """Return the stack of the main thread of `child`, latest call first; empty if it does not respond."""
     stack = b""
     with suppress(TimeoutError, OSError):
         child.send_signal(STACK_SIGNAL)

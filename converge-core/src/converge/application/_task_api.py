@@ -72,7 +72,7 @@ def describe_task(view: StoreView, record: TaskRecord) -> dict[str, Plain]:
 
 
 class TaskApi:
-    """`POST /tasks/NAME` and `GET /tasks/ID` on `store`, for clients that have `token`. For one event loop."""
+    """`POST /tasks/NAME` and `GET /tasks/ID` on `store`, for clients that have `token`. Use it from one event loop."""
 
     def __init__(self, store: Store, token: str) -> None:
         from converge.network.discovery import DiscoveryService  # as above
@@ -162,12 +162,12 @@ class TaskApi:
         return _json(202 if task.is_open else 200, to_json(described), location)
 
     async def openapi(self) -> Response:
-        """The description of this API, in OpenAPI 3.1."""
+        """Return the description of this API, in OpenAPI 3.1."""
         return _json(200, _openapi())
 
 
 def _wait_of(request: Request) -> float:
-    """The seconds to wait for the result. `ValueError` for a parameter that is wrong or unknown."""
+    """Return the seconds to wait for the result. Raises `ValueError` for a parameter that is wrong or unknown."""
     known = _PARAMETERS[request.method]
     if unknown := request.query.keys() - known:
         raise ValueError(f"unknown parameter {min(unknown)!r}; {request.method} takes {', '.join(known)}")

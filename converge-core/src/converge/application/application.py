@@ -101,7 +101,7 @@ def check(config: Config, plugins: PluginManager | None = None) -> None:
 
 
 def log_as_configured(config: Config) -> None:
-    """Send the log of this process where `[log]` says; `ConfigError` when that cannot be written."""
+    """Send the log of this process where `[log]` says. Raises `ConfigError` when that cannot be written."""
     log = config.log
     file = None if log.file is None else config.folder / log.file
     try:
@@ -111,7 +111,7 @@ def log_as_configured(config: Config) -> None:
 
 
 def create_pools(config: Config, pools: PoolManager) -> None:
-    """Create the `[[pools]]` that are missing; `ConfigError` when one exists with other settings."""
+    """Create the `[[pools]]` that are missing. Raises `ConfigError` when one exists with other settings."""
     for index, pool in enumerate(config.pools):
         spec = {
             "id": pool.id,
@@ -354,13 +354,13 @@ class Application:
 
 
 def pool_limiters(config: Config, store: Store) -> dict[str, Limiter]:
-    """The limiters of the pools that have limits. Members in all processes on `store` share them."""
+    """Return the limiters of the pools that have limits. Members in all processes on `store` share them."""
     limits = {pool.id: pool.limits for pool in config.pools if pool.limits is not None}
     return {pool: SharedLimiter(given, f"pool {pool}", store) for pool, given in limits.items()}
 
 
 def limits_of(member: Member, config: Config, pools: Mapping[str, Limiter]) -> DecisionLimits | None:
-    """The limits of an agent: its entry's, or else those of `[limits]`, and its pools'. None when it has none."""
+    """Return the limits of an agent: its entry's, or else those of `[limits]`, and its pools'. None if it has none."""
     own = config.limits if member.config.limits is None else member.config.limits
     limiters = [pools[name] for name in member.config.pools if name in pools]
     if own != Limits():
@@ -369,7 +369,7 @@ def limits_of(member: Member, config: Config, pools: Mapping[str, Limiter]) -> D
 
 
 def _start_groups(members: Iterable[Member]) -> Iterator[list[Member]]:
-    """The members in their order, in groups that start together.
+    """Yield the members in their order, in groups that start together.
 
     Each group is of one `[[agents]]` entry: agents of a later entry may rely on those of the earlier ones.
     """

@@ -186,7 +186,7 @@ class Config:
         return self.folder / self.run.state
 
     def place(self, path: str) -> str:
-        """A place in this configuration, for error texts."""
+        """Return a place in this configuration, for error texts."""
         return f"{self.file.name} {path}"
 
 

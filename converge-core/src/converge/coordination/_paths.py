@@ -18,7 +18,7 @@ _WILDCARDS = frozenset("*?[{")
 
 
 def paths_of(task: Task | TaskRecord) -> list[tuple[str, ...]]:
-    """The parts of each path in `inputs["paths"]`, up to its first wildcard; `ValueError` for an invalid one."""
+    """Split each path in `inputs["paths"]`, up to its first wildcard. Raises `ValueError` for an invalid one."""
     given = task.inputs.get("paths") or []
     paths = []
     for path in given if isinstance(given, list) else [given]:
@@ -32,7 +32,7 @@ def paths_of(task: Task | TaskRecord) -> list[tuple[str, ...]]:
 
 
 def find_overlap(task: Task | TaskRecord, held: Iterable[Task | TaskRecord]) -> str | None:
-    """The id of another task with a path that is, contains or lies in one of `task`. Different pools never overlap."""
+    """Return the id of another task whose paths overlap those of `task`. Different pools never overlap."""
     for other in held:
         if other.id != task.id and len({task.pool_id, other.pool_id} - {None}) < 2:
             with suppress(ValueError):  # invalid paths block nothing

@@ -54,7 +54,7 @@ class PoolRecord:
 
     @classmethod
     def from_plain(cls, data: object) -> PoolRecord:
-        """The record in a stored value; `ValueError` when it is not one of this version."""
+        """Parse a stored record. Raises `ValueError` if this version cannot read it."""
         if not isinstance(data, dict):
             raise ValueError(f"it is {type(data).__name__}, not a dict")
         try:
@@ -72,7 +72,7 @@ class PoolRecord:
         return record
 
     def to_plain(self) -> dict[str, Plain]:
-        """The record as the store takes it."""
+        """Return the record as plain data."""
         return asdict(self, recurse=False)
 
     @property
@@ -81,7 +81,7 @@ class PoolRecord:
         return {name: getattr(self, name) for name in _POLICIES}
 
     def differing_settings(self, other: PoolRecord) -> list[str]:
-        """The settings in which two pools differ, without their members.
+        """Return the settings in which two pools differ, without their members.
 
         Ignores a token's salted verifier, and a trust model's scores and name.
         """
@@ -96,9 +96,9 @@ class PoolRecord:
 
 
 def read_spec(spec: Mapping[str, Any] | Pool) -> tuple[PoolRecord, dict[str, object]]:
-    """The record of a new pool without its policies, and the policies as they were given.
+    """Return the record of a new pool without its policies, and the policies as they were given.
 
-    A topic is a `Topic`, the dict of one, or its namespace. `ValueError` for a spec that is not valid.
+    A topic is a `Topic`, the dict of one, or its namespace. Raises `ValueError` for an invalid spec.
     """
     if isinstance(spec, Pool):
         given: dict[str, Any] = {name: getattr(spec, name, None) for name in (*_SPEC_KEYS, "agents")}
@@ -195,7 +195,7 @@ class PoolPolicies:
         return Policies(**{name: self._built(name, value) for name, value in given.items()})
 
     def described(self, record: PoolRecord, policies: Policies) -> PoolRecord:
-        """`record` with tables from which the policies can be restored, or which say that they cannot."""
+        """Return `record` with tables from which the policies can be restored, or which say that they cannot."""
         return evolve(
             record,
             admission_policy=self._table(policies.admission_policy),
@@ -216,7 +216,7 @@ class PoolPolicies:
             self._opened[record.id] = unpack(pack(record.policies)), policies  # as the store gives them back
 
     def of(self, record: PoolRecord) -> Policies:
-        """The policies of a stored pool. One that cannot be restored is logged and replaced by one that denies."""
+        """Return a stored pool's policies. One that cannot be restored is logged and replaced by one that denies."""
         tables = record.policies
         with self._lock:
             opened = self._opened.get(record.id)
@@ -236,7 +236,7 @@ class PoolPolicies:
             self._bind(record, policies.trust_model, like=own)
 
     def governance(self, pool_id: str, table: dict[str, Any]) -> GovernanceModel:
-        """The governance model of this table; one that decides nothing if it cannot be restored."""
+        """Return the governance model of this table; one that decides nothing if it cannot be restored."""
         with self._lock:
             opened = self._opened.get(pool_id)
         if opened is not None and opened[0]["governance"] == table and opened[1].governance is not None:
@@ -288,6 +288,6 @@ class PoolPolicies:
 
 
 def _keeps_scores(model: object) -> bool:
-    """Whether the model has an option `name`, so that its scores can be found again."""
+    """Return whether the model has an option `name`, so that its scores can be found again."""
     options = getattr(model, "converge_options", None)
     return isinstance(options, type) and has(options) and "name" in fields_dict(options)

@@ -94,7 +94,7 @@ class StoreView:
     # -- tasks
 
     def task(self, task_id: str) -> TaskRecord | None:
-        """The task with exactly this id, however old; None when there is none."""
+        """Return the task with exactly this id, however old, or None if there is none."""
         if task_id in self._listed:
             return self._listed[task_id]
         self._look_up([task_id])
@@ -103,7 +103,7 @@ class StoreView:
     def tasks(
         self, status: Status | None = None, *, pool: str | None = None, limit: int | None = None
     ) -> list[TaskRecord]:
-        """The open and the recent tasks, optionally of one status and pool; the one that changed last comes first."""
+        """Return the open and the recent tasks, optionally of one status and pool, most recently changed first."""
         found = [
             task
             for task in self._load().values()
@@ -119,7 +119,7 @@ class StoreView:
         return [*filter(None, map(self.task, task_ids))]
 
     def find(self, start: str, *, limit: int) -> list[TaskRecord]:
-        """The first tasks whose ids begin with `start`, however old."""
+        """Return the first tasks whose ids begin with `start`, however old."""
         return self.tasks_by_id(self._tasks.ids(start)[:limit])
 
     def status(self, task: TaskRecord) -> Status:
@@ -129,7 +129,7 @@ class StoreView:
         return _STATUS.get(task.state, "cancelled")
 
     def counts(self, pool: str | None = None) -> Counter[Status]:
-        """How many tasks have each status. Of those that have ended, only the recent ones count.
+        """Return how many tasks have each status. Of those that have ended, only the recent ones count.
 
         The exception is "failed" without `pool`, which counts them all.
         """
@@ -146,13 +146,13 @@ class StoreView:
         return why(task, self._facts)
 
     def sentence(self, task: TaskRecord) -> str:
-        """`why` as one line of printable text, in local time."""
+        """Return `why` as one line of printable text, in local time."""
         return self.why(task).text(self.now)
 
     # -- everything else
 
     def nodes(self) -> list[NodeRecord]:
-        """The running processes with their agents, the oldest first.
+        """Return the running processes with their agents, oldest first.
 
         A killed process stays until its heartbeat is overdue, or until its agents run in a newer one.
         """
@@ -167,11 +167,11 @@ class StoreView:
         return nodes[::-1]
 
     def name(self, agent_id: str) -> str:
-        """The name of an agent, or the start of its id when the name is not known."""
+        """Return the name of an agent, or the start of its id when the name is not known."""
         return self._facts.names.get(agent_id) or shorten_ids(agent_id)
 
     def pools(self) -> list[PoolRecord]:
-        """All pools, sorted by id."""
+        """Return all pools, sorted by id."""
         return sorted(self._pools.read().values(), key=attrgetter("id"))
 
     def approvals(self, *, waiting: bool = True) -> list[ApprovalRecord]:
@@ -275,7 +275,7 @@ class Table(Generic[_T]):
         self._records: dict[str, _T] = {}
 
     def read(self) -> Mapping[str, _T]:
-        """The records by id. One that this version cannot read is logged and left out."""
+        """Return the records by id. One that this version cannot read is logged and left out."""
         is_complete, changes = self._follower.poll()
         if is_complete:
             self._records.clear()

@@ -58,7 +58,7 @@ class Time(NamedTuple):
     at: float
 
     def text(self, now: float) -> str:
-        """The local time, with the date unless it is today."""
+        """Return the local time, with the date unless it is today."""
         try:
             local = time.localtime(self.at)
         except (OverflowError, OSError, ValueError):  # a deadline may be any number
@@ -79,7 +79,7 @@ class Reason(NamedTuple):
     blocker: str | None = None
 
     def text(self, now: float) -> str:
-        """The sentence as one line of printable text; `now` decides which times need a date."""
+        """Return the sentence as one line of printable text; `now` decides which times need a date."""
         return "".join(
             part if isinstance(part, str) else part.text(now) if isinstance(part, Time) else part.text
             for part in self.parts
@@ -110,7 +110,7 @@ class Facts:
 
 
 def why(task: TaskRecord, facts: Facts) -> Reason:
-    """The state of `task` and the reason for it. Of several reasons, it gives the one that needs most attention."""
+    """Explain the state of `task`. Of several reasons, it gives the one that needs most attention."""
     if task.depends_on:
         _explain_dependencies(task, facts)
     code, level, (first, *rest), blocker = _clause(task, facts)
@@ -145,7 +145,7 @@ def _pending(task: TaskRecord, facts: Facts) -> Reason:
 
 
 def _after(task: TaskRecord) -> str:
-    """What caused a pause."""
+    """Return what caused a pause."""
     last = next(reversed(task.events()), None)
     if last is None or last.event == "released":
         return " after it was released"
@@ -156,7 +156,7 @@ def _after(task: TaskRecord) -> str:
 
 
 def _unfinished_dependencies(task: TaskRecord, facts: Facts) -> list[TaskRecord]:
-    """What a task waits for. A dependency that was forgotten counts as completed, as it does for a claim."""
+    """Return what a task waits for. A dependency that was forgotten counts as completed, as it does for a claim."""
     if not task.depends_on or not task.is_pending:
         return []
     found = map(facts.task, dict.fromkeys(task.depends_on))
@@ -363,7 +363,7 @@ def _detail(text: str | None) -> str:
 
 
 def _name(text: str) -> str:
-    """A name, in quotes if it is empty or has whitespace that a reader would miss."""
+    """Return a name, in quotes if it is empty or has whitespace that a reader would miss."""
     return _quote(text if text and text == text.strip() else repr(text))
 
 

@@ -57,8 +57,8 @@ class Approvals:
 
     Each is a record under `approval:<id>`; docs/approvals.md shows its states. One denial is final. An answer that
     comes too late raises `ApprovalRefused`, and one about an unknown id `UnknownApproval`. Anyone who can write to the
-    store can answer; the name given in `by` is stored and not checked. Safe between threads, and between processes on a
-    store that they share.
+    store can answer; the name given in `by` is stored and not checked. Safe to use from multiple threads, and from
+    processes that share the store.
     """
 
     def __init__(self, store: Store | None = None, *, clock: Clock | None = None) -> None:
@@ -82,16 +82,16 @@ class Approvals:
         return self._answer(approval_id, approve=False, by=by, reason=reason)
 
     def get(self, approval_id: str) -> ApprovalRecord | None:
-        """The record as the store holds it now; None when there is none."""
+        """Return the record from the store, or None if there is none."""
         return self._records.find(approval_id)
 
     def waiting(self) -> list[ApprovalRecord]:
-        """The decisions that wait for an answer, oldest first."""
+        """Return the decisions that wait for an answer, oldest first."""
         now = self._clock.time()
         return [one for one in self.all() if one.standing is ApprovalState.WAITING and not one.is_overdue(now)]
 
     def all(self) -> list[ApprovalRecord]:
-        """All records that are kept, including those that have ended, oldest first."""
+        """Return all records that are kept, including those that have ended, oldest first."""
         store, found = self._records.store, []
         for key, (value, _) in store.get_many(store.list(_PREFIX)).items():
             record = None if value is None else self._readable(key, value)
@@ -150,7 +150,7 @@ class Approvals:
         return sorted(mine, key=lambda record: (record.asked_at, record.id))
 
     def due(self) -> set[str]:
-        """The agents that have to act on an answer or a deadline, as of the last `poll`."""
+        """Return the agents that have to act on an answer or a deadline, as of the last `poll`."""
         now = self._clock.time()
         records = self._open.copy().values()  # without the lock, which is held while the store is read
         return {record.agent_id for record in records if record.is_due(now)}
@@ -169,7 +169,7 @@ class Approvals:
         return self._records.change(approval_id, lambda record: record.withdrawn(why, self._clock.time()))
 
     def start(self, approval_id: str, agent_id: str) -> ApprovalRecord:
-        """Record that the agent is about to execute the decision; `ApprovalRefused` unless it is APPROVED.
+        """Record that the agent is about to execute the decision. Raises `ApprovalRefused` unless it is APPROVED.
 
         Only one call succeeds among all processes, and only that caller may execute the decision.
         """

@@ -52,7 +52,7 @@ class BallotBox:
     Any agent may vote for any option, and the ballot stays open; how to count the votes is up to the reader, for
     example with `Consensus`. Only a ballot of a pool has rules, and `clock` decides whether a vote in it is in time.
 
-    Safe between threads, and between processes on a store that they share.
+    Safe to use from multiple threads, and from processes that share the store.
     """
 
     def __init__(self, votes: MutableMapping[str, dict[str, Plain]] | Store, *, clock: Clock | None = None) -> None:
@@ -88,7 +88,7 @@ class BallotBox:
             self._records.change(vote_id, vote)
 
     def votes(self, vote_id: str) -> dict[str, Plain]:
-        """A copy of the votes so far, by agent id; empty when there are none."""
+        """Return a copy of the votes so far, by agent id; empty when there are none."""
         if self._mapping is not None:
             with _mappings:
                 return deepcopy(self._mapping.get(vote_id, {}))
@@ -103,7 +103,7 @@ class PoolBallots:
     A ballot is closed when all have voted or its deadline has passed, by the next call that notices: `vote`, `result`,
     `close` or `close_due`, in any process. `clock` decides whether the deadline has passed.
 
-    Safe between threads, and between processes on a store that they share.
+    Safe to use from multiple threads, and from processes that share the store.
     """
 
     def __init__(self, pools: PoolManager, *, clock: Clock | None = None) -> None:
@@ -178,7 +178,7 @@ class PoolBallots:
         return ballot if existing is None else _check_same(existing, ballot)
 
     def get(self, ballot_id: str) -> Ballot | None:
-        """The ballot as the store holds it now; None when the pools have none with this id."""
+        """Return the ballot from the store, or None if the pools have none with this id."""
         ballot = self._records.find(ballot_id)
         return None if ballot is None or ballot.pool_id is None else ballot
 
@@ -204,11 +204,11 @@ class PoolBallots:
         return ballot is not before
 
     def votes(self, ballot_id: str) -> dict[str, Plain]:
-        """The votes so far, by agent id. Raises `UnknownBallot`."""
+        """Return the votes so far, by agent id. Raises `UnknownBallot`."""
         return self._known(ballot_id).votes
 
     def result(self, ballot_id: str) -> BallotResult | None:
-        """The result, closing the ballot if it is due; None while it is open. Raises what `close` raises."""
+        """Return the result, closing the ballot if it is due; None while it is open. Raises the errors of `close`."""
         ballot = self._known(ballot_id)
         if not ballot.is_closed and not ballot.is_due(self._clock.time()):
             return None
@@ -252,7 +252,7 @@ class PoolBallots:
         return closed
 
     def list_open(self, agent_id: str | None = None) -> list[Ballot]:
-        """The ballots that accept votes: all of them, or those in which this agent may vote.
+        """Return the ballots that accept votes: all of them, or those in which this agent may vote.
 
         The cost depends on the number of open ballots, not on how many have ended.
         """
@@ -267,7 +267,7 @@ class PoolBallots:
         return _of_pool(self._records.get(ballot_id))
 
     def _list(self) -> list[Ballot]:
-        """The ballots that are not closed: `ballot-open:<id>` is written before a ballot and deleted after its end."""
+        """Return the unclosed ballots. `ballot-open:<id>` is written before a ballot and deleted after its end."""
         found = []
         for key in self._store.list(_OPEN):
             try:
@@ -301,7 +301,7 @@ class PoolBallots:
     def _governance_of(
         self, pool_id: str, ballot_id: str, members: set[str]
     ) -> tuple[dict[str, Any], dict[str, list[Plain]]]:
-        """The table of the model, and the extra options that it gives to members."""
+        """Return the table of the model, and the extra options that it gives to members."""
         table = self._pools.governance_table(pool_id)
         model = None if table is None else self._pools.governance(pool_id, table)
         if table is None or model is None or isinstance(model, UnrestoredGovernance):
@@ -358,7 +358,7 @@ def _records(store: Store) -> Records[Ballot]:
 
 
 def _of_pool(ballot: Ballot) -> Ballot:
-    """`ballot` itself; `UnknownBallot` for votes that no pool asked for."""
+    """Return `ballot`. Raises `UnknownBallot` for votes that no pool asked for."""
     if ballot.pool_id is None:
         raise UnknownBallot(ballot.id)
     return ballot

@@ -37,7 +37,7 @@ class BiddingProtocol:
 
     The constructor opens the auction unless it is open already. Other processes call it with the same rules, or use
     `open`. `auction_id` names the auction; by default it is the one auction of its type in this store. Raises
-    `AuctionExists` when the id belongs to an auction with other rules, and `ValueError` for rules that are not valid.
+    `AuctionExists` when the id belongs to an auction with other rules, and `ValueError` for invalid rules.
 
     Rules for all types: `seller` is the agent that cannot bid and that ends the auction; `closes_at` is the Unix time
     from which no bid is accepted and before which nobody can end it (None: `resolve` ends it); `bidders` may bid (None:
@@ -47,8 +47,8 @@ class BiddingProtocol:
     `start_price` by `decrement` every `interval_sec` seconds to `floor_price` (default 0). Without these three, the
     price is announced elsewhere, and the first bid of at least `floor_price` wins at its own amount.
 
-    Safe between threads, and between processes on a store that they share. The `clock` of the process that gets a bid
-    decides whether the bid is in time, and the price of a Dutch auction.
+    Safe to use from multiple threads, and from processes that share the store. The `clock` of the process that gets a
+    bid decides whether the bid is in time, and the price of a Dutch auction.
     """
 
     def __init__(
@@ -140,7 +140,7 @@ class BiddingProtocol:
         ).winner
 
     def result(self) -> AuctionResult | None:
-        """The winner, the price to pay and the time of the end; None while the auction is not resolved."""
+        """Return the winner, the price to pay and the time of the end; None while the auction is not resolved."""
         return self._records.get(self.auction_id).result
 
     def asking_price(self) -> Amount | None:
@@ -151,7 +151,7 @@ class BiddingProtocol:
         return self._records.get(self.auction_id).asking_price(self._clock.time())
 
     def bids(self) -> list[Bid]:
-        """The bids in the order in which they were accepted. An English auction keeps the latest 100.
+        """Return the bids in the order in which they were accepted. An English auction keeps the latest 100.
 
         Raises `AuctionRefused` for a sealed auction that is not resolved.
         """

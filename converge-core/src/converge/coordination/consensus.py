@@ -22,11 +22,11 @@ class Consensus:
 
     @staticmethod
     def majority_vote(votes: Votes) -> Option | None:
-        """The option with more than half of the votes; None when there is none."""
+        """Return the option with more than half of the votes, or None if there is none."""
         return strict_majority(tally(votes))
 
     @staticmethod
     def plurality_vote(votes: Votes) -> Option | None:
-        """The option with more votes than any other; None for a tie or no votes."""
+        """Return the option with more votes than any other; None for a tie or no votes."""
         ahead = leaders(tally(votes))
         return ahead[0] if len(ahead) == 1 else None

@@ -58,7 +58,7 @@ class ContractBid:
 
 @frozen(kw_only=True)
 class Contract:
-    """A contract as the store holds it. Times are Unix seconds.
+    """A stored contract. Times are Unix seconds.
 
     `bids` are in the order in which they were accepted. `awards` are pairs of agent and attempt, the latest last.
     """
@@ -80,7 +80,7 @@ class Contract:
 
     @classmethod
     def from_plain(cls, data: Any) -> Contract:  # noqa: ANN401  # what a store holds
-        """The contract in a stored value; `ValueError` or `TypeError` when it is not one of this version."""
+        """Parse a stored contract. Raises `ValueError` or `TypeError` if this version cannot read it."""
         contract = cls(**{**data, "bids": [*map(_bid, data["bids"])], "awards": [*map(_award, data["awards"])]})
         for value, types in (
             (contract.task_id, str),
@@ -95,17 +95,17 @@ class Contract:
         return contract
 
     def to_plain(self) -> dict[str, Plain]:
-        """The contract as the store takes it."""
+        """Return the contract as plain data."""
         bids: list[Plain] = [[bid.agent_id, bid.amount, bid.content] for bid in self.bids]
         awards: list[Plain] = [[agent_id, attempt] for agent_id, attempt in self.awards]
         return asdict(self, recurse=False) | {"state": self.state.value, "bids": bids, "awards": awards}
 
     def ranking(self) -> list[ContractBid]:
-        """The bids, best first: the lowest amount, then the earliest."""
+        """Return the bids, best first: the lowest amount, then the earliest."""
         return sorted(self.bids, key=lambda bid: bid.amount)
 
     def next_bid(self) -> ContractBid | None:
-        """The best bid of an agent that has had no award."""
+        """Return the best bid of an agent that has had no award."""
         had = {agent_id for agent_id, _ in self.awards}
         return next((bid for bid in self.ranking() if bid.agent_id not in had), None)
 
@@ -162,7 +162,7 @@ class ContractNet:
         return task.id
 
     def get(self, task_id: str) -> Contract:
-        """The contract on a task as the store holds it; `UnknownTask` when there is none."""
+        """Return the contract on a task as the store holds it. Raises `UnknownTask` when there is none."""
         return self._records.get(task_id)
 
     def bid(self, agent_id: str, task_id: str, amount: float, content: Plain = None) -> None:

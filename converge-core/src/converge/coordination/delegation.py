@@ -66,7 +66,7 @@ class DelegationProtocol:
     one about a delegation that does not exist `UnknownDelegation`.
 
     Whether the principal itself may do something is not known here; `allows` only says whether it was delegated. Safe
-    between threads, and between processes on a store that they share. `clock` is used for expiry.
+    to use from multiple threads, and from processes that share the store. `clock` is used for expiry.
     """
 
     def __init__(self, store: Store | None = None, *, clock: Clock | None = None) -> None:
@@ -97,8 +97,8 @@ class DelegationProtocol:
         `scope` is a list of action names, or a dict of them with limits (None: no limit). With `parent_id` it delegates
         a part of that delegation, which the delegator must have, and ends with it at the latest. `expires_at` is a Unix
         time (None: with the parent, or never). With a `delegation_id`, making the same delegation again returns the id;
-        if the delegation differs, the call raises `DelegationRefused`. `ValueError` or `TypeError` for arguments that
-        are not valid.
+        if the delegation differs, the call raises `DelegationRefused`. `ValueError` or `TypeError` for invalid
+        arguments.
         """
         chain = [] if parent_id is None else self._chain(self._records.get(parent_id))
         record = DelegationRecord.made(
@@ -133,7 +133,7 @@ class DelegationProtocol:
         return revoked[0]
 
     def get(self, delegation_id: str) -> Delegation | None:
-        """The delegation with this id and whether it is active now; None when there is none."""
+        """Return the delegation with this id and whether it is active now, or None if there is none."""
         record = self._records.find(delegation_id)
         return None if record is None else self._view(record)
 
@@ -146,7 +146,7 @@ class DelegationProtocol:
         return [one for one in found if one is not None and one.active and one.delegatee_id == agent_id]
 
     def allows(self, agent_id: str, action: str, *, on_behalf_of: str, amount: Amount | None = None) -> bool:
-        """Whether an active delegation allows `agent_id` to do `action` in the name of the principal `on_behalf_of`.
+        """Return whether an active delegation allows `agent_id` to do `action` for the principal `on_behalf_of`.
 
         If the action has a limit, `amount` is required and must not exceed it; earlier uses are not counted. A
         delegation that cannot be read allows nothing.
@@ -156,7 +156,7 @@ class DelegationProtocol:
         )
 
     def _readable(self, delegation_id: str) -> Delegation | None:
-        """The delegation; None, with a warning, when a record of its chain cannot be read."""
+        """Return the delegation; None, with a warning, when a record of its chain cannot be read."""
         try:
             return self.get(delegation_id)
         except ForeignRecord as error:
@@ -192,7 +192,7 @@ class DelegationProtocol:
                 del self._ids[delegatee]
 
     def _chain(self, record: DelegationRecord) -> list[DelegationRecord]:
-        """The record, its parent and so on, up to one link more than a chain may have.
+        """Return the record, its parent and so on, up to one link more than a chain may have.
 
         The links are read one after the other. That is safe because a revocation is final and a parent is older than
         its child: if no link was revoked when it was read, the whole chain was active when the first one was read.

@@ -148,7 +148,7 @@ class VoteRefused(ConvergeError, ValueError):
 
 
 class BallotError(ConvergeError, ValueError):
-    """Base of errors about the ballots of pools. Nothing was stored. Attribute: `ballot_id`."""
+    """Base class of errors about the ballots of pools. Nothing was stored. Attribute: `ballot_id`."""
 
     def __init__(self, text: str, ballot_id: str) -> None:
         super().__init__(text)
@@ -181,7 +181,7 @@ class UnknownBallot(BallotError, LookupError):
 
 
 class MoveRefused(ConvergeError, ValueError):
-    """Base of errors about auctions, negotiations, delegations and approvals. Nothing was changed.
+    """Base class of errors about auctions, negotiations, delegations and approvals. Nothing was changed.
 
     Attribute: `subject_id`, the id of the auction, negotiation, delegation or approval.
     """

@@ -26,12 +26,12 @@ class NegotiationProtocol:
     """Negotiations in `store`, or in memory without one.
 
     Only participants can move, nobody can answer their own proposal, and nobody can move after the end. All but the
-    proposer have to accept the present proposal; one rejection ends the negotiation. A participant that disagrees in
+    proposer have to accept the current proposal; one rejection ends the negotiation. A participant that disagrees in
     part makes another proposal, and acceptances of the previous one no longer count. An agent that has accepted is
     bound until there is another proposal. A move that is not allowed raises `NegotiationRefused`, and one in a session
     that does not exist `UnknownSession`.
 
-    Safe between threads, and between processes on a store that they share. `clock` is used for deadlines. The first
+    Safe to use from multiple threads, and from processes that share the store. `clock` is used for deadlines. The first
     call after a deadline stores that the session has expired; from then on no slower clock can change it.
     """
 
@@ -58,7 +58,7 @@ class NegotiationProtocol:
 
         After `deadline`, a Unix time, no move is accepted; `max_rounds` limits the number of proposals, including the
         first. With a `session_id`, opening the same session again returns the id; if the session differs, the call
-        raises `NegotiationRefused`. `ValueError` or `TypeError` for arguments that are not valid.
+        raises `NegotiationRefused`. `ValueError` or `TypeError` for invalid arguments.
         """
         session = NegotiationSession.opened(
             str(uuid4()) if session_id is None else session_id,
@@ -95,7 +95,7 @@ class NegotiationProtocol:
         return self._move(session_id, lambda session, now: session.rejected(agent_id, proposal_number, now))
 
     def get_session(self, session_id: str) -> NegotiationSession | None:
-        """The session as the store holds it now; None when there is none."""
+        """Return the session from the store, or None if there is none."""
         try:
             return self._records.change(session_id, lambda session: session.expired(self._clock.time()))
         except UnknownSession:
@@ -104,7 +104,7 @@ class NegotiationProtocol:
     def _move(
         self, session_id: str, move: Callable[[NegotiationSession, float], NegotiationSession]
     ) -> NegotiationSession:
-        """The session after `move`. When the deadline has passed, that is stored before the move is refused."""
+        """Return the session after `move`. When the deadline has passed, that is stored before the move is refused."""
         refused: list[NegotiationRefused] = []
 
         def step(session: NegotiationSession) -> NegotiationSession:

@@ -42,8 +42,8 @@ _log = logging.getLogger(__name__)
 class PoolManager:
     """Creates, joins and leaves pools in `store`, or in memory without one.
 
-    Safe between threads, and between processes on a store that they share. With a `blocking` store, calls may wait for
-    it. `plugins` finds the policies that are named in a spec or in the store.
+    Safe to use from multiple threads, and from processes that share the store. With a `blocking` store, calls may wait
+    for it. `plugins` finds the policies that are named in a spec or in the store.
 
     `counters["contended"]` counts the writes that had to be repeated because another one came first.
     """
@@ -73,8 +73,7 @@ class PoolManager:
         The keys of a spec are `id`, `topics`, `admission_policy`, `governance` and `trust_model` (each an instance, a
         plugin name, or a table `{"use": name, …}`), `trust_threshold` (0 to 1) and `allowed_task_types` (see
         `accepts`). An existing pool keeps its policies and members. Raises `PoolExists` when its settings differ,
-        `ValueError` for a spec that is not valid, and `PluginError` for a policy that cannot be built. Nothing is
-        stored then.
+        `ValueError` for an invalid spec, and `PluginError` for a policy that cannot be built. Nothing is stored then.
         """
         bare, given = read_spec(spec)
         policies = self._policies.build(given)
@@ -91,7 +90,7 @@ class PoolManager:
         return pool
 
     def get_pool(self, pool_id: str) -> Pool | None:
-        """The pool as the store holds it now, with its policies; None when there is none with this id.
+        """Return the pool from the store, with its policies, or None if there is none with this id.
 
         A policy that cannot be restored is logged and replaced by one that denies.
         """
@@ -124,13 +123,13 @@ class PoolManager:
         return bool(self._change_members(pool_id, lambda record: frozenset(record.members) - {agent_id}))
 
     def get_pools_for_agent(self, agent_id: str) -> list[str]:
-        """The ids of the pools that `agent_id` is a member of, sorted."""
+        """Return the ids of the pools that `agent_id` is a member of, sorted."""
         with self._lock:
             self._sync()
             return sorted(self._pools_of.get(agent_id, ()))
 
     def accepts(self, pool_id: str, task: Task) -> bool:
-        """Whether the pool accepts tasks of this type, which is the namespace of the task's topic.
+        """Return whether the pool accepts tasks of this type, which is the namespace of the task's topic.
 
         A pool without `allowed_task_types` accepts all tasks; one with them accepts no task without a topic. Raises
         `UnknownPool`.
@@ -147,13 +146,13 @@ class PoolManager:
         return self._store
 
     def governance_table(self, pool_id: str) -> dict[str, Any] | None:
-        """The table from which the governance of the pool can be restored; None without one. Raises `UnknownPool`."""
+        """Return the stored table of the pool's governance model, or None if it has none. Raises `UnknownPool`."""
         record = self._records.get(pool_id)
         self._policies.of(record)
         return record.governance
 
     def governance(self, pool_id: str, table: dict[str, Any]) -> GovernanceModel:
-        """The governance model of such a table; one that decides nothing if it cannot be restored."""
+        """Return the governance model of such a table; one that decides nothing if it cannot be restored."""
         return self._policies.governance(pool_id, table)
 
     def _sync(self) -> None:

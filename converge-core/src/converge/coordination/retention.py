@@ -91,7 +91,7 @@ class Sweeper:
         self._listed_at = -math.inf
 
     def save(self) -> None:
-        """Write `retention` to the store now, rather than at the first step. Raises what the store raises."""
+        """Write `retention` to the store now, rather than at the first step. Store errors propagate."""
         if self._unsaved is not None:
             self._store.put(_TIMES, asdict(self._unsaved))
             self._unsaved = None
@@ -116,7 +116,7 @@ class Sweeper:
             raise ValueError(f"the record {_TIMES} is invalid; start a run with [retention] to replace it") from error
 
     def _has_turn(self) -> bool:
-        """Whether no other process has had its turn within the last minute.
+        """Return whether no other process has had its turn within the last minute.
 
         A host whose clock is ahead by years would delete everything. So after a time jump nobody gets the next turn,
         and a host with a correct clock can reset the time. Nothing is deleted until the wrong clock is fixed.

@@ -199,9 +199,9 @@ class TaskManager:
         """Store tasks and return their ids. Uses one commit if the store supports it.
 
         A task whose id exists with the same fields is left as it is, even when it has ended: submitting twice is safe.
-        Raises `TaskConflict` when it exists with other fields, `ValueError` for invalid fields and `TypeError` for what
-        is not plain data, each before anything is stored. Only when another process submits one of the ids at the same
-        time, or a store without commits fails half-way, may some of the tasks have been stored.
+        Raises `TaskConflict` when it exists with other fields, `ValueError` for invalid fields and `TypeError` for
+        anything that is not plain data, each before anything is stored. Only when another process submits one of the
+        ids at the same time, or a store without commits fails half-way, may some of the tasks have been stored.
 
         A task without a `traceparent` gets that of the current span (`converge.observability.tracing`).
         """
@@ -219,7 +219,7 @@ class TaskManager:
         return [task.id for task in tasks]
 
     def get_task(self, task_id: str) -> Task | None:
-        """The task as the store holds it now, or None when it does not exist."""
+        """Return the task from the store, or None when it does not exist."""
         found = self._tasks.read(task_id)
         return None if found is None else found[0].to_task()
 
@@ -235,7 +235,7 @@ class TaskManager:
         Meant for display. Tasks that an earlier version ended long ago appear once retention has indexed them.
         """
         if limit < 0:
-            raise ValueError(f"a limit is 0 or more, not {limit}")
+            raise ValueError(f"a limit must be 0 or more, not {limit}")
         states = {each.value for each in TaskState} if state is None else {state.value}
         return [record.to_task() for record in self._tasks.latest(states, limit)]
 
@@ -244,7 +244,7 @@ class TaskManager:
         return self._tasks.ids(start)
 
     def list_pending_tasks(self) -> list[Task]:
-        """All PENDING tasks that could be claimed now, higher priority first, then the longest waiting."""
+        """Return all PENDING tasks that could be claimed now, higher priority first, then the longest waiting."""
         return self.list_pending_tasks_for_agent("")
 
     def list_pending_tasks_for_agent(
@@ -255,13 +255,13 @@ class TaskManager:
         topics: Collection[Topic] | None = None,
         limit: int | None = None,
     ) -> list[Task]:
-        """The PENDING tasks an agent could claim, higher priority first, then the longest waiting.
+        """Return the PENDING tasks an agent could claim, higher priority first, then the longest waiting.
 
         None does not filter; an empty collection selects the tasks that require nothing. A task's topic fits when it
         `matches` one of `topics`. With `limit`, agents see tasks of one priority from different starting points.
         """
         if limit is not None and limit < 0:
-            raise ValueError(f"a limit is 0 or more, not {limit}")
+            raise ValueError(f"a limit must be 0 or more, not {limit}")
         wanted = Filter(pool_ids, capabilities, topics)
         with self._cache.synced() as index:
             found = index.pending(wanted, agent_id, limit)
@@ -282,39 +282,39 @@ class TaskManager:
         none. This lets an agent page past the tasks that it leaves to others. A task that was put back is new again.
         """
         if limit is not None and limit < 0:
-            raise ValueError(f"a limit is 0 or more, not {limit}")
+            raise ValueError(f"a limit must be 0 or more, not {limit}")
         with self._cache.synced() as index:
             found, place = index.arrived_after(after, Filter(pool_ids, capabilities, topics), limit)
         return [record.to_task() for record in found], place
 
     def list_held_tasks(self, agent_id: str) -> list[Task]:
-        """The tasks ASSIGNED to an agent, the oldest claim first."""
+        """Return the tasks ASSIGNED to an agent, the oldest claim first."""
         return [held.record.to_task() for held in self._held(agent_id)]
 
     def claims_of(self, agent_id: str) -> list[Claim]:
-        """The claims that the agent made through this manager and still holds, the oldest first.
+        """Return the claims that the agent made through this manager and still holds, oldest first.
 
         This uses only what the manager has already seen, so it never blocks.
         """
         return self._cache.claims.of_agent(agent_id)
 
     def open_among(self, task_ids: Collection[str]) -> set[str]:
-        """Those of `task_ids` that are PENDING or ASSIGNED."""
+        """Return those of `task_ids` that are PENDING or ASSIGNED."""
         with self._cache.synced() as index:
             return {task_id for task_id in task_ids if index.is_open(task_id)}
 
     def holders(self) -> Collection[str]:
-        """The ids of the agents that hold a task."""
+        """Return the ids of the agents that hold a task."""
         with self._cache.synced() as index:
             return index.holders()
 
     def progress(self) -> TaskProgress:
-        """How many tasks are open, and how many have ended since this manager first read the store."""
+        """Return how many tasks are open, and how many have ended since this manager first read the store."""
         with self._cache.synced() as index:
             return index.progress()
 
     def oldest_pending(self) -> dict[str, float]:
-        """The age in seconds of the oldest PENDING task of each kind, as in `samples`. Scans them all."""
+        """Return the age in seconds of the oldest PENDING task of each kind, as in `samples`. Scans them all."""
         with self._cache.synced() as index:
             oldest = index.oldest_pending()
         now = self._clock.time()
@@ -362,7 +362,7 @@ class TaskManager:
         pool_ids: Collection[str] | None = None,
         capabilities: Collection[str] | None = None,
     ) -> list[Claim | Literal[False]]:
-        """Claim each task like `claim`, in one commit where the store can."""
+        """Claim each task like `claim`, in one commit if the store supports it."""
         wanted = _wanted(pool_ids, capabilities)
         results = self.carry_out([ClaimMove(agent_id, task_id, wanted) for task_id in task_ids])
         return [cast("Claim | Literal[False]", _raised(result)) for result in results]
@@ -388,7 +388,7 @@ class TaskManager:
         _raised(self._carry_out([ReportMove(agent_id, task_id, result, claim)])[0])
 
     def report_many(self, agent_id: str, results: Mapping[str, Plain]) -> dict[str, Exception]:
-        """Report each result (id → result) like `report`, in one commit where the store can.
+        """Report each result (id → result) like `report`, in one commit if the store supports it.
 
         Returns the rejected reports, by task id, with the error that `report` would raise; empty when all were stored.
         """
@@ -480,7 +480,7 @@ class TaskManager:
         """
         _check_agent(agent_id, task_id)
         if not 0 < start_within_sec < math.inf:
-            raise ValueError(f"start_within_sec is a finite number above 0, not {start_within_sec!r}")
+            raise ValueError(f"start_within_sec must be a finite number above 0, not {start_within_sec!r}")
         return self._change(task_id, TaskRecord.award, agent_id, start_within_sec, attempt).to_claim()
 
     # -- keeping and releasing claims
@@ -542,7 +542,7 @@ class TaskManager:
 
         Tasks whose dependency failed are failed too, in case the process that ended the dependency did not get to it.
 
-        `now_ts` is a `time.monotonic()` reading, by default the present one. A lease has run out when this manager has
+        `now_ts` is a `time.monotonic()` reading, by default the current one. A lease has run out when this manager has
         seen it unchanged for its whole length, whatever the wall clocks say. A lease that predates the manager's first
         read and looks expired gets half its length as grace, so that a live holder can renew it.
         """
@@ -588,7 +588,7 @@ class TaskManager:
             remove()
 
     async def wait_async(self, task_id: str, timeout: float | None = None) -> Task:  # as in `wait`
-        """As `wait`, for an event loop; a blocking store is read in a thread."""
+        """Like `wait`, for an event loop; a blocking store is read in a thread."""
         pauses = self._pauses(task_id, timeout)
         loop, changed = asyncio.get_running_loop(), asyncio.Event()
 
@@ -715,7 +715,7 @@ class TaskManager:
 
     @property
     def cursor(self) -> int | None:
-        """How far this manager has read the change feed of the store; None before the first read. Never waits."""
+        """How far this manager has read the change feed of the store; None before the first read. Never blocks."""
         return self._cache.cursor
 
     def changes_after(self, place: int) -> tuple[TaskChanges, int]:
@@ -805,7 +805,7 @@ class TaskManager:
                 return _Change(task_id, partial(TaskRecord.fail, retry=retry), (agent_id, attempt, reason))
             case ReleaseMove(agent_id, task_id, after_sec, claim):
                 if not 0 <= after_sec < math.inf:
-                    raise ValueError(f"after_sec is a finite number of seconds from 0 up, not {after_sec!r}")
+                    raise ValueError(f"after_sec must be a finite number of seconds from 0 up, not {after_sec!r}")
                 attempt = self._attempt(agent_id, task_id, claim)
                 return _Change(task_id, TaskRecord.release, (agent_id, attempt, after_sec))
             case CancelMove(agent_id, task_id, reason):
@@ -907,7 +907,7 @@ class TaskManager:
         return [*self._write(writes[:half], as_one=False), *self._write(writes[half:], as_one=False)]
 
     def _records_for(self, changes: Sequence[_Change], *, use_known: bool) -> dict[str, tuple[TaskRecord, int]]:
-        """The records to change and their versions, as far as they are known or can be read together."""
+        """Return the records to change and their versions, as far as they are known or can be read together."""
         found: dict[str, tuple[TaskRecord, int]] = {}
         for change in changes if use_known else ():
             if (known := self._tasks.last_known(change.task_id)) is not None:
@@ -920,7 +920,7 @@ class TaskManager:
         return found
 
     def _before(self, change: _Change) -> tuple[TaskRecord, int]:
-        """The stored record and its version; the new record and 0 for a task that does not exist."""
+        """Return the stored record and its version; the new record and 0 for a task that does not exist."""
         found = self._tasks.read(change.task_id)
         if found is not None:
             return found
@@ -957,7 +957,7 @@ class TaskManager:
             failed += found
 
     def _try_claim(self, record: TaskRecord, agent_id: str, wanted: Filter, now: float) -> TaskRecord:
-        """The transition of `claim`, which depends on what this manager holds and on other tasks."""
+        """Return the transition of `claim`, which depends on what this manager holds and on other tasks."""
         self._cache.confirm(record)
         if record.assigned_to == agent_id and self._cache.claims.holds(record):
             return record
@@ -978,16 +978,16 @@ class TaskManager:
         return record.try_claim(agent_id, now, fits=fits, is_expired=is_due)
 
     def _renew(self, record: TaskRecord, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
-        """The transition of a renewal: the lease begins again, or the attempt has timed out."""
+        """Return the transition of a renewal: the lease begins again, or the attempt has timed out."""
         renewed = record.renew(agent_id, attempt, now)
         return renewed if self._time_left(record) > 0 else record.time_out(agent_id, attempt, now)
 
     def _time_left(self, record: TaskRecord) -> float:
-        """The seconds until the present attempt, claimed here, has taken its `timeout_sec`."""
+        """Return the seconds until the current attempt, claimed here, has taken its `timeout_sec`."""
         return self._cache.claims.begun_at(record) + record.timeout_sec - self._clock.monotonic()
 
     def _attempt(self, agent_id: str, task_id: str, claim: Claim | None) -> int | None:
-        """The attempt of the given claim, else of the agent's latest claim made here; None when there is none."""
+        """Return the attempt of the given claim, else of the agent's latest claim made here, or None."""
         _check_agent(agent_id, task_id)
         claim = claim or self._cache.claims.get(agent_id, task_id)
         if claim is not None and (claim.agent_id, claim.task_id) != (agent_id, task_id):
@@ -1002,7 +1002,7 @@ class TaskManager:
     def _new_records(
         self, tasks: Sequence[Task], traceparent: str | None, submitted_by: str | None = None
     ) -> dict[str, TaskRecord]:
-        """The first records of the tasks, by id. Raises when they cannot all be submitted."""
+        """Return the first records of the tasks, by id. Raises when they cannot all be submitted."""
         now = self._clock.time()
         new: dict[str, TaskRecord] = {}
         for task in tasks:
@@ -1053,16 +1053,16 @@ class TaskManager:
         return [held for held in self._held(agent_id) if self._cache.claims.holds(held.record)]
 
     def _ended(self, task_id: str) -> Task | None:
-        """The task if it has ended."""
+        """Return the task if it has ended."""
         found = self._tasks.read_again(task_id)
         if found is None:
             raise UnknownTask(task_id)
         return None if found[0].is_open else found[0].to_task()
 
     def _pauses(self, task_id: str, timeout: float | None) -> Iterator[float]:
-        """The pauses between the reads of a caller that waits; `TimeoutError` after the last."""
+        """Yield the pauses between the reads of a caller that waits. Raises `TimeoutError` after the last."""
         if timeout is not None and not timeout >= 0:
-            raise ValueError(f"a timeout is a number of seconds from 0 up, or None, not {timeout!r}")
+            raise ValueError(f"a timeout must be a number of seconds from 0 up, or None, not {timeout!r}")
         deadline = math.inf if timeout is None else self._clock.monotonic() + timeout
 
         def pauses() -> Iterator[float]:
@@ -1199,7 +1199,7 @@ def _submission(record: TaskRecord) -> _Change:
 
 
 def _check_same(known: TaskRecord, record: TaskRecord, _now: float) -> TaskRecord:
-    """`known` itself; `TaskConflict` when `record` is a different task."""
+    """Return `known`. Raises `TaskConflict` when `record` is a different task."""
     if known is not record and not known.same_task_as(record):
         raise TaskConflict(f"another task has the id {record.id}; choose a new id for this one", record.id)
     return known

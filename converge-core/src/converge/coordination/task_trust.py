@@ -50,7 +50,7 @@ class TaskOutcome:
 
 
 def outcomes_of(record: TaskRecord) -> list[TaskOutcome]:
-    """The outcomes in the history of a task, oldest first.
+    """Return the outcomes in the history of a task, oldest first.
 
     A success is an attempt that was reported. A failure is one that its claimant failed, or whose lease ran out.
     Decisions by others do not count: a task that was cancelled, failed by an administrator or missed its deadline.
@@ -73,7 +73,7 @@ def outcomes_of(record: TaskRecord) -> list[TaskOutcome]:
 
 
 def _is_in_doubt(record: TaskRecord, failed: list[TaskOutcome]) -> bool:
-    """Whether the last failure may be an administrator's, which writes the same event. Then no agent is blamed.
+    """Return whether the last failure may be an administrator's, which writes the same event. Then no agent is blamed.
 
     Claimants have failed the task `failures` times, timeouts included. A shortened history cannot tell.
     """
@@ -191,7 +191,7 @@ class TaskTrust:
             return False
 
     def _stored_cursor(self) -> int:
-        """The stored position; 0 when it is not valid for this store.
+        """Return the stored position; 0 when it is not valid for this store.
 
         It was stored after its cursor was taken, so its version is greater, unless the store is a copy of another one,
         whose cursors mean nothing here.

@@ -47,8 +47,7 @@ def decrypt(ciphertext: bytes, key: bytes, associated_data: bytes | None = None)
         return cipher.decrypt(ciphertext[:_NONCE_BYTES], ciphertext[_NONCE_BYTES:], associated_data)
     except InvalidTag:
         raise DecryptionError(
-            "decryption failed: the key or the associated data is wrong, "
-            "or the ciphertext was modified"
+            "decryption failed: the key or the associated data is wrong, or the ciphertext was modified"
         ) from None
 
 
@@ -69,7 +68,7 @@ def derive_key(password: str, salt: bytes, length: int = 32, iterations: int = 1
 
 
 def secure_random_bytes(length: int) -> bytes:
-    """`length` bytes from the operating system's random generator; `ValueError` below 1."""
+    """Return `length` bytes from the operating system's random generator. Raises `ValueError` below 1."""
     if length < 1:
         raise ValueError(f"length must be at least 1, not {length}")
     return secrets.token_bytes(length)

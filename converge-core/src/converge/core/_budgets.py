@@ -18,7 +18,7 @@ INHERITED: Final = "inherited_budgets"
 
 
 def budgets_of(task_id: str, constraints: Mapping[str, Plain]) -> dict[str, Plain]:
-    """All budgets that a task spends from, by the id of the task that owns each."""
+    """Return all budgets that a task spends from, by the id of the task that owns each."""
     inherited, own = constraints.get(INHERITED), constraints.get("budget")
     budgets = {**inherited} if isinstance(inherited, dict) else {}
     if own is not None:

@@ -8,19 +8,19 @@ __all__ = ["class_name", "describe_answer", "error_text"]
 
 
 def class_name(value: object) -> str:
-    """The full name of the class of `value`."""
+    """Return the full name of the class of `value`."""
     return f"{type(value).__module__}.{type(value).__qualname__}"
 
 
 def describe_answer(answer: object) -> str:
-    """The type of `answer`. A coroutine is closed, so that Python does not warn that it was never awaited."""
+    """Return the type of `answer`. A coroutine is closed, so that Python does not warn that it was never awaited."""
     if inspect.iscoroutine(answer):
         answer.close()
     return type(answer).__name__
 
 
 def error_text(error: BaseException) -> str:
-    """The text of `error`, even when its `__str__` raises."""
+    """Return the text of `error`, even when its `__str__` raises."""
     try:
         return str(error)
     except Exception:  # noqa: BLE001  # user code may raise anything

@@ -11,7 +11,7 @@ __all__ = ["did_you_mean"]
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """` Did you mean 'x'?` with the known word closest to `word`, or an empty str when none is close."""
+    """Return ` Did you mean 'x'?` with the known word closest to `word`, or an empty str when none is close."""
     import difflib
 
     by_lower = {name.lower(): name for name in known}

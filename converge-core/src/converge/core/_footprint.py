@@ -8,7 +8,7 @@ __all__ = ["fits_in_memory", "has_too_many_values"]
 
 
 def fits_in_memory(value: object, max_bytes: int) -> bool:
-    """Whether a copy of plain data takes at most `max_bytes` as Python objects. Stops counting at the limit."""
+    """Return whether a copy of plain data takes at most `max_bytes` as Python objects. Stops counting at the limit."""
     left = [value]
     while left:
         item = left.pop()
@@ -23,7 +23,7 @@ def fits_in_memory(value: object, max_bytes: int) -> bool:
 
 
 def has_too_many_values(json: bytes, limit: int) -> bool:
-    """Whether a JSON text has more than about `limit` keys and values, without parsing it."""
+    """Return whether a JSON text has more than about `limit` keys and values, without parsing it."""
     if b"\0" not in json:  # else it may be UTF-16, where a byte can look like a quote
         parts = json.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', 2 * limit)
         json = b"".join(parts[::2])  # what is outside of strings

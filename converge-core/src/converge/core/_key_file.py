@@ -53,7 +53,7 @@ def write_private_key(path: Path, private_key: bytes, password: str | bytes | No
 
 
 def read_private_key(path: Path, password: str | bytes | None) -> bytes:
-    """The raw private key in the PEM file `path`; see `Identity.load`."""
+    """Return the raw private key in the PEM file `path`; see `Identity.load`."""
     pem = _read(path)
     encrypted = b"ENCRYPTED" in pem
     if encrypted and not password:
@@ -71,7 +71,7 @@ def read_private_key(path: Path, password: str | bytes | None) -> bytes:
 
 
 def make_key_folder(folder: Path) -> None:
-    """Make a missing `folder` with mode 0700; `IdentityError` if other users could swap or delete keys in it."""
+    """Make a missing `folder` with mode 0700. Raises `IdentityError` if other users could swap or delete keys in it."""
     folder.mkdir(0o700, parents=True, exist_ok=True)
     status = folder.stat()
     _require_own(folder, status)

@@ -35,7 +35,7 @@ _short = _ShortRepr()
 
 @cache
 def current_user() -> str:
-    """The name under which this process submits, cancels and approves when no agent does."""
+    """Return the name under which this process submits, cancels and approves when no agent does."""
     try:
         return getpass.getuser()
     except (ImportError, KeyError, OSError):  # a container may run under an id that has no account

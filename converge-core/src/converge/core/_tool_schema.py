@@ -88,9 +88,9 @@ class ToolSchema(NamedTuple):
 
 
 def is_simple(function: Callable[..., object]) -> bool:
-    """Whether the hints of `function` are so plain that it certainly has a schema.
+    """Return whether the hints of `function` are so plain that it certainly has a schema.
 
-    `TypeError` for a hint that cannot be resolved.
+    Raises `TypeError` for a hint that cannot be resolved.
     """
     hints = hints_of(function)
     parameters = inspect.signature(function).parameters.values()
@@ -98,7 +98,7 @@ def is_simple(function: Callable[..., object]) -> bool:
 
 
 def schema_of(function: Callable[..., object], tool: str) -> ToolSchema:
-    """The schema of a function that passed `check_parameters`; `TypeError` for a hint that has no JSON form."""
+    """Return the schema of a function that passed `check_parameters`. Raises `TypeError` for a non-JSON hint."""
     import msgspec
 
     parameters = inspect.signature(function).parameters
@@ -147,7 +147,7 @@ def schema_of(function: Callable[..., object], tool: str) -> ToolSchema:
 
 
 def documentation_of(function: Callable[..., object]) -> Documentation:
-    """The docstring of `function`, in Google, NumPy, reST or Epydoc style; empty when there is none."""
+    """Return the docstring of `function`, in Google, NumPy, reST or Epydoc style; empty when there is none."""
     import docstring_parser
 
     text = inspect.getdoc(function) or ""
@@ -170,7 +170,7 @@ def _annotate(entry: dict[str, Any], parameter: inspect.Parameter, description: 
 
 
 def _text_in(hint: Any) -> str | None:  # noqa: ANN401  # a type hint is not a class
-    """The description in `Annotated[int, "How many days."]`, or in a `Doc`."""
+    """Return the description in `Annotated[int, "How many days."]`, or in a `Doc`."""
     for each in getattr(hint, "__metadata__", ()):
         text = each if isinstance(each, str) else getattr(each, "documentation", None)
         if isinstance(text, str):
@@ -190,12 +190,12 @@ def _is_simple(hint: Any) -> bool:  # noqa: ANN401  # as above
 
 
 def _is_of_pydantic(value: object) -> bool:
-    """Whether `value` is a `Field` of pydantic or one of the bounds that it reads. It need not be installed."""
+    """Return whether `value` is a `Field` of pydantic or one of the bounds that it reads. It need not be installed."""
     return type(value).__module__.partition(".")[0] in ("pydantic", "annotated_types")
 
 
 def is_for_pydantic(hint: Any, seen: set[Any]) -> bool:  # noqa: ANN401  # as above
-    """Whether `hint` has parts, perhaps in the fields of a class, that only pydantic understands."""
+    """Return whether `hint` has parts, perhaps in the fields of a class, that only pydantic understands."""
     if any(map(_is_of_pydantic, getattr(hint, "__metadata__", ()))):
         return True
     if hasattr(hint, "__get_pydantic_core_schema__") or hasattr(hint, "__pydantic_validator__"):
@@ -222,7 +222,7 @@ def _adapter(function: Callable[..., object], hint: Any) -> TypeAdapter[Any]:  #
 
 
 def with_integers(value: object) -> object:
-    """Plain data, with whole floats as integers."""
+    """Convert the whole floats in plain data to integers."""
     if isinstance(value, float) and value.is_integer():
         return int(value)
     if isinstance(value, dict):

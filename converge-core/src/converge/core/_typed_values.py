@@ -40,7 +40,7 @@ def check_parameters(function: Callable[..., object], *, hinted: bool) -> None:
 
 
 def hints_of(function: Callable[..., object]) -> dict[str, Any]:
-    """The type hints of `function`, resolved; `TypeError` for a name that does not exist where it is defined."""
+    """Return the resolved type hints of `function`. Raises `TypeError` for an undefined name."""
     try:
         return typing.get_type_hints(function, include_extras=True)
     except NameError as error:
@@ -67,7 +67,7 @@ class ValueType:
         )
 
     def to_plain(self, value: object) -> Plain:
-        """`value` as plain data; `TypeError` if it does not have this type, or cannot be stored.
+        """Return `value` as plain data. Raises `TypeError` if it does not have this type, or cannot be stored.
 
         Where the hint does not say what a value is (`Any`, `dict`), it has to be plain data already: its type could not
         be restored.
@@ -101,7 +101,7 @@ class ValueType:
 
 
 def decode_custom(kind: Any, data: Any) -> Any:  # noqa: ANN401  # for msgspec's `dec_hook`
-    """An instance of a class that msgspec does not know."""
+    """Return an instance of a class that msgspec does not know."""
     if _is_model(kind):
         return data if isinstance(data, kind) else kind.model_validate(data)
     if _is_path(kind) and isinstance(data, str | PurePath):
@@ -110,7 +110,7 @@ def decode_custom(kind: Any, data: Any) -> Any:  # noqa: ANN401  # for msgspec's
 
 
 def schema_of_custom(kind: Any) -> dict[str, Any]:  # noqa: ANN401  # for msgspec's `schema_hook`
-    """The JSON schema of a class that msgspec does not know; `NotImplementedError` if it has none."""
+    """Return the JSON schema of a class that msgspec does not know. Raises `NotImplementedError` if it has none."""
     if _is_model(kind):
         return cast("dict[str, Any]", kind.model_json_schema())
     if _is_path(kind):
@@ -140,7 +140,7 @@ def _encode_custom(value: Any) -> object:  # noqa: ANN401  # for msgspec's `enc_
 
 
 def _is_model(kind: object) -> bool:
-    """Whether this is a model class of pydantic, which need not be installed."""
+    """Return whether this is a model class of pydantic, which need not be installed."""
     return isinstance(kind, type) and hasattr(kind, "model_validate") and hasattr(kind, "model_dump")
 
 
@@ -149,7 +149,7 @@ def _is_path(kind: object) -> bool:
 
 
 def _why_unusable(part: Any) -> str | None:  # noqa: ANN401  # a type of `msgspec.inspect`
-    """Why values that have this type somewhere cannot be stored; None if they can."""
+    """Return why values that have this type somewhere cannot be stored, or None if they can."""
     kind = getattr(part, "cls", None)
     if type(part).__name__ == "CustomType" and not (_is_model(kind) or _is_path(kind)):
         return f"{getattr(kind, '__qualname__', kind)} cannot be stored"
@@ -161,7 +161,7 @@ def _why_unusable(part: Any) -> str | None:  # noqa: ANN401  # a type of `msgspe
 
 
 def _parts(info: Any, seen: set[int]) -> Iterator[Any]:  # noqa: ANN401  # a type of `msgspec.inspect`
-    """`info`, and the types that it is made of."""
+    """Yield `info`, and the types that it is made of."""
     import msgspec
 
     if id(info) in seen:  # a class that has itself as a field

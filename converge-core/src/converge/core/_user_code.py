@@ -127,7 +127,7 @@ async def call_directly(call: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwa
 async def call_with_timeout(
     seconds: float | None, what: str, call: Callable[_P, object], *args: _P.args, **kwargs: _P.kwargs
 ) -> object:
-    """As `call_user_code`, cancelled after `seconds` (None: no limit) with a `TimeoutError` that names `what`.
+    """Like `call_user_code`, cancelled after `seconds` (None: no limit) with a `TimeoutError` that names `what`.
 
     A call that ignores the cancellation is abandoned after `GRACE_SEC` and logged.
     """
@@ -184,7 +184,7 @@ async def cancel_all(tasks: Collection[asyncio.Task[Any]], seconds: float) -> No
 
 
 async def wait_cancelled(tasks: Collection[asyncio.Task[Any]], seconds: float) -> None:
-    """As `cancel_all`, for tasks that were just cancelled: a second cancellation would interrupt their cleanup."""
+    """Like `cancel_all`, for tasks that were just cancelled: a second cancellation would interrupt their cleanup."""
     ended, left = await asyncio.wait(tasks, timeout=seconds)
     for task in left:
         _log.error("%r ignores cancellation and is abandoned", task.get_coro())
@@ -201,7 +201,7 @@ def undo_cancel() -> None:
 
 
 def as_exception(error: BaseException) -> Exception:
-    """`error` itself if an ordinary handler can catch it, else a `CallFailed` that describes it."""
+    """Return `error` if an ordinary handler can catch it, else a `CallFailed` that describes it."""
     if isinstance(error, Exception) and not isinstance(error, StopIteration):
         return error
     failed = CallFailed(f"it raised {describe(error)}")
@@ -210,20 +210,20 @@ def as_exception(error: BaseException) -> Exception:
 
 
 def describe(error: BaseException) -> str:
-    """The type and the text of `error`, even when its `__str__` raises."""
+    """Return the type and the text of `error`, even when its `__str__` raises."""
     text = error_text(error)
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 
 def describe_import(error: BaseException) -> str:
-    """As `describe`, with the line of the user's own code that raised `error` when it was imported."""
+    """Like `describe`, with the line of the user's own code that raised `error` when it was imported."""
     own = [frame for frame in extract_tb(error.__traceback__) if _is_own(frame)]
     place = f" ({os.path.relpath(own[-1].filename)}, line {own[-1].lineno})" if own else ""
     return describe(error) + place
 
 
 def traceback_of(error: BaseException) -> str:
-    """The traceback of `error` for the log: only the lines of the user's own code, unless the level there is DEBUG."""
+    """Format the traceback of `error` for the log. It shows only the user's own code, except at level DEBUG."""
     trace = TracebackException.from_exception(error)
     origin = (trace.__cause__ or trace) if isinstance(error, CallFailed) else trace
     if any(map(_is_own, origin.stack)) and not _log.isEnabledFor(logging.DEBUG):
@@ -248,7 +248,7 @@ def _libraries() -> tuple[str, ...]:
 
 
 def backoff(failures: int, most: float) -> float:
-    """Seconds to wait after that many failures in a row: 0.1, 0.2, 0.4, …, at most `most`."""
+    """Return the seconds to wait after that many failures in a row: 0.1, 0.2, 0.4, …, at most `most`."""
     return min(_FIRST_BACKOFF_SEC * 2.0 ** min(failures, 30), most)
 
 

@@ -60,8 +60,8 @@ _LENGTH_BYTES = {0xC4: 1, 0xC5: 2, 0xC6: 4}  # the first byte of bytes in msgpac
 
 
 def pack_limited(value: object, where: str) -> bytes:
-    """`value` as msgpack. Raises `TypeError` with the path of what is not plain data, `ValueError` for a container of
-    more than `MAX_ELEMENTS`.
+    """Return `value` as msgpack. Raises `TypeError` with the path of what is not plain data, `ValueError` for a
+    container of more than `MAX_ELEMENTS`.
     """
     packed = pack(value, where)
     if len(packed) > MAX_ELEMENTS:  # an element takes at least a byte, so smaller values need no second walk
@@ -94,14 +94,14 @@ def check_headers(headers: Mapping[str, object]) -> None:
 
 
 def join(body: bytes, signature: bytes) -> bytes:
-    """The frame of a body and its signature field (empty when unsigned)."""
+    """Return the frame of a body and its signature field (empty when unsigned)."""
     return repack([body, signature])
 
 
 def split(data: bytes | bytearray | memoryview, max_size: int = DEFAULT_FRAME_BYTES) -> tuple[bytes, bytes]:
-    """The body and the signature field in a frame; neither is decoded. `MessageDecodeError` for anything else.
+    """Split a frame into its undecoded body and signature field. Raises `MessageDecodeError` if it is malformed.
 
-    `max_size` is the limit of the frame in bytes; `ValueError` unless it is from 1 to `MAX_FRAME_BYTES`.
+    `max_size` is the limit of the frame in bytes. Raises `ValueError` unless it is from 1 to `MAX_FRAME_BYTES`.
     """
     if type(max_size) is not int:
         raise TypeError(f"max_size must be an int, not {type(max_size).__name__}")
@@ -122,7 +122,7 @@ def split(data: bytes | bytearray | memoryview, max_size: int = DEFAULT_FRAME_BY
 
 
 def _read_bytes(frame: bytes, at: int, what: str) -> tuple[bytes, int]:
-    """The msgpack bytes that begin at `at`, and where they end."""
+    """Return the msgpack bytes that begin at `at`, and where they end."""
     width = _LENGTH_BYTES.get(frame[at]) if at < len(frame) else None
     if width is None:
         raise MessageDecodeError(f"the {what} of the frame is missing or is not bytes")
@@ -149,7 +149,7 @@ class SignatureField(NamedTuple):
 
 
 def sign_bodies(bodies: Sequence[bytes], sign: Callable[[bytes], bytes]) -> list[bytes]:
-    """The signature field of each body, all with one signature: `sign` is called once."""
+    """Return the signature field of each body, all with one signature: `sign` is called once."""
     if len(bodies) == 1:
         return [sign(PURPOSE + leaf_hash(bodies[0]))]
     root, paths = tree_with_paths([leaf_hash(body) for body in bodies])
@@ -158,7 +158,7 @@ def sign_bodies(bodies: Sequence[bytes], sign: Callable[[bytes], bytes]) -> list
 
 
 def parse_signature(field: bytes) -> SignatureField:
-    """The parts of a signature field; `MessageDecodeError` for one that no signer would make.
+    """Return the parts of a signature field. Raises `MessageDecodeError` for one that no signer would make.
 
     Only one form is accepted: a tree of one is the bare signature, a larger one has a path of the right length.
     """
@@ -175,14 +175,14 @@ def parse_signature(field: bytes) -> SignatureField:
 
 
 def signer_of(body: bytes) -> bytes | None:
-    """The public key a signed body carries, without decoding it; None when the body does not begin as a signed one."""
+    """Return the public key in a signed body without decoding it, or None if the body is not signed."""
     if body.startswith(_SIGNED_START) and len(body) > _KEY_END:
         return body[len(_SIGNED_START) : _KEY_END]
     return None
 
 
 def verify(body: bytes, signature: bytes) -> bool:
-    """Whether `signature`, a signature field, was made over `body` by the key the body carries. Thread-safe.
+    """Return whether `signature`, a signature field, was made over `body` by the key the body carries. Thread-safe.
 
     Nothing is decoded. The other messages of a tree cost only hashes, since the last signatures are remembered.
     """
@@ -205,17 +205,17 @@ def _is_root_signed(public_key: bytes, signature: bytes, root: bytes) -> bool:
 
 
 def leaf_hash(data: bytes) -> bytes:
-    """The hash of a leaf; it is the root of a tree of one."""
+    """Return the hash of a leaf; it is the root of a tree of one."""
     return sha256(b"\x00" + data).digest()
 
 
 def node_hash(left: bytes, right: bytes) -> bytes:
-    """The hash of an inner node."""
+    """Return the hash of an inner node."""
     return sha256(b"\x01" + left + right).digest()
 
 
 def tree_with_paths(leaves: Sequence[bytes]) -> tuple[bytes, list[bytes]]:
-    """The root of the tree over `leaves` (leaf hashes, at least one), and the inclusion path of each."""
+    """Return the root of the tree over `leaves` (leaf hashes, at least one), and the inclusion path of each."""
     if not leaves:
         raise ValueError("a tree has at least one leaf")
     levels = [list(leaves)]
@@ -241,7 +241,7 @@ def path_sides(index: int, size: int) -> tuple[bool, ...]:
 
 
 def root_from_path(leaf: bytes, index: int, size: int, path: bytes) -> bytes:
-    """The root of the tree of `size` leaves in which `leaf` (a leaf hash) stands at `index`, from its inclusion path.
+    """Compute the root of a tree of `size` leaves from the hash `leaf` at `index` and its inclusion path.
 
     Raises `ValueError` when index, size and path do not fit each other.
     """
@@ -275,7 +275,7 @@ class Body(NamedTuple):
 
 
 def encode_body(fields: list[Any]) -> bytes:
-    """The body of the fields of a `Body`, which were checked before; `ValueError` when it does not fit in a frame.
+    """Encode the validated fields of a `Body`. Raises `ValueError` if they do not fit in a frame.
 
     A signed body has no sender: the public key says who it is.
     """
@@ -289,7 +289,7 @@ def encode_body(fields: list[Any]) -> bytes:
 
 
 def decode_body(data: bytes) -> Body:
-    """The body in `data`; `MessageDecodeError` for anything else. The payload is not decoded, so a relay is cheap."""
+    """Decode a body, or raise `MessageDecodeError`. The payload is not decoded, so relaying is cheap."""
     fields = _unpack(data, "body")
     if type(fields) is not list or len(fields) != 10:
         raise MessageDecodeError("body: not an array of 10")
@@ -307,7 +307,7 @@ def decode_body(data: bytes) -> Body:
 
 
 def decode_payload(data: bytes) -> dict[str, Any]:
-    """The payload map in `data`; `MessageDecodeError` for anything else."""
+    """Return the payload map in `data`. Raises `MessageDecodeError` for anything else."""
     payload = _unpack(data, "payload")
     try:
         check_packed(payload, data, "payload")
@@ -349,7 +349,7 @@ def _check_fields(
 
 
 def _unpack(data: bytes, what: str) -> Any:  # noqa: ANN401  # checked by the callers
-    """The value in `data`, which has no extension, no map with the same key twice, and no too large container.
+    """Return the value in `data`, which has no extension, no map with the same key twice, and no too large container.
 
     Data that repacks to the same bytes has none of these. That round trip with the fast codec is quicker than decoding
     with the codec that can inspect map entries, so the latter is only the fallback.

@@ -117,7 +117,7 @@ class Agent:
 
     @property
     def context(self) -> AgentContext:
-        """The network, managers and store this agent runs with; `RuntimeError` before a runtime has started it."""
+        """The agent's network, managers and store. Raises `RuntimeError` before a runtime has started it."""
         if self._context is None:
             raise RuntimeError("this agent has no context yet: it gets one from AgentRuntime.start()")
         return self._context
@@ -151,11 +151,11 @@ class Agent:
         return None
 
     def sign_message(self, message: Message) -> Message:
-        """`message` signed by this agent."""
+        """Return `message` signed by this agent."""
         return message.sign(self.identity)
 
     def sign_messages(self, messages: Sequence[Message]) -> list[Message]:
-        """`messages` signed by this agent, with one signature for many (`converge.core.message.sign_batch`).
+        """Return `messages` signed by this agent, with one signature for many (`converge.core.message.sign_batch`).
 
         An agent with custom signing overrides both this and `sign_message`.
         """

@@ -19,7 +19,7 @@ __all__ = ["Capability", "CapabilitySet", "as_capabilities", "capability_names"]
 
 
 def _own(value: Mapping[str, Plain]) -> dict[str, Plain]:
-    """A copy that shares nothing with `value`, of plain data only."""
+    """Return a copy that shares nothing with `value`, of plain data only."""
     if not isinstance(value, Mapping):
         raise TypeError(f"constraints and costs of a capability are dicts, not {type(value).__name__}")
     copy: dict[str, Plain] = unpack(pack(dict(value)))
@@ -30,7 +30,7 @@ def _check_latency(_capability: Capability, _attribute: Attribute[float | None],
     if value is None:
         return
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < math.inf:
-        raise ValueError(f"latency_ms is a finite number of milliseconds, at least 0, not {value!r}")
+        raise ValueError(f"latency_ms must be a finite number of milliseconds, at least 0, not {value!r}")
 
 
 @frozen
@@ -51,11 +51,11 @@ class Capability:
     latency_ms: float | None = field(default=None, validator=_check_latency)
 
     def evolve(self, **changes: Any) -> Capability:  # the fields have different types
-        """A copy with `changes` applied."""
+        """Return a copy with `changes` applied."""
         return evolve(self, **changes)
 
     def to_dict(self) -> dict[str, Json]:
-        """The fields as data that `json.dumps` takes; bytes and non-finite floats as in `converge.core.plain`."""
+        """Return the fields as JSON-safe data; bytes and non-finite floats as in `converge.core.plain`."""
         return {
             "name": self.name,
             "version": self.version,
@@ -101,7 +101,7 @@ class CapabilitySet:
         return found is not None and (version is None or found.version == version)
 
     def names(self) -> list[str]:
-        """The names, sorted."""
+        """Return the names, sorted."""
         return sorted(self._by_name)
 
     def __contains__(self, name: object) -> bool:
@@ -138,5 +138,5 @@ def _as_capability(value: Capability | str) -> Capability:
     if isinstance(value, str):
         return Capability(value)
     if not isinstance(value, Capability):
-        raise TypeError(f"a capability is a Capability or its name, not {type(value).__name__}")
+        raise TypeError(f"a capability must be a Capability or its name, not {type(value).__name__}")
     return value

@@ -24,7 +24,7 @@ class Clock(Protocol):
         """Return Unix seconds. Use this for stored times, which other hosts and later boots must understand."""
 
     def monotonic(self) -> float:
-        """Seconds that never go backwards, comparable within this process only."""
+        """Return the seconds that never go backwards, comparable within this process only."""
 
 
 class SystemClock:
@@ -35,12 +35,12 @@ class SystemClock:
 
     @staticmethod
     def time() -> float:
-        """Unix seconds."""
+        """Return Unix seconds."""
         return time.time()
 
     @staticmethod
     def monotonic() -> float:
-        """Seconds that never go backwards."""
+        """Return the seconds that never go backwards."""
         return time.monotonic()
 
     @property
@@ -75,11 +75,11 @@ class AwakeClock:
         self._sleeps: list[tuple[float, float]] = []  # the start of each and its length
 
     def time(self) -> float:
-        """Unix seconds."""
+        """Return Unix seconds."""
         return self._clock.time()
 
     def monotonic(self) -> float:
-        """Seconds that this process was awake, comparable within this process only."""
+        """Return the seconds that this process was awake, comparable within this process only."""
         return self.awake_at(self._clock.monotonic())
 
     def awake_at(self, reading: float) -> float:

@@ -34,7 +34,7 @@ __all__ = [
 
 
 class Decision:
-    """Base of all decisions. An `ActionPolicy` allows or refuses them by the names of their classes."""
+    """Base class of all decisions. An `ActionPolicy` allows or refuses them by the names of their classes."""
 
     __slots__ = ()
 
@@ -149,14 +149,14 @@ class Propose(Decision):
 
 @frozen
 class AcceptProposal(Decision):
-    """Accept the present proposal of another participant."""
+    """Accept the current proposal of another participant."""
 
     session_id: str
 
 
 @frozen
 class RejectProposal(Decision):
-    """Reject the present proposal of another participant."""
+    """Reject the current proposal of another participant."""
 
     session_id: str
 

@@ -27,7 +27,7 @@ __all__ = [
 
 
 class ConvergeError(Exception):
-    """Base of every error that Converge raises on purpose."""
+    """Base class of every error that Converge raises on purpose."""
 
 
 class CallFailed(ConvergeError, RuntimeError):

@@ -90,7 +90,7 @@ class Identity:
 
     @classmethod
     def from_public_key(cls, public_key: bytes) -> Self:
-        """An identity that can verify but not sign."""
+        """Return an identity that can verify but not sign."""
         return cls(public_key)
 
     @classmethod
@@ -133,7 +133,7 @@ class Identity:
         return self._fingerprint
 
     def sign(self, data: bytes) -> bytes:
-        """The bare Ed25519 signature over `data`, 64 bytes. Thread-safe.
+        """Return the bare Ed25519 signature over `data`, 64 bytes. Thread-safe.
 
         Begin `data` with a prefix that names its purpose, so that a signature cannot be reused for another one. Raises
         `SigningError` when there is no private key, `TypeError` unless `data` is bytes.
@@ -145,7 +145,7 @@ class Identity:
         return self._key.sign(data)
 
     def evolve(self, *, public_key: bytes | None = None, **changes: bytes | str | None) -> Self:
-        """A copy with `public_key`, `private_key` or `fingerprint` changed, checked like a new one.
+        """Return a copy with `public_key`, `private_key` or `fingerprint` changed, checked like a new one.
 
         Another public key drops the private key unless that is given too; `private_key=None` always drops it.
         """
@@ -203,12 +203,12 @@ def check_public_key(public_key: bytes) -> None:
 
 @lru_cache(maxsize=4096)
 def fingerprint_of(public_key: bytes) -> str:
-    """The agent id that belongs to `public_key`: its SHA-256 as 64 lower-case hex digits."""
+    """Return the agent id that belongs to `public_key`: its SHA-256 as 64 lower-case hex digits."""
     return hashlib.sha256(public_key).hexdigest()
 
 
 def verify_signature(public_key: bytes, signature: bytes, data: bytes) -> bool:
-    """Whether the owner of `public_key` made `signature` over `data`; False for unsafe keys. Thread-safe.
+    """Return whether the owner of `public_key` made `signature` over `data`; False for unsafe keys. Thread-safe.
 
     Raises `TypeError` unless signature and data are bytes.
     """
@@ -260,7 +260,7 @@ class _PrivateKey:
 
 @lru_cache(maxsize=4096)
 def _verifier(public_key: bytes) -> Callable[[bytes, bytes], bool]:
-    """The function that checks signatures under `public_key`; `IdentityError` for an unsafe key."""
+    """Return the function that checks signatures under `public_key`. Raises `IdentityError` for an unsafe key."""
     check_public_key(public_key)
     if ED25519_BACKEND == "pynacl":
         from nacl.bindings import crypto_sign_open

@@ -48,7 +48,7 @@ if hasattr(os, "register_at_fork"):
 
 
 def new_id() -> str:
-    """A new UUID of version 4 (RFC 9562) as text. Thread-safe.
+    """Return a new UUID of version 4 (RFC 9562) as text. Thread-safe.
 
     Random bytes are read for many ids at once, because the system call takes most of the time.
     """
@@ -169,7 +169,7 @@ class Message:
 
     @property
     def is_broadcast(self) -> bool:
-        """Whether it is for everybody."""
+        """Whether it is foreverybody."""
         return self.recipient is None and not self.topics
 
     @property
@@ -204,7 +204,7 @@ class Message:
         return None if self._signed is None else _wire.signer_of(self._signed.body)
 
     def evolve(self, **changes: Any) -> Self:
-        """A copy with some fields changed. It is unsigned, since nobody has signed the new content."""
+        """Return a copy with some fields changed. It is unsigned, since nobody has signed the new content."""
         if not changes:
             return self
         fields = self._fields()
@@ -212,7 +212,7 @@ class Message:
         return type(self)(**(fields | changes))
 
     def copier(self, max_size: int = MAX_FRAME_BYTES) -> Callable[[], Self]:
-        """A function that returns copies of this message as it is now, each with a payload of its own.
+        """Return a function that returns copies of this message as it is now, each with a payload of its own.
 
         For transports that deliver within one process. Raises as `to_bytes`, and `ValueError` when the frame of the
         message would have more than `max_size` bytes.
@@ -251,7 +251,7 @@ class Message:
         return sign_batch([self], identity)[0]
 
     def verify(self, public_key: bytes | None = None) -> bool:
-        """Whether the sender signed exactly this message.
+        """Return whether the sender signed exactly this message.
 
         A signed message carries its sender's key, and the sender id is the hash of that key, so nothing else is
         needed; with `public_key` it must also be that key. A message that was changed in any way does not verify, nor
@@ -284,8 +284,8 @@ class Message:
     def from_bytes(cls, data: bytes | bytearray | memoryview, max_size: int = DEFAULT_FRAME_BYTES) -> Self:
         """Decode a frame, signed or not, **without verifying it**: call `verify()`, or use `open` instead.
 
-        `max_size` is the limit of the frame in bytes, at most 1 MiB. Raises `MessageDecodeError` for everything that
-        is not a message of wire format 1.
+        `max_size` is the limit of the frame in bytes, at most 1 MiB. Raises `MessageDecodeError` foreverything that is
+        not a message of wire format 1.
         """
         body, signature = _wire.split(data, max_size)
         if signature:
@@ -307,7 +307,7 @@ class Message:
         return cls._decode(body, signature, verified=True)
 
     def to_dict(self) -> dict[str, Json]:
-        """The message as a dict that `json.dumps` accepts; bytes are tagged as in `converge.core.plain`.
+        """Return the message as a dict that `json.dumps` accepts; bytes are tagged as in `converge.core.plain`.
 
         Raises `TypeError` when the payload is not plain data.
         """
@@ -367,7 +367,7 @@ class Message:
         return signed
 
     def encrypt_payload(self, key: bytes) -> Self:
-        """An unsigned copy whose payload is encrypted with AES-256-GCM under the 32-byte `key`.
+        """Return an unsigned copy whose payload is encrypted with AES-256-GCM under the 32-byte `key`.
 
         The ciphertext is bound to sender, recipient and task id: it cannot be decrypted if any of them differs. Sign
         afterwards; a signature covers the ciphertext. Raises `ValueError` when there is no sender, the payload is
@@ -383,7 +383,7 @@ class Message:
         return self.evolve(payload={"ciphertext": ciphertext}, headers={**self.headers, "enc": ENCRYPTION})
 
     def decrypt_payload(self, key: bytes) -> Self:
-        """A copy with the payload decrypted. It is unsigned: verify before you decrypt.
+        """Return a copy with the payload decrypted. It is unsigned: verify before you decrypt.
 
         Raises `DecryptionError` (a ValueError) when the key is wrong or the ciphertext belongs to another message, and
         `ValueError` when the payload is not encrypted.
@@ -428,7 +428,7 @@ class Message:
         return fields
 
     def _encode(self, public_key: bytes | None, payload: bytes) -> bytes:
-        """The body of this message with a packed payload."""
+        """Return the body of this message with a packed payload."""
         topics = [topic.wire_fields for topic in self.topics] if self.topics else []
         headers = dict(sorted(self.headers.items())) if self.headers else {}
         sender = None if public_key else self.sender
@@ -441,7 +441,7 @@ class Message:
         return self._encode(public_key, repack(sorted_copy(self.payload)))
 
     def _is_unchanged(self, signed: _Signed) -> bool:
-        """Whether the payload still matches what was signed."""
+        """Return whether the payload still matches what was signed."""
         try:
             packed = repack(self.payload)
         except (TypeError, ValueError):
@@ -469,7 +469,7 @@ class Message:
 
 
 def _with(message: _M, **values: Any) -> _M:
-    """A copy of `message` with other values, which were checked before."""
+    """Return a copy of `message` with other values, which were checked before."""
     copy = object.__new__(type(message))
     object.__setattr__(copy, "__dict__", message.__dict__ | values)
     return copy

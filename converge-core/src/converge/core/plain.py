@@ -157,7 +157,7 @@ def pack(value: object, where: str = "$") -> bytes:
 
 
 def repack(value: object) -> bytes:
-    """`pack` for values that were checked or decoded before. It checks nothing, and may raise other errors."""
+    """Like `pack` for values that were checked or decoded before. It checks nothing, and may raise other errors."""
     return ormsgpack.packb(value, option=_NATIVE_TYPES_ONLY)
 
 
@@ -182,7 +182,7 @@ def unpack_own(packed: bytes) -> Any:  # noqa: ANN401  # as above
 
 
 def same(one: Plain, other: Plain) -> bool:
-    """Whether a store returns equal values for both: a tuple equals a list, and NaN equals NaN."""
+    """Return whether a store returns equal values for both: a tuple equals a list, and NaN equals NaN."""
     if one == other:
         return True
     if isinstance(one, dict) and isinstance(other, dict):
@@ -193,14 +193,14 @@ def same(one: Plain, other: Plain) -> bool:
 
 
 def copied(value: Plain) -> Plain:
-    """A copy that shares no list and no dict with `value`."""
+    """Return a copy that shares no list and no dict with `value`."""
     if isinstance(value, dict):
         return {key: copied(item) for key, item in value.items()}
     return [copied(item) for item in value] if isinstance(value, list | tuple) else value
 
 
 def check_packed(value: object, packed: bytes, where: str = "$") -> None:
-    """`check` for a value that the msgpack libraries read from `packed` or wrote as it; faster in most cases."""
+    """Like `check`, but usually faster, for a value that was decoded from or encoded as `packed`."""
     if _may_not_be_plain(packed) and not _has_plain_types(value, packed):
         check(value, where)
 
@@ -226,7 +226,7 @@ def _has_extensions(packed: bytes) -> bool:
 
 
 def _has_plain_types(value: object, packed: bytes) -> bool:
-    """Whether `value`, which belongs to `packed`, is certainly plain data; False means: use `check`.
+    """Return whether `value`, which belongs to `packed`, is certainly plain data; False means: use `check`.
 
     Most suspicious bytes are those of a float. Testing the types of each level at once costs a fifth of `check`.
     """
@@ -250,7 +250,7 @@ def _has_plain_types(value: object, packed: bytes) -> bool:
 
 
 def sorted_copy(value: Any) -> Any:  # noqa: ANN401  # any plain data
-    """A deep copy of plain data with the keys of all dicts in the order of their code points."""
+    """Return a deep copy of plain data with the keys of all dicts in the order of their code points."""
     if isinstance(value, dict):
         return {key: sorted_copy(value[key]) for key in sorted(value)}
     return [sorted_copy(item) for item in value] if isinstance(value, list | tuple) else value

@@ -23,7 +23,7 @@ __all__ = ["Pool", "check_threshold"]
 def check_threshold(_instance: object, _attribute: Attribute[float], value: object) -> None:
     """The attrs validator of a `trust_threshold`: `ValueError` unless `value` is a number from 0 to 1."""
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= 1:
-        raise ValueError(f"trust_threshold is a number from 0 to 1, not {value!r}")
+        raise ValueError(f"trust_threshold must be a number from 0 to 1, not {value!r}")
 
 
 def _own_topics(topics: Iterable[Topic]) -> list[Topic]:
@@ -40,7 +40,7 @@ def _own_ids(agents: Iterable[str]) -> set[str]:
 class Pool:
     """A pool and its members. A `PoolManager` returns copies, so join and leave through the manager.
 
-    Raises `ValueError` for a `trust_threshold` that is no number from 0 to 1, or an empty id.
+    Raises `ValueError` for a `trust_threshold` that is not a number from 0 to 1, or an empty id.
     """
 
     id: str = field(validator=validators.and_(validators.instance_of(str), validators.min_len(1)))

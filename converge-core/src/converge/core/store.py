@@ -76,7 +76,7 @@ class Write(NamedTuple):
 def check_key(key: str) -> str:
     """Return `key`. Raises `TypeError` if it is not a str, `ValueError` if it is empty, too long or not UTF-8."""
     if not isinstance(key, str):
-        raise TypeError(f"a store key is a str, not {type(key).__name__}")
+        raise TypeError(f"a store key must be a str, not {type(key).__name__}")
     if not key:
         raise ValueError("a store key cannot be empty")
     try:
@@ -97,11 +97,11 @@ def check_item(key: str, value: Plain) -> None:
 def check_cursor(cursor: int, floor: int, newest: int) -> int:
     """Return `cursor` if it is valid for a feed that ends at `newest` and remembers deletions after `floor`.
 
-    `ValueError` for a negative cursor; `CursorExpired` when it is older than `floor`, or newer than the feed (it
-    comes from another store, or from before this one was restored from a backup). 0 never expires.
+    Raises `ValueError` for a negative cursor. Raises `CursorExpired` when it is older than `floor`, or newer than the
+    feed (it comes from another store, or from before this one was restored from a backup). 0 never expires.
     """
     if cursor < 0:
-        raise ValueError(f"a cursor is 0 or what changes() returned, not {cursor}")
+        raise ValueError(f"a cursor must be 0 or what changes() returned, not {cursor}")
     if 0 < cursor < floor or cursor > newest:
         raise CursorExpired(
             f"cursor {cursor} is outside of what this store remembers ({floor} to {newest}); "
@@ -137,7 +137,7 @@ class Store(ABC):
 
     @abstractmethod
     def get(self, key: str) -> Plain:
-        """The value of `key`, or None when the key is absent. A damaged record raises; it is never None."""
+        """Return the value of `key`, or None when the key is absent. A damaged record raises; it is never None."""
 
     @abstractmethod
     def delete(self, key: str) -> None:
@@ -145,7 +145,7 @@ class Store(ABC):
 
     @abstractmethod
     def list(self, prefix: str = "") -> builtins.list[str]:
-        """The keys that start with `prefix` (case matters), sorted."""
+        """Return the keys that start with `prefix` (case matters), sorted."""
 
     def put_if_absent(self, key: str, value: Plain) -> bool:
         """Store `value` unless `key` exists. Returns True for exactly one caller.
@@ -205,17 +205,17 @@ class VersionedStore(Store):
 
     @abstractmethod
     def get_versioned(self, key: str) -> tuple[Plain, int] | None:
-        """The value of `key` and its version, or None when the key is absent."""
+        """Return the value of `key` and its version, or None when the key is absent."""
 
     def get_many(self, keys: Iterable[str]) -> dict[str, tuple[Plain, int]]:
-        """The value and the version of each of `keys` that exists. They need not be from the same instant.
+        """Return the value and the version of each of `keys` that exists. They need not be from the same instant.
 
         This default reads one key after the other; a store on a network overrides it with one round trip.
         """
         return {key: found for key in keys if (found := self.get_versioned(key)) is not None}
 
     def versions_of(self, keys: Iterable[str]) -> dict[str, int]:
-        """The versions of those of `keys` that exist, without their values.
+        """Return the versions of those of `keys` that exist, without their values.
 
         This default calls `get_many`; a store that can leave the values out overrides it.
         """
@@ -257,13 +257,13 @@ class VersionedStore(Store):
     def changes(self, cursor: int | None = None, prefix: str = "") -> tuple[int, list[Change]]:
         """Return a new cursor and the latest state of each key changed after `cursor`, oldest first.
 
-        `None` returns the present cursor and no changes; 0 returns every existing key. A cursor is valid for this
-        store only. Raises `CursorExpired` when the store no longer remembers all deletions after `cursor`: take
-        `changes()` as the new cursor, then list again.
+        `None` returns the current cursor and no changes; 0 returns every existing key. A cursor is valid for this store
+        only. Raises `CursorExpired` when the store no longer remembers all deletions after `cursor`: take `changes()`
+        as the new cursor, then list again.
         """
 
     def may_have_changed(self, cursor: int) -> bool:
-        """Whether `changes(cursor)` could return anything; never False by mistake.
+        """Return whether `changes(cursor)` could return anything; never False by mistake.
 
         Called before each `changes`, so that the call can be skipped. A store that would have to ask a server keeps
         this default.
@@ -276,7 +276,7 @@ class VersionedStore(Store):
         return 0
 
     def notices(self) -> Notices | None:
-        """A new object that signals each write by any process that shares the store; the caller closes it.
+        """Return a new object that signals each write by any process that shares the store; the caller closes it.
 
         None, as in this default, when the store cannot signal writes: callers then poll it every 5 to 10 ms.
         """
@@ -312,7 +312,7 @@ class Feed:
         return version
 
     def version_of(self, key: str) -> int:
-        """The version of `key`; 0 when it is absent."""
+        """Return the version of `key`; 0 when it is absent."""
         return self._live.get(key, 0)
 
     def since(self, cursor: int, prefix: str = "") -> list[tuple[int, str]]:
@@ -328,7 +328,7 @@ class Feed:
         return sorted(newer)
 
     def notices(self) -> Notices:
-        """A new object that signals each change. It may be closed from any thread."""
+        """Return a new object that signals each change. It may be closed from any thread."""
         return self._notifier.notices()
 
     def _append(self, entries: OrderedDict[str, int], key: str) -> int:

@@ -65,7 +65,7 @@ class Task:
     `priority`: higher values are listed first. `depends_on`: ids of tasks that have to be COMPLETED before anybody may
     claim this one; when one of them ends otherwise, this one is FAILED. `idempotency_key`: tasks with the same key have
     the same id, so that submitting one again, from any process, finds the first. `claimed_at` is in Unix seconds.
-    `attempt` counts the claims so far and is the fencing epoch of the present one; `error` says why it FAILED or was
+    `attempt` counts the claims so far and is the fencing epoch of the current one; `error` says why it FAILED or was
     CANCELLED. `traceparent` is the trace in which it was submitted (W3C Trace Context) and `submitted_by` the id of the
     agent, or the name of the user, that submitted it; a task that differs in these alone is the same task.
 

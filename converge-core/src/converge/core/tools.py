@@ -97,11 +97,11 @@ class ToolRegistry:
         self._tools.pop(name, None)
 
     def get(self, name: str) -> Tool | None:
-        """The tool of that name, or None."""
+        """Return the tool of that name, or None."""
         return self._tools.get(name)
 
     def list_names(self) -> list[str]:
-        """The names of all tools, sorted."""
+        """Return the names of all tools, sorted."""
         return sorted(self._tools)
 
     def __contains__(self, name: object) -> bool:
@@ -168,7 +168,7 @@ class FunctionTool(Generic[P, R_co]):
         return self._function(*args, **kwargs)
 
     def __get__(self, instance: object, owner: type | None = None) -> FunctionTool[..., R_co]:
-        """The tool; for a method, the tool of `instance`."""
+        """Return the tool; for a method, the tool of `instance`."""
         if instance is None or not self.is_unbound:
             return self
         method = self._function.__get__(instance, owner)  # a function of a class
@@ -240,9 +240,9 @@ def tool(
     isolation that does not exist.
     """
     if isolation not in ISOLATIONS:
-        raise ValueError(f"isolation is one of {', '.join(ISOLATIONS)}, not {isolation!r}")
+        raise ValueError(f"isolation must be one of {', '.join(ISOLATIONS)}, not {isolation!r}")
     if timeout_sec is not None and not 0 < timeout_sec < float("inf"):
-        raise ValueError(f"timeout_sec is a number of seconds above 0, or None, not {timeout_sec!r}")
+        raise ValueError(f"timeout_sec must be a number of seconds above 0, or None, not {timeout_sec!r}")
     options: _Options = {
         "name": name,
         "description": description,
@@ -282,7 +282,7 @@ def _function_tool(
 
 
 def _is_unbound(function: Callable[..., object]) -> bool:
-    """Whether `function` is a method that is defined in a class and not bound to an object: `self` has no hint."""
+    """Return whether `function` is an unbound method, recognized by a `self` without a hint."""
     place = getattr(function, "__qualname__", "").rpartition(".")[0]
     if inspect.ismethod(function) or not place or place.endswith("<locals>"):
         return False

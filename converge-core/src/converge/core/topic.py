@@ -66,11 +66,11 @@ class Topic:
         )
 
     def evolve(self, **changes: Any) -> Self:
-        """A copy with some fields changed."""
+        """Return a copy with some fields changed."""
         return evolve(self, **changes)
 
     def to_dict(self) -> dict[str, Json]:
-        """The topic as JSON-safe data; bytes and non-finite floats are tagged as `converge.core.plain` does."""
+        """Return the topic as JSON-safe data; bytes and non-finite floats are tagged as `converge.core.plain` does."""
         return {"namespace": self.namespace, "attributes": to_json(self._fields[1]), "version": self.version}
 
     @classmethod
@@ -96,7 +96,7 @@ class Topic:
             raise ValueError(str(error)) from None
 
     def __str__(self) -> str:
-        """`namespace@version{attributes as JSON}`, quoted where needed; only equal topics have equal text."""
+        """Return `namespace@version{attributes as JSON}`, quoted where needed; only equal topics have equal text."""
         attributes = self._fields[1]
         shown = json.dumps(to_json(attributes), separators=(",", ":")) if attributes else ""
         return f"{_quote(self.namespace)}@{_quote(self.version)}{shown}"

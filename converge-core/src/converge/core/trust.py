@@ -16,11 +16,11 @@ class GivesTrust(Protocol):
     """The read side of a trust model."""
 
     def get_trust(self, agent_id: str) -> float:
-        """The trust of `agent_id`, 0 to 1. May raise: then the agent is not trusted."""
+        """Return the trust of `agent_id`, 0 to 1. May raise: then the agent is not trusted."""
 
 
 def reaches(model: GivesTrust, agent_id: str, threshold: float) -> bool:
-    """Whether `model` gives the agent a trust of at least `threshold`.
+    """Return whether `model` gives the agent a trust of at least `threshold`.
 
     If the model raises, or returns anything but a number from 0 to 1, log that and return False. Never raises.
     """

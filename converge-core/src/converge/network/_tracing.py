@@ -33,7 +33,7 @@ def stamped(message: Message) -> Message:
 
 
 def sending(messages: Sequence[Message]) -> trace:
-    """A span around the sending of `messages`."""
+    """Return a span around the sending of `messages`."""
     attributes: dict[str, AttributeValue] = {"messaging.system": "converge", "messaging.operation.type": "send"}
     if len(messages) != 1:
         attributes["messaging.batch.message_count"] = len(messages)
@@ -42,7 +42,7 @@ def sending(messages: Sequence[Message]) -> trace:
 
 
 def requesting(message: Message) -> trace:
-    """A span from the sending of `message` to its answer."""
+    """Return a span from the sending of `message` to its answer."""
     attributes: dict[str, AttributeValue] = {"messaging.system": "converge", "messaging.operation.type": "send"}
     return trace("request", attributes | _about(message), parent=_parent(message), kind="client")
 

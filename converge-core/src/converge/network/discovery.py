@@ -59,7 +59,7 @@ class DiscoveryQuery:
     trust_threshold: float = field(default=0.0, validator=check_threshold)
 
     def matches(self, descriptor: AgentDescriptor) -> bool:
-        """Whether topics and capabilities match. The service checks trust."""
+        """Return whether topics and capabilities match. The service checks trust."""
         if not self.capabilities <= {capability.name for capability in descriptor.capabilities}:
             return False
         return not self.topics or any(mine.matches(theirs) for mine in self.topics for theirs in descriptor.topics)
@@ -98,7 +98,7 @@ class DiscoveryService:
     agents have signed are accepted, and only the agent itself can unregister.
 
     `trust_model` is anything with a `get_trust(agent_id)` from 0 to 1. `lease_ttl_sec` is the lease of agents that
-    `AgentNetwork` registers without a node. Safe between threads; with a store, calls may block on it.
+    `AgentNetwork` registers without a node. Thread-safe; with a store, calls may block on it.
     """
 
     def __init__(
@@ -174,8 +174,8 @@ class DiscoveryService:
     def renew(self, agent_id: str) -> bool:
         """Renew the lease of a locally registered agent, and register it again if its record was lost.
 
-        False when another process has registered the agent since, or it was not registered here. Raises what the store
-        raises.
+        False when another process has registered the agent since, or it was not registered here. Store errors
+        propagate.
         """
         with self._lock:
             own = self._own.get(agent_id)
@@ -185,7 +185,7 @@ class DiscoveryService:
         """Restore the lost records of a node's agents, unless another process runs them now.
 
         The node calls this after each heartbeat; it is cheap when nothing was lost. Also deletes a few records of
-        agents that left long ago. Raises what the store raises.
+        agents that left long ago. Store errors propagate.
         """
         with self._lock:
             self._look(refresh_from_store=True)
@@ -314,7 +314,7 @@ class DiscoveryService:
             raise ValueError("it is not signed, and the one in force is")
 
     def _last_issued(self, agent_id: str) -> int:
-        """When the newest signed descriptor of the agent was issued, as far as it is remembered, else -1."""
+        """Return the issue time of the agent's newest known signed descriptor, or -1."""
         known = self._known.get(agent_id)
         if known is not None:
             return known.registration.issued_us if known.registration.is_signed else -1
@@ -366,7 +366,7 @@ class DiscoveryService:
     # -- queries
 
     def get(self, agent_id: str, refresh_from_store: bool = False) -> AgentDescriptor | None:
-        """The descriptor of one agent, or None; `refresh_from_store` as in `query`."""
+        """Return the descriptor of one agent, or None; `refresh_from_store` as in `query`."""
         with self._lock:
             self._look(refresh_from_store)
             return self._index.get(agent_id)

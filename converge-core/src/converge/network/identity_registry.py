@@ -12,14 +12,14 @@ class IdentityRegistry:
     """An allow-list of agents and their public keys.
 
     An id is the SHA-256 of its key, so a wrong pair is refused. The agents of a process may share one registry; it is
-    safe between threads.
+    thread-safe.
     """
 
     def __init__(self) -> None:
         self._keys: dict[str, bytes] = {}
 
     def register(self, agent_id: str, public_key: bytes) -> None:
-        """Allow `agent_id`. `IdentityError` (a ValueError) when the key is not a key or does not hash to the id."""
+        """Allow `agent_id`. Raises `IdentityError` (a ValueError) if the key is invalid or does not hash to the id."""
         fingerprint = Identity.from_public_key(public_key).fingerprint
         if fingerprint != agent_id:
             raise IdentityError(
@@ -28,11 +28,11 @@ class IdentityRegistry:
         self._keys[agent_id] = bytes(public_key)
 
     def unregister(self, agent_id: str) -> None:
-        """Stop allowing `agent_id`; an unknown one is no error."""
+        """Stop allowing `agent_id`; an unknown one is ignored."""
         self._keys.pop(agent_id, None)
 
     def get(self, agent_id: str) -> bytes | None:
-        """The public key of `agent_id`, or None when it is not allowed."""
+        """Return the public key of `agent_id`, or None when it is not allowed."""
         return self._keys.get(agent_id)
 
     def __contains__(self, agent_id: object) -> bool:

@@ -86,7 +86,7 @@ class AgentNetwork:
         self._agents[agent.id] = agent, descriptor
 
     def unregister_agent(self, agent_id: str) -> None:
-        """Undo `register_agent`; an unknown id is no error."""
+        """Undo `register_agent`; an unknown id is ignored."""
         agent, descriptor = self._agents.pop(agent_id, (None, None))
         if self.discovery is None:
             return
@@ -96,7 +96,7 @@ class AgentNetwork:
             self.discovery.unregister(agent_id)  # a registration may have failed after it was written
 
     def signs_for(self, agent_id: str) -> bool:
-        """Whether messages of this agent, and those without a sender if the transport is its own, are signed here."""
+        """Return whether this agent is registered and owns the transport, so messages without a sender are its own."""
         return agent_id in self._agents and agent_id == self.transport.agent_id
 
     async def send(self, message: Message) -> Message:
@@ -165,7 +165,7 @@ class AgentNetwork:
         return agent.sign_message(message) if agent is not None and not message.is_signed else message
 
     async def _signed_with_others(self, message: Message) -> Message:
-        """`_signed`, with one signature for all that are to be signed in the same turn of the event loop."""
+        """Return `_signed`, with one signature for all that are to be signed in the same turn of the event loop."""
         if is_in_trace():
             message = stamped(message)
         loop = asyncio.get_running_loop()
@@ -279,7 +279,7 @@ class AgentNetwork:
         return await self.send(message)
 
     def discover(self, query: DiscoveryQuery) -> list[AgentDescriptor]:
-        """The agents that match `query`, sorted by id, in every process that shares the discovery service's store."""
+        """Return the agents that match `query`, sorted by id, from all processes on the discovery service's store."""
         if self.discovery is not None:
             return self.discovery.query(query, refresh_from_store=True)
         found = [descriptor for _, descriptor in self._agents.values() if query.matches(descriptor)]
@@ -287,7 +287,7 @@ class AgentNetwork:
 
 
 class Requests:
-    """Requests that wait for their answers. For one event loop.
+    """Requests that wait for their answers. Use it from one event loop.
 
     An answer names the request in `in_reply_to`, comes from the recipient of the request, and is signed if the request
     was, so nobody else can answer. `counters` counts `late_answers`: those to requests that were given up.

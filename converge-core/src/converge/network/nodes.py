@@ -89,7 +89,7 @@ class NodeRecord:
     ttl_sec: float = field(default=60.0, validator=[_check_seconds, validators.gt(0)])
 
     def to_plain(self) -> dict[str, Plain]:
-        """The record as it is stored."""
+        """Return the record as it is stored."""
         return asdict(self)
 
     @classmethod
@@ -132,7 +132,7 @@ class NodeDirectory:
     the time since the previous read of the store. So clock skew matters only until the second read: after that, a
     process is alive while its record changes, and dead when it has not changed for `ttl_sec`.
 
-    Safe between threads. Each method may read the store, and costs little when nothing has changed there.
+    Thread-safe. Each method may read the store, and costs little when nothing has changed there.
     """
 
     def __init__(self, store: Store, clock: Clock | None = None) -> None:
@@ -152,7 +152,7 @@ class NodeDirectory:
         """Store `record` as the current heartbeat, and return it with `renewed_at` set.
 
         Call it more often than `ttl_sec`, e.g. three times. Also deletes a few records of processes that died long ago.
-        Raises what the store raises.
+        Store errors propagate.
         """
         record = evolve(record, renewed_at=self._clock.time())
         self._store.put(_PREFIX + record.id, record.to_plain())
@@ -169,17 +169,17 @@ class NodeDirectory:
         return record
 
     def remove(self, node_id: str) -> None:
-        """Delete the record of a process that stops; an unknown id is no error."""
+        """Delete the record of a process that stops; an unknown id is ignored."""
         self._store.delete(_PREFIX + node_id)
 
     def nodes(self) -> list[NodeRecord]:
-        """The records of the processes that are alive, sorted by id."""
+        """Return the records of the processes that are alive, sorted by id."""
         with self._lock:
             self._refresh()
             return [self._observed[node_id].record for node_id in sorted(self._alive())]
 
     def is_alive(self, node_id: str) -> bool:
-        """Whether the process of this id is alive."""
+        """Return whether the process of this id is alive."""
         with self._lock:
             self._refresh()
             return node_id in self._alive()

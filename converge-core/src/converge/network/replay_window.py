@@ -221,7 +221,7 @@ class StoredReplayWindow(ReplayWindow):
             raise
 
     def record(self, message: Message) -> None:
-        """`save` for callers outside an event loop, or in the thread of the store."""
+        """Like `save`, for callers outside an event loop, or in the thread of the store."""
         self._store.put(*self._record_of(message))
 
     def _record_of(self, message: Message) -> tuple[str, Plain]:
@@ -281,5 +281,5 @@ class StoredReplayWindow(ReplayWindow):
 
 
 def _digest(message: Message) -> bytes:
-    """16 bytes that identify the message among those of its sender."""
+    """Return 16 bytes that identify the message among those of its sender."""
     return hashlib.blake2b(message.id.encode(), digest_size=16).digest()

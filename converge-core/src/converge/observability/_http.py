@@ -91,7 +91,7 @@ class Address(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """The address in `HOST:PORT`, `[IPV6]:PORT`, or `:PORT` and `PORT` on 127.0.0.1; else `AddressError`."""
+        """Return the address in `HOST:PORT`, `[IPV6]:PORT`, or `:PORT` and `PORT` on 127.0.0.1; else `AddressError`."""
         host, _, port = text.rpartition(":")
         if host.startswith("[") and host.endswith("]"):
             host = host[1:-1]
@@ -164,7 +164,7 @@ class HttpServer:
 
     @property
     def url(self) -> str:
-        """The URL, with the bound port; `RuntimeError` when the server is not listening."""
+        """The URL, with the bound port. Raises `RuntimeError` when the server is not listening."""
         if self._server is None:
             raise RuntimeError("the server is not listening; use it in an `async with` block")
         host, port = self._server.sockets[0].getsockname()[:2]
@@ -235,7 +235,7 @@ class HttpServer:
     async def _response(
         self, connection: h11.Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> tuple[Response, bool]:
-        """The response, and whether to omit its body."""
+        """Return the response, and whether to omit its body."""
         import h11
 
         try:

@@ -43,7 +43,7 @@ _STANDARD = frozenset({*vars(logging.makeLogRecord({})), "asctime", "message", "
 
 
 def get_logger(name: str = "converge") -> logging.Logger:
-    """The standard library's logger of this name."""
+    """Return the standard library's logger of this name."""
     return logging.getLogger(name)
 
 
@@ -111,7 +111,7 @@ class JsonFormatter(logging.Formatter):
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line, without a newline."""
+        """Return the line, without a newline."""
         line: dict[str, _Json] = {
             "timestamp": _timestamp(record),
             "level": record.levelname,
@@ -142,7 +142,7 @@ class TextFormatter(logging.Formatter):
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        """The lines, without a trailing newline."""
+        """Return the lines, without a trailing newline."""
         fields = dict(_fields(record))
         agent = fields.pop("agent", logged_agent.get())
         message = _message(record)
@@ -245,7 +245,7 @@ def _escape(text: str) -> str:
 
 
 def _jsonable(value: object) -> _Json:
-    """`value` as data that strict JSON can carry.
+    """Return `value` as data that strict JSON can carry.
 
     Bytes become their length, so that no payload gets into a log; NaN and infinity become text; another object its
     `repr`. Depth, the number of items in all, and the length of a text are bounded.
@@ -254,7 +254,7 @@ def _jsonable(value: object) -> _Json:
 
 
 def _clip(text: str) -> str:
-    """`text`, without its middle when it is longer than 16,384 characters."""
+    """Return `text`, without its middle when it is longer than 16,384 characters."""
     if len(text) <= _MAX_TEXT:
         return text
     half = _MAX_TEXT // 2

@@ -181,7 +181,7 @@ class MetricsCollector:
 
 
 def format_families(families: Iterable[Family]) -> str:
-    """`families` in the Prometheus text exposition format, version 0.0.4."""
+    """Return `families` in the Prometheus text exposition format, version 0.0.4."""
     lines: list[str] = []
     for name, kind, series in families:
         lines.append(f"# TYPE {name} {kind}")

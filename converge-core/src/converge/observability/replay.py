@@ -127,7 +127,7 @@ def _line(item: object) -> bytes:
 
 
 def _objects(file: BinaryIO, path: str) -> Iterator[dict[str, object]]:
-    """The JSON object of each line."""
+    """Yield the JSON object of each line."""
     number = 0
     while line := file.readline(_MAX_LINE_BYTES + 1):
         number += 1
@@ -147,7 +147,7 @@ def _refuse(constant: str) -> NoReturn:
 
 
 def _header(line: dict[str, object], path: str) -> tuple[int, int]:
-    """How many events follow, and how many were dropped before them."""
+    """Return how many events follow, and how many were dropped before them."""
     if line.get("format") != _FORMAT or not _is_count(line.get("version")):
         raise ReplayLogError(path, 1, "not the header of a replay log")
     if line["version"] != _VERSION:

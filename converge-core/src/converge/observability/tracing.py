@@ -156,12 +156,12 @@ def unregister_span_exporter(exporter: SpanExporter) -> None:
 
 
 def is_tracing() -> bool:
-    """Whether an exporter is registered. Without one, Converge creates no spans and only pays for this check."""
+    """Return whether an exporter is registered. Without one, Converge creates no spans and only pays for this check."""
     return bool(_exporters)
 
 
 def is_in_trace() -> bool:
-    """Whether the current context belongs to a trace; faster than looking up its id."""
+    """Return whether the current context belongs to a trace; faster than looking up its id."""
     return _current.get() is not None
 
 
@@ -172,13 +172,13 @@ def current_span() -> Span | None:
 
 
 def get_current_trace_id() -> str | None:
-    """The id of the current trace, local or continued from another process, as 32 hex digits; None without one."""
+    """Return the id of the current trace, local or from another process, as 32 hex digits, or None."""
     span = _current.get()
     return span.trace_id if span else None
 
 
 def get_current_traceparent() -> str | None:
-    """The innermost open span in the form of the W3C header `traceparent`; None outside any."""
+    """Return the innermost open span in the form of the W3C header `traceparent`; None outside any."""
     span = _current.get()
     return span.traceparent if span else None
 
@@ -313,7 +313,7 @@ class trace:  # noqa: N801  # used like a function: `with trace("name"):`, `asyn
 
 
 def _is_wanted(root: Span) -> bool:
-    """Whether an exporter wants the trace that `root` begins; without exporters other processes decide."""
+    """Return whether an exporter wants the trace that `root` begins; without exporters other processes decide."""
     for exporter in _exporters:
         samples = getattr(exporter, "samples", None)
         try:

@@ -29,7 +29,7 @@ class Call:
 
 
 def read_table(kind: str, table: object) -> tuple[str, dict[str, object]]:
-    """The name and the options of a table such as `{"use": "sqlite", "path": "x.db"}`, or of a name alone."""
+    """Return the name and the options of a table such as `{"use": "sqlite", "path": "x.db"}`, or of a name alone."""
     if isinstance(table, str):
         return table, {}
     if not isinstance(table, Mapping):
@@ -74,7 +74,7 @@ def prepare(
 
 
 def options_of(obj: object, describe: Callable[[object, str], dict[str, object] | None]) -> dict[str, object] | None:
-    """The options from which `obj` can be built again, by its `to_options()`; None when they are unknown."""
+    """Return the options from which `obj` can be built again, by its `to_options()`, or None if they are unknown."""
     options_class = getattr(obj, "converge_options", None)
     to_options = getattr(obj, "to_options", None)
     if not callable(to_options):
@@ -92,7 +92,7 @@ def options_of(obj: object, describe: Callable[[object, str], dict[str, object] 
 
 
 def _described(value: object, kind: str, describe: Callable[[object, str], dict[str, object] | None]) -> object:
-    """The table of one plugin, or those of a list of them; None when one of them has none."""
+    """Return the table of one plugin, or those of a list of them, or None if one of them has none."""
     if not isinstance(value, list | tuple):
         return describe(value, kind)
     tables = [one if isinstance(one, str | Mapping) else describe(one, kind) for one in value]
@@ -119,7 +119,7 @@ def _not_built(kind: str, table: object) -> object:
 
 
 def takes(driver: object, name: str) -> bool:
-    """Whether `build` passes the context argument `name` to `driver`."""
+    """Return whether `build` passes the context argument `name` to `driver`."""
     make = getattr(driver, "from_options", None) if getattr(driver, "converge_options", None) is not None else None
     if make is None:
         make = driver
@@ -142,7 +142,7 @@ def _options_class(kind: str, name: str, driver: object) -> type | None:
 
 
 def _is_ready(kind: str, driver: object) -> bool:
-    """Whether the driver is the object itself: it cannot be called, or it is a tool (which may be callable, too)."""
+    """Return whether the driver is the object itself: not callable, or a tool (which may be callable, too)."""
     return not callable(driver) or (kind == "tool" and not isinstance(driver, type) and hasattr(driver, "run"))
 
 

@@ -191,10 +191,10 @@ class PluginOptionsError(PluginError, ValueError):
 
 
 def join_path(head: str, tail: str) -> str:
-    """The path of an option inside another: `tls` and `cert` are `tls.cert`, `agents` and `[0]` are `agents[0]`."""
+    """Join option paths: `tls` and `cert` are `tls.cert`, `agents` and `[0]` are `agents[0]`."""
     return f"{head}.{tail}" if head and tail and not tail.startswith("[") else head + tail
 
 
 def join_place(where: str, path: str) -> str:
-    """A place in a configuration and the path below it, as one str: `converge.toml [store] tls.cert`."""
+    """Return a place in a configuration and the path below it, as one str: `converge.toml [store] tls.cert`."""
     return f"{where} {path}".strip()

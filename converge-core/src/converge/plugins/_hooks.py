@@ -24,7 +24,7 @@ hookimpl = pluggy.HookimplMarker(PROJECT)
 
 
 def hook_name(kind: str) -> str:
-    """The hook that finds drivers of `kind`."""
+    """Return the hook that finds drivers of `kind`."""
     return f"converge_find_{kind}"
 
 
@@ -37,51 +37,51 @@ class DriverSpecs:
 
     @hookspec(firstresult=True)
     def converge_find_transport(self, name: str) -> object | None:
-        """The transport called `name`, which carries messages between agents."""
+        """Return the transport called `name`, which carries messages between agents."""
 
     @hookspec(firstresult=True)
     def converge_find_store(self, name: str) -> object | None:
-        """The store called `name`, which keeps tasks, pools and checkpoints."""
+        """Return the store called `name`, which keeps tasks, pools and checkpoints."""
 
     @hookspec(firstresult=True)
     def converge_find_executor(self, name: str) -> object | None:
-        """The executor called `name`, which executes the decisions of an agent."""
+        """Return the executor called `name`, which executes the decisions of an agent."""
 
     @hookspec(firstresult=True)
     def converge_find_governance(self, name: str) -> object | None:
-        """The governance model called `name`: how a pool settles disputes."""
+        """Return the governance model called `name`: how a pool settles disputes."""
 
     @hookspec(firstresult=True)
     def converge_find_tool(self, name: str) -> object | None:
-        """The tool called `name`, which an agent may invoke."""
+        """Return the tool called `name`, which an agent may invoke."""
 
     @hookspec(firstresult=True)
     def converge_find_llm_provider(self, name: str) -> object | None:
-        """The LLM provider called `name`, which answers chat requests."""
+        """Return the LLM provider called `name`, which answers chat requests."""
 
     @hookspec(firstresult=True)
     def converge_find_admission(self, name: str) -> object | None:
-        """The admission policy called `name`: who may join a pool."""
+        """Return the admission policy called `name`: who may join a pool."""
 
     @hookspec(firstresult=True)
     def converge_find_trust(self, name: str) -> object | None:
-        """The trust model called `name`: how far an agent is trusted."""
+        """Return the trust model called `name`: how far an agent is trusted."""
 
     @hookspec(firstresult=True)
     def converge_find_agent(self, name: str) -> object | None:
-        """The agent class called `name`."""
+        """Return the agent class called `name`."""
 
     @hookspec(firstresult=True)
     def converge_find_command(self, name: str) -> object | None:
-        """The subcommand of `converge` called `name`: a `click.Command`."""
+        """Return the subcommand of `converge` called `name`: a `click.Command`."""
 
     @hookspec(firstresult=True)
     def converge_find_hooks(self, name: str) -> object | None:
-        """The lifecycle listener called `name`, which receives runtime events."""
+        """Return the lifecycle listener called `name`, which receives runtime events."""
 
     @hookspec(firstresult=True)
     def converge_find_handlers(self, name: str) -> object | None:
-        """The handlers called `name`, which execute custom decisions."""
+        """Return the handlers called `name`, which execute custom decisions."""
 
 
 class _HookObject:
@@ -89,7 +89,7 @@ class _HookObject:
 
 
 def override_of(kind: Kind, wanted: str, driver: object) -> object:
-    """A plugin object that returns `driver` for one kind and name."""
+    """Return a plugin object that returns `driver` for one kind and name."""
 
     def find(name: str) -> object | None:
         return driver if name == wanted else None
@@ -127,12 +127,12 @@ class Hooks:
             other.register(plugin, name)
 
     def find(self, kind: Kind, name: str) -> object | None:
-        """The first result, the entry points included, or None."""
+        """Return the first result, the entry points included, or None."""
         found: object | None = getattr(self._manager.hook, hook_name(kind))(name=name)
         return found
 
     def find_registered(self, kind: Kind, name: str) -> object | None:
-        """The first result of a registered object, or None."""
+        """Return the first result of a registered object, or None."""
         found: object | None = self._manager.subset_hook_caller(hook_name(kind), [self._entry_points])(name=name)
         return found
 
@@ -152,7 +152,7 @@ class Hooks:
         return label
 
     def unregister(self, plugin: object) -> None:
-        """Remove `plugin`; `ValueError` when it is not registered."""
+        """Remove `plugin`. Raises `ValueError` when it is not registered."""
         if id(plugin) not in self._registered:
             raise ValueError(f"{plugin!r} is not registered")
         self._manager.unregister(self._registered.pop(id(plugin)).guard)

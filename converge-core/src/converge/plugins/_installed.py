@@ -72,7 +72,7 @@ KINDS: Final[tuple[Kind, ...]] = tuple(GROUPS)
 
 
 def as_kind(kind: str) -> Kind:
-    """`kind` itself; a `ValueError` that lists the kinds when it is not one of them."""
+    """Return `kind`. Raises `ValueError` that lists the kinds when it is not one of them."""
     if kind not in GROUPS:
         hint = did_you_mean(str(kind), KINDS)
         raise ValueError(f"{kind!r} is not a plugin kind; the kinds are {', '.join(KINDS)}.{hint}")
@@ -115,12 +115,12 @@ class Installed:
         self._plugins: dict[tuple[Kind, str], tuple[PluginInfo, ...]] = {}
 
     def all(self) -> list[PluginInfo]:
-        """Every plugin, sorted by kind, name and distribution."""
+        """Return every plugin, sorted by kind, name and distribution."""
         found = [plugin for plugins in self._current().values() for plugin in plugins]
         return sorted(found, key=lambda plugin: (KINDS.index(plugin.kind), plugin.name, plugin.distribution))
 
     def named(self, kind: Kind, name: str) -> tuple[PluginInfo, ...]:
-        """The plugins that have this kind and name: usually one or none."""
+        """Return the plugins that have this kind and name: usually one or none."""
         return self._current().get((kind, name), ())
 
     def _current(self) -> dict[tuple[Kind, str], tuple[PluginInfo, ...]]:
@@ -139,7 +139,7 @@ class Installed:
 
 
 def _look(before: dict[str, _Folder]) -> dict[str, _Folder]:
-    """The folders of `sys.path` in order; a folder is listed again only when its modification time has changed."""
+    """Return the folders of `sys.path` in order; a folder is listed again only if its modification time has changed."""
     now: dict[str, _Folder] = {}
     for entry in sys.path:
         folder = entry or "."
@@ -186,7 +186,7 @@ def _scan() -> Iterator[PluginInfo]:
 
 
 def _distributions_with_plugins() -> set[str]:
-    """The normalized names of the distributions that mention an entry-point group of ours.
+    """Return the normalized names of the distributions that mention an entry-point group of ours.
 
     Searching the text is cheap, so the metadata of all other distributions need not be parsed.
     """
@@ -203,7 +203,7 @@ def _distributions_with_plugins() -> set[str]:
 
 
 def _normalized(distribution: str) -> str:
-    """The name of a distribution in the normal form of PEP 503."""
+    """Return the name of a distribution in the normal form of PEP 503."""
     return re.sub(r"[-_.]+", "-", distribution).lower()
 
 
@@ -245,7 +245,7 @@ class Disabled:
         self._entries += tuple(_parse(entry, source) for entry in entries)
 
     def reason(self, plugin: PluginInfo) -> str | None:
-        """What disables `plugin`, or None."""
+        """Return what disables `plugin`, or None."""
         entries = (*self._entries, *self._from_environment())
         return next((entry.reason for entry in entries if entry.covers(plugin)), None)
 
@@ -306,7 +306,7 @@ def load(plugin: PluginInfo) -> object:
 
 
 def loaded(plugin: PluginInfo) -> object | None:
-    """The driver of `plugin` if its module is imported already, else None."""
+    """Return the driver of `plugin` if its module is imported already, else None."""
     target = _target_of(plugin)
     driver: object = sys.modules.get(target[0]) if target else None
     for attribute in target[1] if target else []:
@@ -325,7 +325,7 @@ def check_api(driver: object, kind: str, name: str, plugin: PluginInfo | None = 
 
 
 def _target_of(plugin: PluginInfo) -> tuple[str, list[str]] | None:
-    """The module and the chain of attributes of a target, or None when it is malformed."""
+    """Return the module and the chain of attributes of a target, or None when it is malformed."""
     match = _TARGET.fullmatch(plugin.target.strip())
     return (match[1], match[2].split(".")) if match else None
 

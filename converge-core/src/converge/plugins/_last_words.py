@@ -39,14 +39,14 @@ class LastWords:
         self._stderr = (self._stderr + stderr)[-_KEPT_BYTES:]
 
     def clean(self, text: str) -> str:
-        """`text` on one line, without secrets and control characters."""
+        """Return `text` on one line, without secrets and control characters."""
         for secret in self._secrets:
             text = text.replace(secret, "***")
         line = " ".join(_COLOR.sub("", text[:_KEPT_BYTES]).split())
         return "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in line)
 
     def after(self, reason: str) -> str:
-        """`reason`, followed by the exit code and the standard error as far as they are known."""
+        """Return `reason`, followed by the exit code and the standard error as far as they are known."""
         parts = [self.clean(reason)[:_MAX_SHOWN]]
         if code := self.exit_code:
             parts.append(f"exit code {code}" if code > 0 else f"killed by signal {-code}")

@@ -56,7 +56,7 @@ class PluginManager:
         self._overrides: dict[int, tuple[Kind, str, object]] = {}
 
     def copy(self) -> PluginManager:
-        """A manager with the same registered objects, overrides and disabled plugins.
+        """Return a manager with the same registered objects, overrides and disabled plugins.
 
         Changes to one do not affect the other: an application has a copy of its own, so that what its configuration
         disables stays enabled elsewhere in the process.
@@ -75,7 +75,7 @@ class PluginManager:
         return dict(self._hooks_made.failures) if self._hooks_made else {}
 
     def find(self, kind: str, name: str) -> object:
-        """The driver of this kind and name: a class, a factory or an object.
+        """Return the driver of this kind and name: a class, a factory or an object.
 
         Raises `PluginUnknown`, `PluginBroken`, `PluginAmbiguous` or `PluginIncompatible`; `ValueError` for a kind
         that does not exist.
@@ -119,7 +119,7 @@ class PluginManager:
     def check_options(self, kind: str, table: Mapping[str, object] | str, *, where: str = "") -> object:
         """Validate the options in `table` and return its driver, without building anything.
 
-        Raises what `build` raises before it builds, except for plugins inside the options.
+        Raises the errors of `build` before it builds, except for plugins inside the options.
         """
         kind = as_kind(kind)
         try:
@@ -132,7 +132,7 @@ class PluginManager:
         return driver
 
     def describe(self, obj: object, kind: str | None = None) -> dict[str, object] | None:
-        """The table from which `build` makes an equal object again, or None.
+        """Return the table from which `build` makes an equal object again, or None.
 
         For a table, `obj` or its class has to be a driver that `find` returns by name at the moment, and to have
         `to_options() -> dict` or no options. Secrets are described by their environment variable, plugins in options
@@ -153,7 +153,7 @@ class PluginManager:
         return self._hooks().register(plugin, name)
 
     def unregister(self, plugin: object) -> None:
-        """Remove a registered object; `ValueError` when it is not registered."""
+        """Remove a registered object. Raises `ValueError` when it is not registered."""
         self._hooks().unregister(plugin)
         self._overrides.pop(id(plugin), None)
 
@@ -234,7 +234,7 @@ class PluginManager:
         return PluginUnknown(kind, name, installed=sorted(names))
 
     def _names_of(self, obj: object, kind: Kind) -> Iterator[str]:
-        """The names under which `find` returns `obj` or its class now."""
+        """Yield the names under which `find` returns `obj` or its class now."""
         own = (obj, type(obj))
         for of_kind, name, driver in reversed(list(self._overrides.values())):
             if of_kind == kind and any(driver is each for each in own) and self._is_found(kind, name, driver):
@@ -258,7 +258,7 @@ _default_lock = threading.Lock()
 
 
 def default_manager() -> PluginManager:
-    """The manager of this process, created on first use. An application uses a copy of it."""
+    """Return the manager of this process, created on first use. An application uses a copy of it."""
     global _default
     if _default is None:
         with _default_lock:

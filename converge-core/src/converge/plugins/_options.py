@@ -131,12 +131,12 @@ class _Problems:
 
 
 def _unsupported(kind: object) -> InvalidOptionsClass:
-    """The error for an option of a type that cannot be written in a table."""
+    """Return the error for an option of a type that cannot be written in a table."""
     return InvalidOptionsClass(f"an option cannot be of type {_type_name(kind)}")
 
 
 def _unknown_option(key: object, valid: list[str]) -> str:
-    """The text for a key that no option has, with the valid ones."""
+    """Return the text for a key that no option has, with the valid ones."""
     if not valid:
         return "is not an option; this takes no options"
     hint = did_you_mean(key, valid) if isinstance(key, str) else ""
@@ -144,17 +144,17 @@ def _unknown_option(key: object, valid: list[str]) -> str:
 
 
 def _unexpected(kind: object, value: object) -> InvalidOptions:
-    """The error for a value of another type than the option's."""
+    """Return the error for a value of another type than the option's."""
     return InvalidOptions(("", f"expected {_type_name(kind)}, got {_value_text(value)}"))
 
 
 def _expected_one_of(choices: Iterable[object]) -> str:
-    """The text for a value that is none of `choices`."""
+    """Return the text for a value that is none of `choices`."""
     return f"expected one of {', '.join(map(repr, choices))}"
 
 
 def _value_text(value: object) -> str:
-    """A value for an error text: with its type, and shortened when it is long."""
+    """Return a value for an error text: with its type, and shortened when it is long."""
     if value is None:
         return "None"
     try:
@@ -165,7 +165,7 @@ def _value_text(value: object) -> str:
 
 
 def _type_name(kind: object) -> str:
-    """A type for an error text."""
+    """Return a type for an error text."""
     if typing.get_origin(kind) in _UNIONS:
         return " or ".join(_type_name(arm) for arm in typing.get_args(kind))
     if kind is None or kind is object or kind is Any:
@@ -176,7 +176,7 @@ def _type_name(kind: object) -> str:
 
 
 def _path_part(key: object) -> str:
-    """A key of a table as part of a path, in quotes when it has other characters than a bare TOML key."""
+    """Return a key of a table as part of a path, in quotes when it has other characters than a bare TOML key."""
     return key if isinstance(key, str) and re.fullmatch(r"[\w-]+", key) else repr(key)
 
 
@@ -202,7 +202,7 @@ _TABLES = (dict, Mapping, collections.abc.MutableMapping)
 
 
 def structure(options: type, table: Mapping[str, object], build_nested: _BuildNested) -> object:
-    """An instance of `options` from `table`; `build_nested` makes the object of a `plugin_field`.
+    """Return an instance of `options` from `table`; `build_nested` makes the object of a `plugin_field`.
 
     Raises `InvalidOptions` with all problems at once. A `PluginError` of a nested plugin passes with the path of its
     field in `where`. An option whose type is not supported, or cannot be resolved, is an `InvalidOptionsClass`.
@@ -220,7 +220,7 @@ def structure(options: type, table: Mapping[str, object], build_nested: _BuildNe
 
 @functools.cache
 def _converter() -> Converter:
-    """A converter in which cattrs finds the hook for a type; the hooks here replace its lenient ones."""
+    """Return a converter in which cattrs finds the hook for a type; the hooks here replace its lenient ones."""
     from cattrs import Converter
 
     converter = Converter()
@@ -247,7 +247,7 @@ def _is(origins: tuple[object, ...]) -> Callable[[object], bool]:
 
 
 def _is_class(kind: object) -> bool:
-    """Whether `kind` is a class, with parameters or without; `Annotated`, `NewType` and aliases are left to cattrs."""
+    """Return whether `kind` is a class, generic or not; `Annotated`, `NewType` and aliases are left to cattrs."""
     origin = typing.get_origin(kind) or kind
     return isinstance(origin, type) and not _is((typing.Annotated,))(kind)
 
@@ -303,7 +303,7 @@ def _none(value: object, _: object) -> None:
 
 
 def read_secret(value: object) -> Secret:
-    """The secret that `{ env = "NAME" }` stands for; `InvalidOptions` for anything else."""
+    """Return the secret that `{ env = "NAME" }` stands for. Raises `InvalidOptions` for anything else."""
     if isinstance(value, Secret):
         return value
     if not isinstance(value, Mapping) or set(value) != {"env"} or not isinstance(value["env"], str) or not value["env"]:
@@ -415,7 +415,7 @@ def _resolved(kind: type[attrs.AttrsInstance]) -> tuple[attrs.Attribute[object],
 
 
 def _default_plugin(field: attrs.Attribute[object]) -> object:
-    """The default of a plugin field when it has to be built, else NOTHING: attrs fills in the others."""
+    """Return the default of a plugin field when it has to be built, else NOTHING: attrs fills in the others."""
     named = PLUGIN_KIND in field.metadata and isinstance(field.default, str | Mapping)
     return field.default if named else attrs.NOTHING
 

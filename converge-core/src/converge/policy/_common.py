@@ -18,19 +18,19 @@ class NoOptions:
 
 
 def check_agent_id(policy: str, option: str, value: object) -> str:
-    """`value` itself; `PolicyOptionError` unless it is a non-empty str."""
+    """Return `value`. Raises `PolicyOptionError` unless it is a non-empty str."""
     if not isinstance(value, str) or not value:
         raise PolicyOptionError(policy, option, f"is {value!r}; an agent id is a non-empty str")
     return value
 
 
 def is_amount(value: object) -> bool:
-    """Whether `value` is an int or a float, finite and not negative. A bool is not an amount."""
+    """Return whether `value` is an int or a float, finite and not negative. A bool is not an amount."""
     return isinstance(value, int | float) and not isinstance(value, bool) and 0 <= value < float("inf")
 
 
 def describe_error(error: Exception, context: object) -> str:
-    """The error in one line, without the token that the policy got."""
+    """Return the error in one line, without the token that the policy got."""
     text = error_text(error)
     token = context.get("token") if isinstance(context, Mapping) else None
     if isinstance(token, str) and token:

@@ -22,14 +22,14 @@ _MAX_MEMORY = 32 * 1024 * 1024
 
 
 def make_verifier(token: str) -> str:
-    """A verifier of `token` with a new salt; `ValueError` when the token is empty, too long or not UTF-8."""
+    """Return a freshly salted verifier of `token`. Raises `ValueError` if the token is empty, too long or not UTF-8."""
     salt = os.urandom(_SALT_BYTES)
     key = _derive(_encode(token), salt, _N, _R, _P)
     return f"scrypt${_N}${_R}${_P}${b64encode(salt).decode()}${b64encode(key).decode()}"
 
 
 def verifies(verifier: str, token: str) -> bool:
-    """Whether `verifier` was made from `token`; the comparison takes the same time for any token."""
+    """Return whether `verifier` was made from `token`; the comparison takes the same time for any token."""
     n, r, p, salt, key = _parse(verifier)
     try:
         candidate = _derive(_encode(token), salt, n, r, p)
@@ -39,7 +39,7 @@ def verifies(verifier: str, token: str) -> bool:
 
 
 def check_verifier(verifier: str) -> str:
-    """`verifier` itself; `ValueError` when it is malformed.
+    """Return `verifier`. Raises `ValueError` when it is malformed.
 
     Its cost may be 1 to 16 times that of `make_verifier`, in at most 32 MiB.
     """

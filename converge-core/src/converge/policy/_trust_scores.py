@@ -53,14 +53,14 @@ _FIELDS = ("score", "successes", "failures", "at", "recent")
 
 
 def check_trust(value: object, what: str) -> float:
-    """`value` as a float; `TrustError` with `what` unless it is a number from 0 to 1."""
+    """Return `value` as a float. Raises `TrustError` with `what` unless it is a number from 0 to 1."""
     if not isinstance(value, int | float) or not is_amount(value) or value > 1:
         raise TrustError(f"{what} is {value!r}; trust is a number from 0 to 1")
     return float(value)
 
 
 def check_half_life(value: object) -> float:
-    """`value` as a float; `TrustError` unless it is a number above 0. With infinity, nothing is forgotten."""
+    """Return `value` as a float. Raises `TrustError` unless it is a number above 0. Infinity disables decay."""
     if not isinstance(value, int | float) or isinstance(value, bool) or not value > 0:
         raise TrustError(f"half_life_sec is {value!r}; give seconds above 0, or infinity to forget nothing")
     return float(value)
@@ -96,14 +96,14 @@ class Standing:
         return min(1.0, max(0.0, (self.successes + _PRIOR_WEIGHT * self.score) / (evidence + _PRIOR_WEIGHT)))
 
     def faded(self, now: float, half_life: float) -> Standing:
-        """The standing at `now`, with its outcomes partly forgotten. A time in the future is taken as now."""
+        """Return the standing at `now`, with its outcomes partly forgotten. A time in the future is taken as now."""
         if not self.successes and not self.failures:
             return evolve(self, at=now)
         left = _remaining(now - self.at, half_life)
         return evolve(self, successes=self.successes * left, failures=self.failures * left, at=now)
 
     def with_outcome(self, *, success: bool, weight: float, at: float, now: float, half_life: float) -> Standing:
-        """The standing after one more outcome, at the time `at`. Outcomes may be added in any order."""
+        """Return the standing after one more outcome, at the time `at`. Outcomes may be added in any order."""
         faded = self.faded(now, half_life)
         counts = float(weight) * _remaining(now - min(at, now), half_life)
         if success:
@@ -111,7 +111,7 @@ class Standing:
         return evolve(faded, failures=min(_MAX_EVIDENCE, faded.failures + counts))
 
     def moved(self, delta: float, now: float, half_life: float) -> Standing:
-        """The standing after a correction of the trust by `delta`, made by changing the base rate.
+        """Return the standing after a correction of the trust by `delta`, made by changing the base rate.
 
         If the base rate would have to leave 0 to 1, as many outcomes as needed are turned into their opposite.
         """
@@ -129,7 +129,7 @@ class Standing:
 
 
 def _remaining(age: float, half_life: float) -> float:
-    """The part of an outcome that counts after `age` seconds."""
+    """Return the part of an outcome that counts after `age` seconds."""
     return float(0.5 ** (max(0.0, age) / half_life))
 
 
@@ -137,7 +137,7 @@ class Scores(Protocol):
     """Standings by agent id. Thread-safe."""
 
     def read(self, agent_id: str) -> Standing | None:
-        """The standing of the agent; None if it is unknown."""
+        """Return the standing of the agent, or None if it is unknown."""
 
     def change(self, agent_id: str, move: Callable[[Standing | None], Standing | None], key: str | None) -> bool:
         """Store `move(standing)` and return True; False if the outcome `key` has already been counted.
@@ -146,7 +146,7 @@ class Scores(Protocol):
         """
 
     def initial(self) -> dict[str, Standing]:
-        """The initial standings; in memory, the current ones."""
+        """Return the initial standings; in memory, the current ones."""
 
 
 class MemoryScores:
@@ -158,11 +158,11 @@ class MemoryScores:
         self._lock = threading.Lock()
 
     def read(self, agent_id: str) -> Standing | None:
-        """As `Scores`."""
+        """See `Scores`."""
         return self._standings.get(agent_id)
 
     def change(self, agent_id: str, move: Callable[[Standing | None], Standing | None], key: str | None) -> bool:
-        """As `Scores`."""
+        """See `Scores`."""
         with self._lock:
             if key is not None and key in self._counted:
                 return False
@@ -178,7 +178,7 @@ class MemoryScores:
             return True
 
     def initial(self) -> dict[str, Standing]:
-        """As `Scores`."""
+        """See `Scores`."""
         with self._lock:
             return dict(self._standings)
 
@@ -198,13 +198,13 @@ class StoredScores:
         self._records, self._marks = (f"{prefix}:{_encoded(name)}:" for prefix in ("trust", "trust-counted"))
 
     def read(self, agent_id: str) -> Standing | None:
-        """As `Scores`. Raises `ForeignRecord` when the record cannot be read."""
+        """See `Scores`. Raises `ForeignRecord` when the record cannot be read."""
         key = self._records + agent_id
         found = self.store.get_versioned(key)
         return self._given.get(agent_id) if found is None else _read(key, found[0])[0]
 
     def change(self, agent_id: str, move: Callable[[Standing | None], Standing | None], key: str | None) -> bool:
-        """As `Scores`. Raises `ForeignRecord` when the record cannot be read."""
+        """See `Scores`. Raises `ForeignRecord` when the record cannot be read."""
         record_key, counted = self._records + agent_id, False
 
         def count(value: Plain) -> Plain:
@@ -234,7 +234,7 @@ class StoredScores:
         return not counted
 
     def initial(self) -> dict[str, Standing]:
-        """As `Scores`."""
+        """See `Scores`."""
         return dict(self._given)
 
     def _set_mark(self, key: str) -> None:
@@ -245,7 +245,7 @@ class StoredScores:
 
 
 def _encoded(name: str) -> str:
-    """`name` without colons and at most 128 bytes long; different names give different keys."""
+    """Return `name` without colons and at most 128 bytes long; different names give different keys."""
     encoded = name.replace("%", "%25").replace(":", "%3A")
     if len(encoded.encode()) <= _MAX_NAME_BYTES:
         return encoded
@@ -253,7 +253,7 @@ def _encoded(name: str) -> str:
 
 
 def _read(key: str, value: Plain) -> tuple[Standing, list[str]]:
-    """The standing in a record, and the keys of its latest outcomes."""
+    """Return the standing in a record, and the keys of its latest outcomes."""
     if not isinstance(value, dict) or {*value} != {*_FIELDS}:
         raise ForeignRecord(key, f"it is not a dict of {', '.join(_FIELDS)}")
     recent = value["recent"]

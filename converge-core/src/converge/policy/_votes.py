@@ -27,7 +27,7 @@ class Tally:
         self._options: dict[Hashable, Option] = {}
 
     def add(self, option: Option, key: str, which: str = "") -> None:
-        """Count a vote; raises what `check_option` raises."""
+        """Count a vote; raises the errors of `check_option`."""
         same = option_key(option, key, which)
         self._options.setdefault(same, option)
         self._counts[same] = self._counts.get(same, 0) + 1
@@ -38,12 +38,12 @@ class Tally:
         return sum(self._counts.values())
 
     def items(self) -> list[tuple[Option, int]]:
-        """Each option and its votes."""
+        """Return each option and its votes."""
         return [(self._options[same], count) for same, count in self._counts.items()]
 
 
 def tally(votes: object, key: str = "votes") -> Tally:
-    """The counted votes.
+    """Return the counted votes.
 
     Equal options are one option. A tuple equals the list of its items, because a store returns it as one. Raises
     `PolicyContextError` with `key` when `votes` is neither a list nor a mapping, or has an invalid option.
@@ -63,13 +63,13 @@ def tally(votes: object, key: str = "votes") -> Tally:
 
 
 def check_option(option: object, key: str, which: str = "") -> Option:
-    """`option` itself; `PolicyContextError` with `key` when it is not a valid option."""
+    """Return `option`. Raises `PolicyContextError` with `key` when it is not a valid option."""
     option_key(option, key, which)
     return option
 
 
 def option_key(option: object, key: str, which: str = "") -> Hashable:
-    """A hashable value that is the same for all options equal to `option`; `PolicyContextError` if it is not valid."""
+    """Return a hashable key shared by all equal options. Raises `PolicyContextError` if `option` is invalid."""
     what = f"{which} is".strip()
     if option is None:
         raise PolicyContextError(key, f"{what} None, which means no decision; leave abstentions out")
@@ -95,13 +95,13 @@ def _key(option: object, key: str, what: str, depth: int) -> Hashable:
 
 
 def strict_majority(counted: Tally) -> Option | None:
-    """The option with more than half of the votes; None when there is none."""
+    """Return the option with more than half of the votes, or None if there is none."""
     total = counted.total
     return next((option for option, count in counted.items() if 2 * count > total), None)
 
 
 def leaders(counted: Tally) -> list[Option]:
-    """The options with the most votes: several for a tie, none without votes."""
+    """Return the options with the most votes: several for a tie, none without votes."""
     items = counted.items()
     most = max((count for _, count in items), default=0)
     return [option for option, count in items if count == most]

@@ -41,11 +41,11 @@ class AdmissionPolicy(ABC):
 
     @abstractmethod
     def can_admit(self, agent_id: str, context: Mapping[str, object]) -> bool:
-        """Whether the agent may join.
+        """Return whether the agent may join.
 
-        `context` has `pool_id`, `members` (a frozenset of the present ones), and `token`, which is None when the
-        agent gave none. An agent joins only if it was admitted with exactly the members that the pool has at that
-        moment, so a policy can limit their number.
+        `context` has `pool_id`, `members` (a frozenset of the current ones), and `token`, which is None when the agent
+        gave none. An agent joins only if it was admitted with exactly the members that the pool has at that moment, so
+        a policy can limit their number.
 
         Only True admits. Any other answer, and any exception, denies.
         """
@@ -74,7 +74,7 @@ class OpenAdmission(AdmissionPolicy):
     converge_options: ClassVar[type[NoOptions]] = NoOptions
 
     def to_options(self) -> dict[str, str]:
-        """No options."""
+        """Return an empty dict: there are no options."""
         return {}
 
     def can_admit(self, agent_id: str, context: Mapping[str, object]) -> bool:
@@ -105,11 +105,11 @@ class WhitelistAdmission(AdmissionPolicy):
     agents: frozenset[str] = field(converter=_agent_ids)
 
     def to_options(self) -> dict[str, list[str]]:
-        """The agents, sorted."""
+        """Return the agents, sorted."""
         return {"agents": sorted(self.agents)}
 
     def can_admit(self, agent_id: str, context: Mapping[str, object]) -> bool:
-        """Whether the agent is in the list."""
+        """Return whether the agent is in the list."""
         return agent_id in self.agents
 
 
@@ -146,11 +146,11 @@ class TokenAdmission(AdmissionPolicy):
             raise PolicyOptionError("TokenAdmission", name, str(error)) from None
 
     def to_options(self) -> dict[str, str]:
-        """The verifier; `TokenAdmission(**options)` is an equal policy."""
+        """Return the verifier; `TokenAdmission(**options)` is an equal policy."""
         return {"verifier": self.verifier}
 
     def can_admit(self, agent_id: str, context: Mapping[str, object]) -> bool:
-        """Whether `context["token"]`, a str or a `Secret`, is the token."""
+        """Return whether `context["token"]`, a str or a `Secret`, is the token."""
         try:
             return verifies(self.verifier, _text(context.get("token")))
         except ValueError:

@@ -90,7 +90,7 @@ class ApprovalPolicy:
             )
 
     def asks(self, name: str, decision: Decision) -> bool:
-        """Whether `decision`, whose handler is that of the class `name`, needs approval.
+        """Return whether `decision`, whose handler is that of the class `name`, needs approval.
 
         Called from any thread, before each decision. An exception counts as yes.
         """

@@ -8,7 +8,7 @@ __all__ = ["PolicyContextError", "PolicyError", "PolicyOptionError", "TrustError
 
 
 class PolicyError(ConvergeError, ValueError):
-    """Base of the errors that policies raise."""
+    """Base class of the errors that policies raise."""
 
 
 class PolicyOptionError(PolicyError):

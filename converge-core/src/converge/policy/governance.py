@@ -73,7 +73,7 @@ class GovernanceModel(ABC):
 
     @abstractmethod
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
-        """The option that wins, or None for no decision. An exception counts as None."""
+        """Return the option that wins, or None for no decision. An exception counts as None."""
 
     def extra_options(self) -> Mapping[str, tuple[Option, ...]]:
         """Return options that agents can vote for in any ballot, such as a veto, by agent id."""
@@ -89,8 +89,7 @@ class Verdict:
 
 
 def decide(model: GovernanceModel, context: Mapping[str, object]) -> Verdict:
-    """Return the verdict of `model`. An exception or an invalid option is logged, and means no decision.
-    """
+    """Return the verdict of `model`. An exception or an invalid option is logged, and means no decision."""
     try:
         answer: object = model.resolve_dispute(context)
         if not inspect.isawaitable(answer):
@@ -127,11 +126,11 @@ class DemocraticGovernance(GovernanceModel):
     converge_options: ClassVar[type[NoOptions]] = NoOptions
 
     def to_options(self) -> dict[str, str]:
-        """No options."""
+        """Return an empty dict: there are no options."""
         return {}
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
-        """The winner, else `fallback`, else None."""
+        """Return the winner, else `fallback`, else None."""
         return _first(_majority(context), _fallback(context))
 
 
@@ -158,11 +157,11 @@ class DictatorialGovernance(GovernanceModel):
         check_agent_id(type(self).__name__, "leader_id", value)
 
     def to_options(self) -> dict[str, str]:
-        """The leader's id."""
+        """Return the leader's id."""
         return {"leader_id": self.leader_id}
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
-        """The leader's option, else `fallback`, else None."""
+        """Return the leader's option, else `fallback`, else None."""
         votes = _given(context, "votes", {})
         if not isinstance(votes, Mapping):
             raise PolicyContextError("votes", "does not say who voted; a leader needs a mapping agent id -> option")
@@ -181,11 +180,11 @@ class BicameralGovernance(GovernanceModel):
     converge_options: ClassVar[type[NoOptions]] = NoOptions
 
     def to_options(self) -> dict[str, str]:
-        """No options."""
+        """Return an empty dict: there are no options."""
         return {}
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
-        """The common majority, else `fallback`, else None."""
+        """Return the common majority, else `fallback`, else None."""
         first, second = (
             strict_majority(tally(_given(context, key, ()), key)) for key in ("chamber_a_votes", "chamber_b_votes")
         )
@@ -206,7 +205,7 @@ class VetoOptions:
 
 @frozen
 class VetoGovernance(GovernanceModel):
-    """As `DemocraticGovernance`, but one agent can veto: then nothing is decided, whatever the majority.
+    """Like `DemocraticGovernance`, but one agent can veto: then nothing is decided, whatever the majority.
 
     The veto is `veto_exercised=True` in the context, or the agent's vote for `VETO` when `votes` is a mapping. Voting
     for another option is not a veto.
@@ -221,11 +220,11 @@ class VetoGovernance(GovernanceModel):
         check_agent_id(type(self).__name__, "veto_agent_id", value)
 
     def to_options(self) -> dict[str, str]:
-        """The id of the agent that may veto."""
+        """Return the id of the agent that may veto."""
         return {"veto_agent_id": self.veto_agent_id}
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
-        """The majority's option unless vetoed, else `fallback`, else None."""
+        """Return the majority's option unless vetoed, else `fallback`, else None."""
         winner, fallback = _majority(context), _fallback(context)
         return fallback if self._vetoed(context) else _first(winner, fallback)
 
@@ -253,11 +252,11 @@ class EmpiricalGovernance(GovernanceModel):
     converge_options: ClassVar[type[NoOptions]] = NoOptions
 
     def to_options(self) -> dict[str, str]:
-        """No options."""
+        """Return an empty dict: there are no options."""
         return {}
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
-        """The option with the most evidence, else `fallback`, else None."""
+        """Return the option with the most evidence, else `fallback`, else None."""
         votes, fallback = _given(context, "votes", ()), _fallback(context)
         tally(votes)
         evidence: dict[Hashable, tuple[Option, list[float]]] = {}
@@ -307,7 +306,7 @@ class QuorumGovernance(GovernanceModel):
         return {"quorum": self.quorum, "majority": self.majority}
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
-        """The option with the majority if there is a quorum, else `fallback`, else None."""
+        """Return the option with the majority if there is a quorum, else `fallback`, else None."""
         votes, fallback = _given(context, "votes", ()), _fallback(context)
         counted = tally(votes)
         electors = _electors(context, votes, counted)
@@ -342,7 +341,7 @@ def _first(decided: Option | None, fallback: Option | None) -> Option | None:
 
 
 def _majority(context: Mapping[str, object]) -> Option | None:
-    """The option of more than half of the votes, else the casting vote for a leading option, else None."""
+    """Return the option of more than half of the votes, else the casting vote for a leading option, else None."""
     counts, casting = tally(_given(context, "votes", ())), _option(context, "tie_breaker")
     winner = strict_majority(counts)
     if winner is None and any(_are_same(casting, leader) for leader in leaders(counts)):
@@ -351,7 +350,7 @@ def _majority(context: Mapping[str, object]) -> Option | None:
 
 
 def _electors(context: Mapping[str, object], votes: object, counted: Tally) -> int:
-    """The size of the electorate; `PolicyContextError` when the votes do not fit it."""
+    """Return the size of the electorate. Raises `PolicyContextError` when the votes do not fit it."""
     electorate = _given(context, "electorate", None)
     if isinstance(electorate, int) and not isinstance(electorate, bool) and electorate >= 0:
         electors = electorate
@@ -377,7 +376,7 @@ def _decimal(share: float) -> Fraction:
 
 
 def _weighed(votes: object, weights: object) -> Iterable[tuple[Option, float]]:
-    """Each vote with its weight."""
+    """Return each vote with its weight."""
     if isinstance(votes, Mapping):
         if weights is None:
             return [(option, 1.0) for option in votes.values()]
@@ -402,7 +401,7 @@ def _weight(value: object, which: str) -> float:
 
 
 def _exact_sum(weights: Iterable[float]) -> Fraction:
-    """An exact sum: it does not depend on the order of the votes and cannot overflow."""
+    """Return an exact sum: it does not depend on the order of the votes and cannot overflow."""
     from fractions import Fraction
 
     return sum(map(Fraction, weights), Fraction(0))

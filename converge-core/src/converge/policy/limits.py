@@ -97,7 +97,7 @@ class Limits:
     claims: Limit | None = None
 
     def by_name(self) -> dict[str, Limit]:
-        """The limits by the names that `take` uses: `messages`, or `tools.NAME`."""
+        """Return the limits by the names that `take` uses: `messages`, or `tools.NAME`."""
         named = {each.name: getattr(self, each.name) for each in fields(Limits)}
         found = {name: limit for name, limit in named.items() if isinstance(limit, Limit)}
         return found | {f"tools.{name}": limit for name, limit in self.tools.items()}
@@ -109,7 +109,7 @@ class Meter(Protocol):
     text: str
 
     def wait(self, now: float) -> float:
-        """The seconds from `now` until one more is allowed: 0 when it is allowed now, infinity for never."""
+        """Return the seconds from `now` until one more is allowed: 0 when it is allowed now, infinity for never."""
 
     def take(self, now: float) -> None:
         """Count one. Only after `wait` returned 0 for the same `now`."""
@@ -125,7 +125,7 @@ class _RateMeter:
         self._tokens, self._at = float(burst), -math.inf
 
     def wait(self, now: float) -> float:
-        """As `Meter`."""
+        """See `Meter`."""
         if now > self._at:
             self._tokens = min(self._burst, self._tokens + (now - self._at) * self._rate)
             self._at = now
@@ -133,11 +133,11 @@ class _RateMeter:
         return 0.0 if missing <= _ROUNDING else self._at - now + missing / self._rate
 
     def take(self, now: float) -> None:
-        """As `Meter`."""
+        """See `Meter`."""
         self._tokens = max(0.0, self._tokens - 1)
 
     def used(self, now: float) -> float:
-        """How much is used up at `now`."""
+        """Return how much is used up at `now`."""
         self.wait(now)
         return self._burst - self._tokens
 
@@ -146,7 +146,7 @@ class _RateMeter:
         self._tokens, self._at = max(0.0, self._burst - used), now
 
     def state(self) -> list[Plain]:
-        """The count as plain data, for `restore`."""
+        """Return the count as plain data, for `restore`."""
         return [self._tokens, self._at]
 
     def restore(self, state: list[Plain]) -> None:
@@ -155,7 +155,7 @@ class _RateMeter:
 
 
 class _BudgetMeter:
-    """A total for each window of `window_sec` seconds, or for ever. A clock that goes back begins no new window."""
+    """A total for each window of `window_sec` seconds, or forever. A clock that goes back begins no new window."""
 
     def __init__(self, total: int, window_sec: float | None) -> None:
         self.text = f"{total} in all" if window_sec is None else f"{total} in {window_sec:g} s"
@@ -164,17 +164,17 @@ class _BudgetMeter:
         self.key = f"budget {float(self._window_sec)!r}"  # the count does not depend on the total
 
     def wait(self, now: float) -> float:
-        """As `Meter`."""
+        """See `Meter`."""
         return 0.0 if now >= self._ends or self._used < self._total else self._ends - now
 
     def take(self, now: float) -> None:
-        """As `Meter`."""
+        """See `Meter`."""
         if now >= self._ends:
             self._used, self._ends = 0, now + self._window_sec
         self._used += 1
 
     def used(self, now: float) -> float:
-        """How much is used up at `now`."""
+        """Return how much is used up at `now`."""
         return self._used if now < self._ends else 0
 
     def start_with(self, used: float, now: float) -> None:
@@ -182,7 +182,7 @@ class _BudgetMeter:
         self._used, self._ends = math.ceil(used), now + self._window_sec
 
     def state(self) -> list[Plain]:
-        """The count as plain data, for `restore`."""
+        """Return the count as plain data, for `restore`."""
         return [self._used, self._ends]
 
     def restore(self, state: list[Plain]) -> None:
@@ -192,7 +192,7 @@ class _BudgetMeter:
 
 
 def _stored_meter(key: str) -> _RateMeter | _BudgetMeter:
-    """A meter that continues the count with this key, for a limit of another configuration."""
+    """Return a meter that continues the count with this key, for a limit of another configuration."""
     match key.split():
         case ["rate", rate, burst]:
             return _RateMeter(float(rate), int(burst), key)
@@ -218,7 +218,7 @@ class Exceeded:
     wait_sec: float
 
     def __str__(self) -> str:
-        """The text that the agent gets."""
+        """Return the text that the agent gets."""
         when = f"possible again in {self.wait_sec:.3g} s" if self.wait_sec > 0 else "possible again in the next one"
         if math.isinf(self.wait_sec):
             when = "never again in this process"
@@ -239,7 +239,7 @@ class Limiter:
         self._meters: dict[str, list[Meter]] = {name: [*limit.meters()] for name, limit in limits.by_name().items()}
 
     def meters(self, names: Iterable[str]) -> list[tuple[str, Meter]]:
-        """The meters of those limits in `names` that exist."""
+        """Return the meters of those limits in `names` that exist."""
         return [(name, meter) for name in names for meter in self._meters.get(name, ())]
 
     def now(self) -> float:
@@ -279,7 +279,7 @@ class _Reserved:
         self.wait_sec = 0.0
 
     def wait(self, now: float) -> float:
-        """0 while something is left, else the wait that the record gave, at least a millisecond."""
+        """Return 0 while something is left, else the wait that the record gave, at least a millisecond."""
         return 0.0 if self.left > 0 else max(self.wait_sec, 1e-3)
 
     def take(self, now: float) -> None:
@@ -346,7 +346,7 @@ class SharedLimiter(Limiter):
                 self._reserved[name].wait_sec = wait_sec
 
     def _take_from(self, record: dict[str, Any], name: str, count: int, now: float) -> tuple[int, float]:
-        """How many of `count` the record allows now, and the wait for one more; changes `record`."""
+        """Return how many of `count` the record allows now, and the wait for one more; changes `record`."""
         limit = self._limits_by_name[name]
         own = {meter.key: meter for meter in limit.meters()}
         entry = record[name] if isinstance(record.get(name), dict) else {}

@@ -50,12 +50,12 @@ class ActionPolicy:
     allowed_actions: frozenset[str] | None = field(default=None, converter=_names)
 
     def is_allowed(self, name: str) -> bool:
-        """Whether a decision of this name may be executed."""
+        """Return whether a decision of this name may be executed."""
         return self.allowed_actions is None or name in self.allowed_actions
 
 
 def validate_safety(limits: ResourceLimits, cpu: float, mem: float) -> bool:
-    """Whether `cpu` tokens and `mem` megabytes are within `limits`.
+    """Return whether `cpu` tokens and `mem` megabytes are within `limits`.
 
     Values that are not finite numbers of at least 0 give False.
     """

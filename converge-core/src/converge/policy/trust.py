@@ -38,7 +38,7 @@ _log = logging.getLogger(__name__)
 
 
 def is_trusted(model: TrustModel | None, agent_id: str, threshold: float) -> bool:
-    """Whether the trust of the agent is at least `threshold`. With 0, it always is, and no model is needed.
+    """Return whether the trust of the agent is at least `threshold`. With 0, it always is, and no model is needed.
 
     A missing model, a threshold that is not a number from 0 to 1, and a model that raises or does not return such a
     number give False and a warning.
@@ -80,7 +80,7 @@ class TrustModel:
 
     A new identity costs nothing, so an agent that has lost its trust can come back as an unknown one. A useful
     threshold is therefore above `default_trust`. Agents whose trust differs from the default are never dropped, because
-    forgetting a distrusted agent would raise its trust. So do not call `update_trust` for every agent that sends a
+    forgetting a distrusted agent would raise its trust. So do not call `update_trust` forevery agent that sends a
     message.
     """
 
@@ -132,7 +132,7 @@ class TrustModel:
             self._scores = StoredScores(lifted, self._name, (self if like is None else like)._scores.initial())
 
     def get_trust(self, agent_id: str) -> float:
-        """The trust in `agent_id` now, 0 to 1. Raises `ForeignRecord` when its record cannot be read."""
+        """Return the trust in `agent_id` now, 0 to 1. Raises `ForeignRecord` when its record cannot be read."""
         known = self._scores.read(agent_id)
         return self.default_trust if known is None else known.faded(self._now(), self.half_life_sec).trust
 
@@ -192,7 +192,7 @@ class TrustModel:
         return self._scores.change(_agent_id(agent_id), move, key)
 
     def to_options(self) -> dict[str, Any]:
-        """The options that make an equal model: `TrustModel(**options)`.
+        """Return the options that make an equal model: `TrustModel(**options)`.
 
         For a model in a store, these are its name and its initial values, not the scores in the store.
         """
@@ -220,7 +220,7 @@ class TrustModel:
         return f"{type(self).__name__}(default_trust={self.default_trust}, {where})"
 
     def __getstate__(self) -> dict[str, Any]:
-        """The state for a copy, which is kept in memory. A model in a store cannot be copied."""
+        """Return the state for a copy, which is kept in memory. A model in a store cannot be copied."""
         if self.store is not None:
             raise TypeError("a trust model in a store cannot be copied; create one with the same store and name")
         return {**self.__dict__, "_scores": self._scores.initial()}
@@ -235,7 +235,7 @@ class TrustModel:
         return Standing(self.default_trust) if known is None else known
 
     def _unless_forgotten(self, standing: Standing) -> Standing | None:
-        """None for the standing of an unknown agent, which need not be kept in memory."""
+        """Return None for the standing of an unknown agent, which need not be kept in memory."""
         is_default = standing.score == self.default_trust and not standing.successes and not standing.failures
         return None if is_default and self.store is None else standing
 

@@ -64,7 +64,7 @@ _Signature: TypeAlias = "tuple[tuple[str, TaskState, int], ...]"
 
 
 def loop_time() -> float:
-    """The time of the running event loop in seconds: `time.monotonic`, unless a test runs the loop faster."""
+    """Return the time of the running event loop in seconds: `time.monotonic`, unless a test runs the loop faster."""
     return asyncio.get_running_loop().time()
 
 
@@ -72,7 +72,7 @@ class Inbox:
     """A bounded queue of messages; `maxsize` None means `DEFAULT_INBOX_SIZE`.
 
     When it is full, `push` waits, so that the transport's own bound comes into play; with `drop_when_full` the new
-    message is dropped and counted in `dropped`. For the coroutines of one event loop.
+    message is dropped and counted in `dropped`. Use it from one event loop.
     """
 
     def __init__(self, maxsize: int | None = None, drop_when_full: bool = False) -> None:
@@ -94,7 +94,7 @@ class Inbox:
         self._messages.append(message)
 
     def poll(self, batch_size: int = 10) -> list[Message]:
-        """Remove and return up to `batch_size` messages, the oldest first. Never waits."""
+        """Remove and return up to `batch_size` messages, oldest first. Never blocks."""
         taken = self._messages[: max(batch_size, 0)]
         del self._messages[: len(taken)]
         if self._pushers:
@@ -151,7 +151,7 @@ class Backlog:
         self._avoided: str | None = None  # whose messages wait for those of others
 
     def __len__(self) -> int:
-        """How many messages that failed wait for another try."""
+        """Return how many messages that failed wait for another try."""
         return len(self._retries) + len(self._alone)
 
     @property
@@ -160,11 +160,11 @@ class Backlog:
         return bool(self._alone) or self._is_retry_due() or (len(self._inbox) > 0 and not self._is_full)
 
     def due_in(self) -> float | None:
-        """Seconds until a message is to be tried again, at least 0; None when none is."""
+        """Return the seconds until a message is to be tried again, at least 0, or None if none is."""
         return max(self._retries[0][0] - self._clock(), 0.0) if self._retries else None
 
     def next(self) -> tuple[list[Message], Attempt | None]:
-        """The messages to show now; with an attempt when it is one that has to be shown alone."""
+        """Return the messages to show now; with an attempt when it is one that has to be shown alone."""
         others = bool(self._alone) or len(self._inbox) > 0
         if self._is_retry_due() and not (self._retried_last and others):
             self._retried_last = True
@@ -234,7 +234,7 @@ class Backlog:
         return [] if self._is_full else self._inbox.poll(MAX_BATCH)
 
     def _from_another_sender(self, avoided: str) -> Attempt:
-        """A message of another sender if there is one: one bad sender must not keep all others waiting."""
+        """Return a message of another sender if there is one: one bad sender must not keep all others waiting."""
         while batch := self._new_messages():
             self.show_alone(batch)
         for index, attempt in enumerate(self._alone):
@@ -302,11 +302,11 @@ class TaskView:
         self._page_at, self._passed_while_busy = 0.0, False
 
     def has_left(self, pending: Sequence[Task]) -> bool:
-        """Whether the agent could have taken each of `pending` and did not."""
+        """Return whether the agent could have taken each of `pending` and did not."""
         return bool(pending) and all(task.id in self._left or self._is_skipped(task) for task in pending)
 
     def look(self, held: Sequence[Task], pending: Sequence[Task], place: int = 0) -> tuple[list[Task], bool]:
-        """The tasks to show, and whether that is something new.
+        """Return the tasks to show, and whether that is something new.
 
         `place` is the position of the last of `pending`, if they come from a later page.
         """

@@ -114,7 +114,7 @@ def end_orphans(workers: Container[int] = ()) -> None:
 
 
 def child_processes() -> list[int]:
-    """The process ids of the children of this process, adopted ones and zombies included."""
+    """Return the process ids of the children of this process, adopted ones and zombies included."""
     found: list[int] = []
     for thread in os.listdir("/proc/self/task"):  # noqa: PTH208  # only names are needed
         try:

@@ -75,12 +75,12 @@ class AgentContext:
         self._wake()
 
     async def peers(self) -> list[AgentDescriptor]:
-        """The other agents that can be discovered now, in every process that shares the store."""
+        """Return the other agents that can be discovered now, in every process that shares the store."""
         found = await self.discover(DiscoveryQuery())
         return [descriptor for descriptor in found if descriptor.id != self.network.transport.agent_id]
 
     async def discover(self, query: DiscoveryQuery) -> list[AgentDescriptor]:
-        """The agents that match `query` now, in every process that shares the store."""
+        """Return the agents that match `query` now, in every process that shares the store."""
         return await self.run(self.network.discover, query)
 
     async def wait_for_tasks(self, task_ids: Iterable[str]) -> list[Task]:

@@ -40,7 +40,7 @@ class DeadLetter(NamedTuple):
 
     @classmethod
     def from_plain(cls, value: Plain) -> DeadLetter:
-        """The dead letter in a stored value; `ValueError` when it is not one."""
+        """Return the dead letter in a stored value. Raises `ValueError` when it is not one."""
         match value:
             case {"frame": bytes(frame), "error": str(error), "failures": int(failures), "since": float(since)}:
                 return cls(Message.from_bytes(frame, len(frame)), error, failures, since)
@@ -166,7 +166,7 @@ class DeadLetterQueue:
         return self._prefix + hashlib.blake2b(name, digest_size=_DIGEST_BYTES).hexdigest()
 
     def _is_own(self, key: str) -> bool:
-        """False for the record of an agent whose id starts with this one's."""
+        """Return False for the record of an agent whose id starts with this one's."""
         return len(key) == len(self._prefix) + 2 * _DIGEST_BYTES
 
     def _write(self, key: str, letter: DeadLetter) -> None:

@@ -169,7 +169,7 @@ class StandardExecutor:
 
     With a `node`, calls that may wait for a store are made in its store thread: neighbouring decisions share one hop,
     and what they do to tasks is committed together with the decisions of the node's other agents. Without one, they
-    block the event loop. For the coroutines of one event loop.
+    block the event loop. Use it from one event loop.
     """
 
     converge_options: ClassVar[type] = StandardExecutorOptions
@@ -367,7 +367,7 @@ class StandardExecutor:
     # -- policies
 
     def _refusal(self, decision: object) -> Outcome | None:
-        """The outcome of a decision that a policy or a limit does not allow."""
+        """Return the outcome of a decision that a policy or a limit does not allow."""
         reason = self._not_allowed(decision)
         was_counted = self._approvals is not None and self._approvals.allowed(decision)  # when it was held back
         is_free = was_counted or isinstance(decision, _ENDINGS)
@@ -433,7 +433,7 @@ class StandardExecutor:
         return self._network
 
     def _own(self, decision: SendMessage) -> Message:
-        """The message, with the agent as its sender."""
+        """Return the message, with the agent as its sender."""
         network, message = self._to_send_with(), decision.message
         if message.sender not in ("", self.agent_id):
             raise Refused(f"the sender is {message.sender}; {self.agent_id} sends in its own name only")

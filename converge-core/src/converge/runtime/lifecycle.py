@@ -123,7 +123,7 @@ class Lifecycle:
 
     They are called in the order in which they were added (`tryfirst` and `trylast` of pluggy take precedence).
     Listeners are compiled to plain calls, so that an event that nobody listens to costs one lookup. `failures` counts,
-    by plugin, the calls that raised or took too long. For the coroutines of one event loop.
+    by plugin, the calls that raised or took too long. Use it from one event loop.
     """
 
     def __init__(self, timeout: float = LISTENER_TIMEOUT_SEC) -> None:

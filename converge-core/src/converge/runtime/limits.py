@@ -92,6 +92,6 @@ class DecisionLimits:
 
 
 def _names(decision: Decision) -> list[str]:
-    """The limits that a decision counts for."""
+    """Return the limits that a decision counts for."""
     names = ["decisions", *(name for kind, name in _NAMES if isinstance(decision, kind))]
     return [*names, f"tools.{decision.tool_name}"] if isinstance(decision, InvokeTool) else names

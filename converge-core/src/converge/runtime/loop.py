@@ -134,7 +134,7 @@ class AgentRuntime:
     is for an agent whose work goes on in another process: neither a stop nor the next start releases its claims, so
     they last until their leases run out.
 
-    For one event loop. `async with runtime:` starts and stops it; it can be started again.
+    Use it from one event loop. `async with runtime:` starts and stops it; it can be started again.
     """
 
     def __init__(
@@ -257,7 +257,7 @@ class AgentRuntime:
         return self.running and not self._receiving.lasts
 
     def is_healthy(self) -> bool:
-        """Whether the loop runs, messages can be received, the agent is not in ERROR, and `health_check` agrees.
+        """Return whether the loop runs, messages can be received, the agent is not in ERROR, and `health_check` agrees.
 
         The result is at most a second out of date. A check that raises counts as False. A slow `decide` is not a
         failure. One that blocks the event loop also blocks this call, so ask from outside with a timeout.
@@ -306,7 +306,7 @@ class AgentRuntime:
     # -- starting and stopping
 
     def tool_names(self) -> list[str]:
-        """The names of the tools that the agent has now."""
+        """Return the names of the tools that the agent has now."""
         return self._tools.list_names()
 
     async def start(self) -> None:
@@ -333,7 +333,7 @@ class AgentRuntime:
         life.result()
 
     async def stop(self) -> None:
-        """Stop the agent; returns within `STOP_TIMEOUT_SEC` seconds, also when something that it calls hangs.
+        """Stop the agent; returns within `STOP_TIMEOUT_SEC` seconds, even when something that it calls hangs.
 
         Safe to call twice, or before `start`.
         """
@@ -414,7 +414,7 @@ class AgentRuntime:
         self._is_ending = True
 
     async def _open(self, undo: list[_Call]) -> None:
-        """Start every part; `undo` gets the calls that stop them, also when this fails half-way."""
+        """Start every part; `undo` gets the calls that stop them, even when this fails half-way."""
         agent, node = self.agent, self._node
         self._forget_the_past()
         self._receiving = FailureStreak()
@@ -557,15 +557,15 @@ class AgentRuntime:
         return self.agent.state is not AgentState.OFFLINE and not self._is_ending
 
     def _is_cancelled_for_good(self) -> bool:
-        """Whether a CancelledError comes from the stop or the end of the event loop, and not from user code."""
+        """Return whether a CancelledError comes from the stop or the end of the event loop, and not from user code."""
         return self._is_ending or (self._life is not None and self._life.cancelling() > 0)
 
     def _has_more(self) -> bool:
-        """Whether there is something to do at once, without a notice."""
+        """Return whether there is something to do at once, without a notice."""
         return self._backlog.has_due or self._has_tool_results() or self._view.has_more
 
     def _patience(self) -> float:
-        """How many seconds to wait for work before the next turn."""
+        """Return how many seconds to wait for work before the next turn."""
         patience = self._receive_timeout
         for due_in in (self._backlog.due_in(), self._view.due_in()):
             if due_in is not None:
@@ -625,7 +625,7 @@ class AgentRuntime:
             self._is_executing = False
 
     async def _look(self) -> tuple[list[Task], bool]:
-        """The tasks to show, those that the agent holds first; and whether there is something new among them."""
+        """Return the tasks to show, those that the agent holds first; and whether there is something new among them."""
         if self._tasks is None:
             return self._view.look([], [])
         held, pending, place = await self._on_store(as_of_now(self._list_tasks), self._tasks)
@@ -734,7 +734,7 @@ class AgentRuntime:
         return {(claim.task_id, claim.attempt) for claim in self._tasks.claims_of(self.agent.id)}
 
     def _tasks_changed(self) -> None:
-        """Wake the agent, and end its present work if it has lost the task. Called on the event loop."""
+        """Wake the agent, and end its current work if it has lost the task. Called on the event loop."""
         self._scheduler.notify()
         if self._working is not None:
             _, claims, lost = self._working
@@ -812,7 +812,7 @@ class AgentRuntime:
         except TaskError as error:
             _log.debug("%s", error)  # somebody else has it, or it has ended
             return False
-        except Exception as error:  # noqa: BLE001  # a store that is full or away
+        except Exception as error:  # noqa: BLE001  # the store may be full or down
             _log.warning("%s: the failure of task %s could not be stored yet: %s", self.agent.name, task_id, error)
             self._save_later(FailTask(task_id, reason, retry=retry, details=details))
         return True
@@ -876,7 +876,7 @@ class AgentRuntime:
             return tuple(Outcome(decision, "failed", error=describe(error)) for decision in decisions)
 
     async def _call_agent(self, call: Callable[..., object], *args: object) -> object:
-        """As `call_user_code`; user code that cancels the task it runs in has failed, and does not end the agent."""
+        """Like `call_user_code`; user code that cancels the task it runs in has failed, and does not end the agent."""
         try:
             return await call_user_code(call, *args)
         except asyncio.CancelledError as error:
@@ -890,7 +890,7 @@ class AgentRuntime:
         assert self._gate is not None  # only called with one
         try:
             outcomes = await self._gate.settle(self._execute, self._on_store)
-        except Exception:  # noqa: BLE001  # a store that is away; the agent is woken again
+        except Exception:  # noqa: BLE001  # the store may be down; the agent is woken again
             self._count("converge_approval_failures_total")
             _log.exception("%s: dealing with approvals failed", self.agent.name)
             return False
@@ -958,7 +958,7 @@ class AgentRuntime:
         await asyncio.sleep(pause)
 
     async def _task_failed(self, task: Task, error: Exception, details: str) -> bool:
-        """As `_fail_task`; a task that the agent does not hold is not shown to it for a while."""
+        """Like `_fail_task`; a task that the agent does not hold is not shown to it for a while."""
         if task.assigned_to != self.agent.id:
             self._view.skip(task)
             return False
@@ -1137,7 +1137,7 @@ def _task(work: Any, name: str) -> asyncio.Task[None]:  # noqa: ANN401  # a coro
 
 
 def _failure_of(job: asyncio.Task[None]) -> Exception | None:
-    """Why `job`, which is done, has ended; None if it just returned."""
+    """Return why `job`, which is done, has ended, or None if it just returned."""
     if job.cancelled():
         return CallFailed(f"{job.get_name()} was cancelled, but not by a stop")
     error = job.exception()
@@ -1145,7 +1145,7 @@ def _failure_of(job: asyncio.Task[None]) -> Exception | None:
 
 
 def _as_list(answer: object) -> Sequence[Decision]:
-    """What `decide` returned, as a list: it may also be one decision, a message to send, or None."""
+    """Return what `decide` returned, as a list: it may also be one decision, a message to send, or None."""
     if answer is None:
         return ()
     if isinstance(answer, Decision):
@@ -1158,7 +1158,7 @@ def _as_list(answer: object) -> Sequence[Decision]:
 
 
 def _has(outcomes: Iterable[Outcome], *kinds: type[Decision], status: str | None = None) -> bool:
-    """Whether one of `outcomes` is of a decision of these kinds: with `status`, or with any but `waiting`."""
+    """Return whether one of `outcomes` is of a decision of these kinds: with `status`, or with any but `waiting`."""
     return any(
         isinstance(outcome.decision, kinds)
         and (outcome.status != "waiting" if status is None else outcome.status == status)

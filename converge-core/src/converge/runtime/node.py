@@ -43,7 +43,7 @@ _HEARTBEATS_PER_TTL = 3  # so that a record outlives one or two that fail
 _MIN_HEARTBEAT_PAUSE_SEC = 1.0
 _REMOVE_TIMEOUT_SEC = 3.0
 _CLAIM_CHECK_SEC = 30.0  # for claims that an agent made by itself, in a `decide` that goes on
-_MAX_PAUSE_SEC = 1.0  # between tries while the task store is away
+_MAX_PAUSE_SEC = 1.0  # between tries while the task store is down
 _APPROVAL_INTERVAL_SEC = 0.25  # how often the store is asked whether somebody has answered
 _MAX_APPROVAL_PAUSE_SEC = 5.0
 _SWEEP_INTERVAL_SEC = 60.0
@@ -186,7 +186,7 @@ class Node:
     async def announce(self, discovery: DiscoveryService) -> None:
         """Keep the record of this node where `discovery` looks for it, until the node closes.
 
-        A service without a store needs none. Raises what the store raises.
+        A service without a store needs none. Store errors propagate.
         """
         if discovery.nodes is None or discovery in self._discoveries:
             return
@@ -205,7 +205,7 @@ class Node:
         self._changed.set()
 
     def remove(self, agent_id: str) -> None:
-        """Undo `add`; an unknown id is no error."""
+        """Undo `add`; an unknown id is ignored."""
         self._agents.pop(agent_id, None)
         self._changed.set()
 
@@ -239,7 +239,7 @@ class Node:
                 for discovery in self._discoveries:
                     await self.run(self._renew, discovery, self._record())
                 failures = 0
-            except Exception:  # noqa: BLE001  # a store that is away; tried again before the record is out of date
+            except Exception:  # noqa: BLE001  # the store may be down; retried before the record is out of date
                 failures += 1
                 _log.exception("renewing the record of node %s failed (%d in a row)", self.id, failures)
 
@@ -298,7 +298,7 @@ class TaskService:
         ]
 
     async def watch(self) -> None:
-        """Save the retention times, and start to use the notices of the store. Raises what the store raises."""
+        """Save the retention times, and start to use the notices of the store. Store errors propagate."""
         if not self._is_watching:
             await self._on_store(self._watch)
 
@@ -324,7 +324,7 @@ class TaskService:
         self.look_at_claims(agent.id)
 
     def remove(self, agent_id: str) -> None:
-        """Undo `add`; an unknown id is no error."""
+        """Undo `add`; an unknown id is ignored."""
         self._members.pop(agent_id, None)
         self._due.pop(agent_id, None)
 
@@ -372,7 +372,7 @@ class TaskService:
                 cursor = self._tasks.cursor
                 await self._on_store(as_of_now(self._tasks.poll))
                 failures, changed = 0, self._tasks.cursor != cursor
-            except Exception:  # noqa: BLE001  # a store that is away; tried again, more slowly
+            except Exception:  # noqa: BLE001  # the store may be down; retry with backoff
                 failures += 1
                 _log.exception("following the task store failed (%d in a row)", failures)
 
@@ -383,7 +383,7 @@ class TaskService:
             await asyncio.sleep(pause)
             try:
                 pause = _SWEEP_PAUSE_SEC if await self._on_store(self._sweeper.step) else _SWEEP_INTERVAL_SEC
-            except Exception:  # noqa: BLE001  # a store that is away; tried again in a minute
+            except Exception:  # noqa: BLE001  # the store may be down; retried in a minute
                 pause = _SWEEP_INTERVAL_SEC
                 _log.exception("deleting what ended long ago failed")
 
@@ -419,7 +419,7 @@ class TaskService:
 
         try:
             pauses: dict[str, float | Exception] = await self._on_store(as_of_now(renew))
-        except Exception as error:  # noqa: BLE001  # a store that is away; logged for each agent, tried again
+        except Exception as error:  # noqa: BLE001  # the store may be down; logged for each agent, tried again
             return dict.fromkeys(sorted(agent_ids), error)
         return pauses
 
@@ -479,7 +479,7 @@ class ApprovalService:
         self._members[agent_id] = wake
 
     def remove(self, agent_id: str) -> None:
-        """Undo `add`; an unknown id is no error."""
+        """Undo `add`; an unknown id is ignored."""
         self._members.pop(agent_id, None)
 
     async def _follow(self) -> None:
@@ -491,6 +491,6 @@ class ApprovalService:
                 for agent_id in sorted(approvals.due() & self._members.keys()):
                     self._members[agent_id]()
                 failures = 0
-            except Exception:  # noqa: BLE001  # a store that is away; tried again, more slowly
+            except Exception:  # noqa: BLE001  # the store may be down; retry with backoff
                 failures += 1
                 _log.exception("following the approvals failed (%d in a row)", failures)

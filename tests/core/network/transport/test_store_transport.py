@@ -387,7 +387,7 @@ async def test_a_store_that_takes_nothing_is_told_to_the_sender_and_an_acknowled
     message = await bob.receive_verified(timeout=PATIENCE)
     assert message is not None
     store.full = True
-    with pytest.raises(Undeliverable, match=r"the store did not take it: .*No space left"):
+    with pytest.raises(Undeliverable, match=r"the store write failed: .*No space left"):
         await alice.send(village.to(BOB, 2))
     with pytest.raises(OSError, match="No space left"):
         await bob.acknowledge([message])
@@ -396,7 +396,7 @@ async def test_a_store_that_takes_nothing_is_told_to_the_sender_and_an_acknowled
     await alice.send(village.to(BOB, 3))
     assert await numbers(bob, 1) == [3]
     assert store.list("mail:") == []
-    assert "did not take 1 acknowledgements" in caplog.text
+    assert "failed to store 1 acknowledgements" in caplog.text
     await village.close()
 
 

@@ -80,7 +80,7 @@ class ApprovalRecord:
 
     @classmethod
     def from_plain(cls, data: object) -> ApprovalRecord:
-        """The record in a stored value; `ValueError` or `TypeError` when it is not one of this version."""
+        """Parse a stored record. Raises `ValueError` or `TypeError` if this version cannot read it."""
         if not isinstance(data, dict):
             raise ValueError(f"it is {type(data).__name__}, not a dict")
         record = cls(**data)
@@ -94,7 +94,7 @@ class ApprovalRecord:
         return record
 
     def to_plain(self) -> dict[str, Plain]:
-        """The record as the store takes it."""
+        """Return the record as plain data."""
         return asdict(self, recurse=False)
 
     @property
@@ -127,15 +127,15 @@ class ApprovalRecord:
         return self.deadline if self.decided_at is None else self.decided_at + self.deadline - self.asked_at
 
     def is_due(self, now: float) -> bool:
-        """Whether its agent has to act on it now."""
+        """Return whether its agent has to act on it now."""
         return not self.told and (self.standing is not ApprovalState.WAITING or self.is_overdue(now))
 
     def is_overdue(self, now: float) -> bool:
-        """Whether it is open and has timed out."""
+        """Return whether it is open and has timed out."""
         return self.is_open and now >= self.expires_at
 
     def answered(self, *, approve: bool, by: str, reason: str | None, now: float) -> ApprovalRecord:
-        """The record after a person's answer; repeating an answer changes nothing."""
+        """Return the record after a person's answer; repeating an answer changes nothing."""
         check_text(by, "who answers")
         check_text(by := by.strip(), "who answers")
         if reason is not None:
@@ -192,7 +192,7 @@ class ApprovalRecord:
         return evolve(self, state=ApprovalState.DONE.value, outcome=outcome, error=text, ended_at=now, told=True)
 
     def told_to(self, agent_id: str) -> ApprovalRecord:
-        """The record once its agent knows that it was denied or has expired."""
+        """Return the record once its agent knows that it was denied or has expired."""
         self._check_owner(agent_id)
         if self.standing not in (ApprovalState.DENIED, ApprovalState.EXPIRED):
             raise self._refused(f"it is {self.state}, so there is nothing to report to the agent")
@@ -228,7 +228,7 @@ _TASK_FIELDS = (
 
 
 def decision_to_plain(decision: Decision) -> dict[str, Plain]:
-    """A copy of `decision` as plain data.
+    """Return a copy of `decision` as plain data.
 
     Your own decisions must be attrs classes whose fields are plain data, messages or tasks. Raises `TypeError`, which
     names the field, for anything else, and `ValueError` for a message that cannot be encoded.
@@ -247,10 +247,10 @@ def decision_to_plain(decision: Decision) -> dict[str, Plain]:
 def decision_from_plain(data: object, kinds: Mapping[str, type[Decision]] = DECISIONS) -> Decision:
     """Restore a decision from the output of `decision_to_plain`. `kinds` maps names to the allowed classes.
 
-    `ValueError` for anything else. A class that is not in `kinds` is never looked up or imported.
+    Raises `ValueError` for anything else. A class that is not in `kinds` is never looked up or imported.
     """
     if not isinstance(data, dict):
-        raise ValueError(f"a stored decision is a dict, not {type(data).__name__}")
+        raise ValueError(f"a stored decision must be a dict, not {type(data).__name__}")
     given = dict(data)
     name = given.pop("type", None)
     kind = kinds.get(name) if isinstance(name, str) else None
@@ -300,7 +300,7 @@ def _task_data(task: Task) -> Plain:
 
 def _task(data: object) -> Task:
     if not isinstance(data, dict):
-        raise ValueError(f"a stored task is a dict, not {type(data).__name__}")
+        raise ValueError(f"a stored task must be a dict, not {type(data).__name__}")
     topic = data.get("topic")
     return Task(**{**data, "topic": None if topic is None else Topic.from_dict(topic)})
 

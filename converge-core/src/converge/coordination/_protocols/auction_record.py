@@ -1,4 +1,4 @@
-"""The state machine of an auction, pure: a stored record goes in, the next one comes out.
+"""The pure state machine of an auction: each transition takes a stored record and returns the next.
 
 OPEN --bid--> OPEN          sealed: one bid per agent is kept; English: it becomes the highest bid
 OPEN --bid--> SOLD          Dutch: the first bid that reaches the price
@@ -109,23 +109,23 @@ class AuctionRules:
         return cls(**{**rules, **amounts, "bidders": bidders})
 
     def to_plain(self) -> dict[str, Plain]:
-        """The rules as the store takes them."""
+        """Return the rules as plain data."""
         return asdict(self, recurse=False) | {"type": self.type.value}
 
     def differing(self, other: AuctionRules) -> list[str]:
-        """The names of the rules in which two auctions differ."""
+        """Return the names of the rules in which two auctions differ."""
         return [rule.name for rule in fields(AuctionRules) if getattr(self, rule.name) != getattr(other, rule.name)]
 
     def beats(self, one: Amount, other: Amount) -> bool:
-        """Whether a bid of `one` is better for the seller than a bid of `other`."""
+        """Return whether a bid of `one` is better for the seller than a bid of `other`."""
         return one < other if self.reverse else one > other
 
     def meets_reserve(self, amount: Amount) -> bool:
-        """Whether the seller sells at this amount."""
+        """Return whether the seller sells at this amount."""
         return self.reserve_price is None or not self.beats(self.reserve_price, amount)
 
     def price_after(self, seconds: float) -> Amount | None:
-        """The price of a Dutch auction this long after it was opened; None when it has no start price."""
+        """Return the price of a Dutch auction this long after it was opened, or None if it has no start price."""
         if self.start_price is None or self.decrement is None or self.interval_sec is None:
             return None
         floor = self.floor_price or 0
@@ -164,7 +164,7 @@ class Bid:
     at: float = 0.0
 
     def repeats(self, other: Bid) -> bool:
-        """Whether it is the same bid, made again."""
+        """Return whether it is the same bid, made again."""
         return (self.agent_id, self.amount) == (other.agent_id, other.amount) and same(self.content, other.content)
 
 
@@ -179,7 +179,7 @@ class AuctionResult:
 
 @frozen(kw_only=True)
 class AuctionRecord:
-    """An auction as the store holds it. Times are Unix seconds."""
+    """A stored auction. Times are Unix seconds."""
 
     id: str
     rules: AuctionRules
@@ -192,7 +192,7 @@ class AuctionRecord:
 
     @classmethod
     def from_plain(cls, data: object) -> AuctionRecord:
-        """The record in a stored value; `ValueError` or `TypeError` when it is not one of this version."""
+        """Parse a stored record. Raises `ValueError` or `TypeError` if this version cannot read it."""
         if not isinstance(data, dict) or not isinstance(data.get("rules"), dict):
             raise ValueError("it is not a dict with rules")
         rules = {**data["rules"], "type": AuctionType(data["rules"].get("type"))}
@@ -202,7 +202,7 @@ class AuctionRecord:
         return record
 
     def to_plain(self) -> dict[str, Plain]:
-        """The record as the store takes it."""
+        """Return the record as plain data."""
         plain = asdict(self, recurse=False)
         plain.update(rules=self.rules.to_plain(), bids=plain.pop("_bids"))
         return plain
@@ -213,7 +213,7 @@ class AuctionRecord:
         return [Bid(*row) for row in self._bids]
 
     def bid_of(self, agent_id: str) -> Bid | None:
-        """The latest bid of the agent; None when it has made none."""
+        """Return the latest bid of the agent, or None if it has made none."""
         return next((Bid(*row) for row in reversed(self._bids) if row[0] == agent_id), None)
 
     @property
@@ -231,7 +231,7 @@ class AuctionRecord:
         return None if self.ended_at is None else AuctionResult(self.winner, self.price, self.ended_at)
 
     def is_over(self, now: float) -> bool:
-        """Whether it accepts no more bids."""
+        """Return whether it accepts no more bids."""
         return not self.is_open or (self.rules.closes_at is not None and now >= self.rules.closes_at)
 
     def asking_price(self, now: float) -> Amount | None:
@@ -249,9 +249,10 @@ class AuctionRecord:
         return self._last.amount - step if self.rules.reverse else self._last.amount + step
 
     def accept(self, agent_id: str, amount: object, content: Plain, now: float) -> AuctionRecord:
-        """The auction after a bid, unchanged if the agent has already made this bid.
+        """Return the auction after a bid, unchanged if the agent has already made this bid.
 
-        `AuctionRefused` when the rules do not allow it, `TypeError` for an agent id or a content of a wrong type.
+        Raises `AuctionRefused` when the rules do not allow it, `TypeError` for an agent id or a content of a wrong
+        type.
         """
         check_agent(agent_id)
         if self.is_over(now):
@@ -267,7 +268,7 @@ class AuctionRecord:
         return _ACCEPT[self.rules.type](self, bid, now)
 
     def resolved(self, now: float, agent_id: str | None = None) -> AuctionRecord:
-        """The auction with its result, unchanged if it already has one.
+        """Return the auction with its result, unchanged if it already has one.
 
         `AuctionRefused` before its closing time, and when `agent_id` may not end it.
         """

@@ -1,4 +1,4 @@
-"""The state machine of a ballot, pure: a stored record goes in, the next one comes out.
+"""The pure state machine of a ballot: each transition takes a stored record and returns the next.
 
 OPEN --vote--> OPEN                                         one vote per agent
 OPEN --all have voted, or the deadline has passed--> CLOSED   which is final
@@ -50,7 +50,7 @@ class BallotResult:
 
 @frozen(kw_only=True)
 class Ballot:
-    """A ballot as the store holds it. Times are Unix seconds.
+    """A stored ballot. Times are Unix seconds.
 
     `votes` maps agent ids to options. The other fields belong to ballots of pools: `electorate` are the members when it
     was opened, sorted; `governance` is the table of the model that decides; `extra_options` are what that model lets
@@ -75,7 +75,7 @@ class Ballot:
 
     @classmethod
     def from_plain(cls, data: object) -> Ballot:
-        """The ballot in a stored value; `ValueError` when it is not one of this version."""
+        """Parse a stored ballot. Raises `ValueError` if this version cannot read it."""
         if not isinstance(data, dict):
             raise ValueError(f"it is {type(data).__name__}, not a dict")
         try:
@@ -86,7 +86,7 @@ class Ballot:
         return ballot
 
     def to_plain(self) -> dict[str, Plain]:
-        """The ballot as the store takes it."""
+        """Return the ballot as plain data."""
         return asdict(self, recurse=False)
 
     def check(self) -> None:
@@ -122,15 +122,15 @@ class Ballot:
         return BallotResult(self.winner, self.failure) if self.is_closed else None
 
     def is_over(self, now: float) -> bool:
-        """Whether the deadline has passed."""
+        """Return whether the deadline has passed."""
         return now >= self.deadline
 
     def is_due(self, now: float) -> bool:
-        """Whether it can be closed: the deadline has passed, or all have voted."""
+        """Return whether it can be closed: the deadline has passed, or all have voted."""
         return self.is_over(now) or (self.pool_id is not None and len(self.votes) == len(self.electorate))
 
     def is_elector(self, agent_id: str) -> bool:
-        """Whether the agent was a member of the pool when the ballot was opened."""
+        """Return whether the agent was a member of the pool when the ballot was opened."""
         place = bisect_left(self.electorate, agent_id)
         return place < len(self.electorate) and self.electorate[place] == agent_id
 
@@ -153,7 +153,7 @@ class Ballot:
         return evolve(self, winner=result.option, failure=result.failure, closed_at=now)
 
     def differing_settings(self, other: Ballot) -> list[str]:
-        """The settings in which two ballots differ. The electorate is not one: it depends on the time of opening."""
+        """Return the settings in which two ballots differ, except the electorate, which depends on the opening time."""
         return [name for name in _SETTINGS if not same(getattr(self, name), getattr(other, name))]
 
     def context(self) -> dict[str, object]:
@@ -167,7 +167,7 @@ class Ballot:
         return {**rules, **chambers, "votes": votes, "electorate": list(self.electorate)}
 
     def may_win(self, option: object) -> bool:
-        """Whether anyone could vote for this option."""
+        """Return whether anyone could vote for this option."""
         return any(_is_option(option, offered) for offered in (self.options, *self.extra_options.values()))
 
     def _check_votes(self) -> None:
@@ -178,7 +178,7 @@ class Ballot:
                 self._offered(agent_id, option)
 
     def _offered(self, agent_id: str, option: Plain) -> Plain:
-        """The option as it was offered to this agent; `ValueError` with the reason when it may not vote for it."""
+        """Return the option as it was offered to this agent. Raises `ValueError` if it may not vote for it."""
         if self.pool_id is None:
             return _check_countable(option)
         if not self.is_elector(agent_id):
@@ -192,14 +192,14 @@ class Ballot:
 
 
 def check_option(option: object) -> Plain:
-    """`option` itself when a ballot of a pool can have it; `ValueError` otherwise."""
+    """Return `option` when a ballot of a pool can have it. Raises `ValueError` otherwise."""
     if isinstance(option, _SCALARS) and option == option:
         return option
-    raise ValueError(f"an option is a str, a number, a bool or bytes, not {option!r}")
+    raise ValueError(f"an option must be a str, a number, a bool or bytes, not {option!r}")
 
 
 def _distinct(options: Collection[Plain]) -> Collection[Plain]:
-    """`options` without repetitions; all of them if one is a list or a dict."""
+    """Return `options` without repetitions; all of them if one is a list or a dict."""
     try:
         return {*options}
     except TypeError:
@@ -215,7 +215,7 @@ def _check_countable(option: Plain) -> Plain:
 
 
 def _is_option(option: object, offered: list[Plain]) -> bool:
-    """Whether `option` is among those offered. They all differ, so 1.0 can only mean the 1 that is there."""
+    """Return whether `option` is among those offered. They all differ, so 1.0 can only mean the 1 that is there."""
     return isinstance(option, _SCALARS) and option in offered
 
 

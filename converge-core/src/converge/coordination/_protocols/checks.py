@@ -14,7 +14,7 @@ Amount: TypeAlias = int | float
 
 
 def amount_of(value: object, name: str) -> Amount:
-    """`value` as an int or a float; `ValueError` unless it is a finite number of at least 0."""
+    """Return `value` as an int or a float. Raises `ValueError` unless it is a finite number of at least 0."""
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise ValueError(f"{name} must be a number, not {type(value).__name__}")
     if not 0 <= value < math.inf:
@@ -25,20 +25,20 @@ def amount_of(value: object, name: str) -> Amount:
 
 
 def check_agent(agent_id: object) -> str:
-    """`agent_id` itself; `TypeError` or `ValueError` unless it is a non-empty str."""
+    """Return `agent_id`. Raises `TypeError` or `ValueError` unless it is a non-empty str."""
     check_text(agent_id, "an agent id")
     return str(agent_id)
 
 
 def agent_ids(value: object, name: str) -> list[str]:
-    """A list of agent ids, without repetitions and in their order; `ValueError` for anything else."""
+    """Return a list of agent ids, without repetitions and in their order. Raises `ValueError` for anything else."""
     if isinstance(value, str | bytes) or not hasattr(value, "__iter__"):
         raise ValueError(f"{name} must be a list of agent ids, not {value!r}")
     return [*dict.fromkeys(check_agent(agent_id) for agent_id in value)]
 
 
 def bounded(value: Plain, limit: int, name: str) -> Plain:
-    """A deep copy of `value`; `TypeError` unless it is plain data, `ValueError` if it has more than `limit` bytes."""
+    """Deep-copy `value`. Raises `TypeError` unless it is plain data, `ValueError` if it exceeds `limit` bytes."""
     packed = pack(value)
     if len(packed) > limit:
         raise ValueError(f"{name} has {len(packed)} bytes; the limit is {limit}, so send a reference to it")
@@ -47,5 +47,5 @@ def bounded(value: Plain, limit: int, name: str) -> Plain:
 
 
 def is_time(value: object) -> bool:
-    """Whether `value` is a finite number of Unix seconds."""
+    """Return whether `value` is a finite number of Unix seconds."""
     return isinstance(value, int | float) and not isinstance(value, bool) and 0 <= value < math.inf

@@ -66,9 +66,9 @@ class DelegationRecord:
         expires_at: float | None,
         now: float,
     ) -> DelegationRecord:
-        """A new link for `chain`, which goes from the parent to the first delegation and is empty without a parent.
+        """Create a link for `chain`, which goes from the parent to the first delegation and is empty without a parent.
 
-        `ValueError` or `TypeError` for arguments that are not valid, `DelegationRefused` for a delegation that the
+        Raises `ValueError` or `TypeError` for invalid arguments, `DelegationRefused` for a delegation that the
         delegator is not allowed to make.
         """
         check_agent(delegator_id)
@@ -100,7 +100,7 @@ class DelegationRecord:
 
     @classmethod
     def from_plain(cls, data: object) -> DelegationRecord:
-        """The record in a stored value; `ValueError` or `TypeError` when it is not one of this version."""
+        """Parse a stored record. Raises `ValueError` or `TypeError` if this version cannot read it."""
         if not isinstance(data, dict):
             raise ValueError(f"it is {type(data).__name__}, not a dict")
         record = cls(**data)
@@ -116,11 +116,11 @@ class DelegationRecord:
         return record
 
     def to_plain(self) -> dict[str, Plain]:
-        """The record as the store takes it."""
+        """Return the record as plain data."""
         return asdict(self, recurse=False)
 
     def same_delegation_as(self, other: DelegationRecord) -> bool:
-        """Whether both were made with the same arguments."""
+        """Return whether both were made with the same arguments."""
         fields = ("delegator_id", "delegatee_id", "scope", "parent_id", "expires_at")
         return all(same(getattr(self, name), getattr(other, name)) for name in fields)
 
@@ -132,7 +132,7 @@ class DelegationRecord:
 
 
 def inactive_reason(chain: Sequence[DelegationRecord], now: float) -> str | None:
-    """Why a chain, given from the last link to the first, is not active; None when it is."""
+    """Return why a chain, given from the last link to the first, is not active, or None if it is."""
     for link in chain:
         if link.revoked_at is not None:
             return f"delegation {link.id!r} has been revoked"
@@ -154,7 +154,7 @@ def inactive_reason(chain: Sequence[DelegationRecord], now: float) -> str | None
 
 
 def read_scope(scope: object) -> Scope:
-    """A copy of `scope` with each name once; `ValueError` or `TypeError` when it is not a scope."""
+    """Return a copy of `scope` with each name once. Raises `ValueError` or `TypeError` when it is not a scope."""
     if isinstance(scope, str | bytes) or not isinstance(scope, Iterable):
         raise ValueError(f"a scope must be a list of action names, or a dict of them with limits, not {scope!r}")
     names = [*dict.fromkeys(scope)]
@@ -170,7 +170,7 @@ def read_scope(scope: object) -> Scope:
 
 
 def excess(outer: Scope, inner: Scope) -> str | None:
-    """What `inner` allows and `outer` does not; None when there is nothing."""
+    """Return what `inner` allows and `outer` does not, or None if there is nothing."""
     allowed = _limits_of(outer)
     for name, limit in _limits_of(inner).items():
         if name not in allowed:
@@ -182,7 +182,7 @@ def excess(outer: Scope, inner: Scope) -> str | None:
 
 
 def permits(scope: Scope, action: str, amount: object) -> bool:
-    """Whether a scope allows `action`. If the action has a limit, `amount` must be given and not exceed it."""
+    """Return whether a scope allows `action`. If the action has a limit, `amount` must be given and not exceed it."""
     limits = _limits_of(scope)
     if action not in limits:
         return False

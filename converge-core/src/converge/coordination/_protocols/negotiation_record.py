@@ -1,4 +1,4 @@
-"""The state machine of a negotiation, pure: a stored session goes in, the next one comes out.
+"""The pure state machine of a negotiation: each transition takes a stored session and returns the next.
 
 PROPOSED --propose--> PROPOSED    by any participant; acceptances of the previous proposal no longer count
 PROPOSED --accept--> PROPOSED     while others have yet to accept
@@ -89,7 +89,7 @@ class NegotiationSession:
         max_rounds: int | None,
         now: float,
     ) -> NegotiationSession:
-        """A new session; `ValueError` or `TypeError` for arguments that are not valid."""
+        """Return a new session. Raises `ValueError` or `TypeError` for invalid arguments."""
         participants = agent_ids([initiator_id, *agent_ids(others, "participants")], "participants")
         if not 2 <= len(participants) <= MAX_PARTICIPANTS:
             raise ValueError(f"a negotiation has 2 to {MAX_PARTICIPANTS} participants, not {len(participants)}")
@@ -109,7 +109,7 @@ class NegotiationSession:
 
     @classmethod
     def from_plain(cls, data: object) -> NegotiationSession:
-        """The session in a stored value; `ValueError` or `TypeError` when it is not one of this version."""
+        """Parse a stored session. Raises `ValueError` or `TypeError` if this version cannot read it."""
         if not isinstance(data, dict):
             raise ValueError(f"it is {type(data).__name__}, not a dict")
         lists = {name: data.get(name) for name in ("participants", "accepted_by", "proposals")}
@@ -122,7 +122,7 @@ class NegotiationSession:
         return session
 
     def to_plain(self) -> dict[str, Plain]:
-        """The session as the store takes it."""
+        """Return the session as plain data."""
         return asdict(self, recurse=False) | {
             "state": self.state.value,
             "participants": [*self.participants],
@@ -137,12 +137,12 @@ class NegotiationSession:
 
     @property
     def missing(self) -> tuple[str, ...]:
-        """The participants that have yet to accept the present proposal."""
+        """The participants that have yet to accept the current proposal."""
         done = (self.proposal.agent_id, *self.accepted_by)
         return tuple(agent_id for agent_id in self.participants if agent_id not in done)
 
     def same_session_as(self, other: NegotiationSession) -> bool:
-        """Whether both were opened with the same arguments."""
+        """Return whether both were opened with the same arguments."""
         mine, theirs = self.proposals[0], other.proposals[0]
         return (
             (self.participants, self.deadline, self.max_rounds)
@@ -158,7 +158,7 @@ class NegotiationSession:
         return evolve(self, state=NegotiationState.EXPIRED, ended_at=now)
 
     def proposed(self, agent_id: str, content: Plain, now: float) -> NegotiationSession:
-        """The session with another proposal, unchanged if the agent repeats the present one."""
+        """Return the session with another proposal, unchanged if the agent repeats the current one."""
         self._check_move(agent_id, "proposal")
         try:
             copy = bounded(content, MAX_CONTENT_BYTES, "the content")
@@ -196,7 +196,7 @@ class NegotiationSession:
         return evolve(agreed, state=NegotiationState.ACCEPTED, ended_at=now, ended_by=agent_id)
 
     def rejected(self, agent_id: str, number: int | None, now: float) -> NegotiationSession:
-        """The session ended by a rejection of proposal `number`; None means the present one."""
+        """Return the session ended by a rejection of proposal `number`; None means the current one."""
         self._check_answer(agent_id, "rejection", number)
         self._check_not_bound(agent_id, "rejection")
         return evolve(self, state=NegotiationState.REJECTED, ended_at=now, ended_by=agent_id)

@@ -90,7 +90,7 @@ class Filter:
     topics: Collection[Topic] | None = None
 
     def takes(self, record: TaskRecord) -> bool:
-        """Whether pool, capabilities and topic fit."""
+        """Return whether pool, capabilities and topic fit."""
         if self.pools is not None and record.pool_id is not None and record.pool_id not in self.pools:
             return False
         if self.capabilities is not None and not self.capabilities.issuperset(record.required_capabilities):
@@ -104,7 +104,7 @@ class Filter:
         return any(wanted.matches(topic) for topic in self.topics)
 
     def matching(self, records: Iterable[TaskRecord]) -> Iterator[TaskRecord]:
-        """Those of `records` whose topic fits; their pools and capabilities are not checked."""
+        """Yield those of `records` whose topic fits; their pools and capabilities are not checked."""
         return iter(records) if self.topics is None else (record for record in records if self._takes_topic(record))
 
 
@@ -127,7 +127,7 @@ class TaskChanges:
     holders: Collection[str]
 
     def concern(self, agent_id: str, capabilities: Container[str]) -> bool:
-        """Whether an agent may see another set of tasks than before; True when in doubt."""
+        """Return whether an agent may see another set of tasks than before; True when in doubt."""
         return agent_id in self.holders or any(
             all(name in capabilities for name in required) for required in self.required
         )
@@ -178,7 +178,7 @@ class _Bucket:
             yield from self._by_priority[priority].values()
 
     def arrived_after(self, place: int) -> Iterator[TaskRecord]:
-        """The tasks that became ready after the one at `place`, the oldest first."""
+        """Yield the tasks that became ready after the one at `place`, oldest first."""
         start = bisect_right(self._arrivals, place, key=itemgetter(0))
         return (entry[1] for entry in islice(self._arrivals, start, None) if self._is_ready(entry))
 
@@ -326,11 +326,11 @@ class TaskIndex:
         return found
 
     def has_due_delayed(self, now: float) -> bool:
-        """Whether `release_delayed` may have something to do."""
+        """Return whether `release_delayed` may have something to do."""
         return bool(self._delayed) and self._delayed[0][0] <= now
 
     def next_delayed_at(self) -> float | None:
-        """The monotonic time at which the next pause ends; None without one. May be called without the lock."""
+        """Return the monotonic time at which the next pause ends; None without one. May be called without the lock."""
         try:
             return self._delayed[0][0]
         except IndexError:  # there is none, or another thread has just removed the last one
@@ -346,24 +346,24 @@ class TaskIndex:
             self.forget(task_id)
 
     def is_open(self, task_id: str) -> bool:
-        """Whether the task is PENDING or ASSIGNED."""
+        """Return whether the task is PENDING or ASSIGNED."""
         return task_id in self._versions
 
     def state_of(self, task_id: str) -> str | None:
-        """The state of an open task as last seen, None for one that is not open."""
+        """Return the state of an open task as last seen, None for one that is not open."""
         if task_id in self._pending:
             return TaskState.PENDING.value
         return TaskState.ASSIGNED.value if task_id in self._assigned else None
 
     def open_ids(self) -> list[str]:
-        """The ids of the PENDING and ASSIGNED tasks."""
+        """Return the ids of the PENDING and ASSIGNED tasks."""
         return [*self._versions]
 
     def pending(self, wanted: Filter, agent_id: str = "", limit: int | None = None) -> list[TaskRecord]:
-        """The ready tasks that `wanted` takes, higher priority first, then the longest waiting.
+        """Return the ready tasks that `wanted` takes, higher priority first, then the longest waiting.
 
-        With a limit, each agent starts at a different place among the first tasks of a priority, so that many agents
-        do not race for the same task. It moves to another place now and then, so that no task is left out for ever.
+        With a limit, each agent starts at a different place among the first tasks of a priority, so that many agents do
+        not race for the same task. It moves to another place now and then, so that no task is left out forever.
         """
         runs = [wanted.matching(bucket.in_order()) for bucket in self._buckets(wanted)]
         ordered = merge(*runs, key=lambda record: (-record.priority, self._places[record.id]))
@@ -376,7 +376,7 @@ class TaskIndex:
         return list(islice(_rotated(window, seed), limit))
 
     def arrived_after(self, place: int, wanted: Filter, limit: int | None) -> tuple[list[TaskRecord], int]:
-        """Return ready tasks that `wanted` takes and that became ready after the one at `place`, the oldest first.
+        """Return ready tasks that `wanted` takes and that became ready after the one at `place`, oldest first.
 
         Also returns the place of the last of them, or `place` when there is none.
         """
@@ -396,29 +396,29 @@ class TaskIndex:
         return task_id in self._places
 
     def held_by(self, agent_id: str) -> list[TimedTask]:
-        """The tasks an agent holds, the oldest claim first."""
+        """Return the tasks an agent holds, the oldest claim first."""
         return sorted(self._by_agent.get(agent_id, {}).values(), key=lambda held: held.record.claimed_at or 0.0)
 
     def holders(self) -> set[str]:
-        """The agents that hold a task."""
+        """Return the agents that hold a task."""
         return {agent_id for agent_id, held in self._by_agent.items() if held}
 
     def due(self, now: float) -> list[TaskRecord]:
-        """The tasks whose lease has run out, and the PENDING ones past their deadline."""
+        """Return the tasks whose lease has run out, and the PENDING ones past their deadline."""
         timed = chain(self._assigned.values(), self._with_deadline.values())
         return [record for record, over_at in timed if over_at <= now]
 
     def is_due(self, record: TaskRecord, now: float) -> bool:
-        """Whether the task is `due`; False when the given record is not the one that is known here."""
+        """Return whether the task is `due`; False when the given record is not the one that is known here."""
         timed = self._assigned.get(record.id) or self._with_deadline.get(record.id)
         return timed is not None and timed.over_at <= now and is_same_lease(timed.record, record)
 
     def oldest_pending(self) -> dict[str, float]:
-        """When the oldest PENDING task of each kind was submitted, in Unix seconds."""
+        """Return the submission time of the oldest PENDING task of each kind, in Unix seconds."""
         return oldest_by_kind(self._pending.values())
 
     def progress(self) -> TaskProgress:
-        """The counts of open and ended tasks."""
+        """Return the counts of open and ended tasks."""
         return TaskProgress(
             pending=len(self._pending),
             claimed=len(self._assigned),
@@ -431,7 +431,7 @@ class TaskIndex:
 
 
 def is_same_lease(one: TaskRecord, other: TaskRecord) -> bool:
-    """Whether nobody has claimed, renewed or given back the task between two of its records."""
+    """Return whether nobody has claimed, renewed or given back the task between two of its records."""
     return (one.state, one.attempt, one.lease_expires_at) == (other.state, other.attempt, other.lease_expires_at)
 
 
@@ -462,7 +462,7 @@ class ClaimBook:
         self._begun: dict[str, tuple[int, float]] = {}  # the latest attempt at each task, and when it began
 
     def get(self, agent_id: str, task_id: str) -> Claim | None:
-        """The latest claim of the agent on the task."""
+        """Return the latest claim of the agent on the task."""
         with self._lock:
             return self._claims.get(task_id, {}).get(agent_id)
 
@@ -486,13 +486,13 @@ class ClaimBook:
                 self._begun[claim.task_id] = claim.attempt, monotonic
 
     def begun_at(self, record: TaskRecord) -> float:
-        """The monotonic time at which this manager made the claim of a record; infinite for the claim of another."""
+        """Return the monotonic time at which this manager made a record's claim, or infinity if another one did."""
         with self._lock:
             attempt, begun = self._begun.get(record.id, (0, 0.0))
             return begun if attempt == record.attempt else math.inf
 
     def of_agent(self, agent_id: str) -> list[Claim]:
-        """The claims that the agent still holds, as far as this manager has seen; the oldest first."""
+        """Return the claims that the agent still holds, as far as this manager has seen; the oldest first."""
         with self._lock:
             return [*self._held.get(agent_id, {}).values()]
 
@@ -516,12 +516,12 @@ class ClaimBook:
             self._held.pop(claim.agent_id, None)
 
     def holds(self, record: TaskRecord) -> bool:
-        """Whether the claim of an ASSIGNED record was made through this manager."""
+        """Return whether the claim of an ASSIGNED record was made through this manager."""
         claim = self.get(record.assigned_to or "", record.id)
         return claim is not None and claim.attempt == record.attempt
 
     def task_ids(self) -> list[str]:
-        """The ids of the tasks with claims."""
+        """Return the ids of the tasks with claims."""
         with self._lock:
             return [*self._claims]
 
@@ -594,7 +594,7 @@ class TaskMirror:
                 self._drop_unneeded(record.id)
 
     def ids(self) -> list[str]:
-        """The ids of the tasks with objects to update."""
+        """Return the ids of the tasks with objects to update."""
         with self._lock:
             self._clean()
             return [*self._followed]
@@ -665,7 +665,7 @@ class TaskCache:
             return changed
 
     def may_have_changed(self) -> bool:
-        """Whether `sync` could find a change; cheap, and never False by mistake."""
+        """Return whether `sync` could find a change; cheap, and never False by mistake."""
         cursor, now = self.cursor, self._clock.monotonic()
         if cursor is None or self._tasks.store.may_have_changed(cursor):
             return True
@@ -673,7 +673,7 @@ class TaskCache:
         return self._index.has_due_delayed(now)
 
     def due_in(self) -> float | None:
-        """Seconds until the pause of a failed task ends; None when there is none."""
+        """Return the seconds until the pause of a failed task ends, or None if there is none."""
         at = self._index.next_delayed_at()
         return None if at is None else max(0.0, at - self._clock.monotonic())
 
@@ -743,7 +743,7 @@ class TaskCache:
         )
 
     def _over_at(self, record: TaskRecord, until: float | None, grace: float = 0.0) -> float:
-        """The monotonic time of `until`, a Unix time by the clock of the host that stored the record.
+        """Return the monotonic time of `until`, a Unix time by the clock of the host that stored the record.
 
         That clock may differ from ours by hours, so we use the duration and the time of the write. We know the latter
         for writes on this host, and for writes since our last read. Only records that predate our first read need the
@@ -759,17 +759,17 @@ class TaskCache:
         return now + min(max(left, at_least), lasts)
 
     def is_due(self, record: TaskRecord) -> bool:
-        """Whether the lease of an ASSIGNED task, or the deadline of a PENDING one, is over."""
+        """Return whether the lease of an ASSIGNED task, or the deadline of a PENDING one, is over."""
         with self.synced() as index:
             now = self._clock.monotonic()
             return index.is_due(record, now) and self.could_renew(record, now)
 
     def could_renew(self, record: TaskRecord, now: float) -> bool:
-        """Whether the holder of a task has had time to renew it since the last outage of the store."""
+        """Return whether the holder of a task has had time to renew it since the last outage of the store."""
         return not record.is_assigned or now >= self._back_at + min(record.lease_sec / 2, _OUTAGE_GRACE_SEC)
 
     def _states_of(self, task_ids: Iterable[str]) -> dict[str, str | None]:
-        """The state of each dependency; None when there is no such task any more."""
+        """Return the state of each dependency, or None if there is no such task any more."""
         states = {task_id: self._index.state_of(task_id) for task_id in task_ids}
         found = self._tasks.read_many(task_id for task_id, state in states.items() if state is None)
         return states | {task_id: record.state for task_id, (record, _) in found.items()}

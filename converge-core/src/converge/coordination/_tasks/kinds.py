@@ -58,7 +58,7 @@ def oldest_by_kind(records: Iterable[TaskRecord]) -> dict[str, float]:
 
 
 def _kind(record: TaskRecord) -> str:
-    """The objective if it is a short text, as for functions; else what the task requires."""
+    """Return the objective if it is a short text, as for functions; else what the task requires."""
     objective = record.objective
     if isinstance(objective, str) and 0 < len(objective) <= _MAX_LENGTH:
         return objective

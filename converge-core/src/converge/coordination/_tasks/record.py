@@ -35,8 +35,7 @@ __all__ = ["MAX_HISTORY", "Claim", "FailedAttempt", "TaskEvent", "TaskRecord", "
 DEFAULT_CLAIM_TTL_SEC = 300.0
 _SHORTEST_SEC = 0.1  # for leases and timeouts: less would mean constant renewals or instant timeouts
 DEFAULT_MAX_ATTEMPTS = 20
-"""The number of claims before a task that never ends is given up. This is the delivery limit of RabbitMQ's quorum
-queues."""
+"""The number of claims before an unfinished task fails; the delivery limit of RabbitMQ's quorum queues."""
 
 MAX_RETRY_PAUSE_SEC = 3600.0
 """The longest pause before a retry."""
@@ -138,7 +137,7 @@ class FailedAttempt(NamedTuple):
 
 @frozen(kw_only=True, slots=False)  # with a __dict__ a changed copy costs a tenth
 class TaskRecord:
-    """A task as the store holds it. Times are Unix seconds. `history` holds `[time, event, agent, attempt, reason]`."""
+    """A stored task. Times are Unix seconds. `history` holds `[time, event, agent, attempt, reason]`."""
 
     id: str
     objective: Plain
@@ -171,16 +170,16 @@ class TaskRecord:
 
     @classmethod
     def of(cls, task: Task, now: float, traceparent: str | None = None, submitted_by: str | None = None) -> TaskRecord:
-        """The first record of `task`, sharing nothing with it.
+        """Return the first record of `task`, sharing nothing with it.
 
         `traceparent` and `submitted_by` are used when the task has none.
 
-        `TypeError` for what is not plain data, `ValueError` for an invalid field or constraint.
+        Raises `TypeError` for anything that is not plain data, `ValueError` for an invalid field or constraint.
         """
         if not task.id:
             raise ValueError("a task needs an id: a non-empty str")
         if task.topic is not None and not isinstance(task.topic, Topic):
-            raise ValueError(f"task {task.id}: topic is a Topic or None, not {task.topic!r}")
+            raise ValueError(f"task {task.id}: topic must be a Topic or None, not {task.topic!r}")
         given = {name: getattr(task, name) for name in _GIVEN}
         if task.topic is not None:
             given["topic"] = task.topic.to_dict()
@@ -201,7 +200,7 @@ class TaskRecord:
 
     @classmethod
     def from_plain(cls, data: object) -> TaskRecord:
-        """The record in a stored value; `ValueError` when it is not one of this version."""
+        """Parse a stored record. Raises `ValueError` if this version cannot read it."""
         if not isinstance(data, dict):
             raise ValueError(f"it is {type(data).__name__}, not a dict")
         if unknown := data.keys() - _UNTOUCHED.keys():
@@ -213,11 +212,11 @@ class TaskRecord:
         return record
 
     def to_plain(self) -> dict[str, Plain]:
-        """The record as plain data. Fields that are None or empty would be a quarter of it, and are left out."""
+        """Return the record as plain data. Fields that are None or empty would be a quarter of it, and are left out."""
         return {name: value for name, value in self.__dict__.items() if value or not (value is None or name in _EMPTY)}
 
     def same_task_as(self, other: TaskRecord) -> bool:
-        """Whether all fields that never change are equal. It does not matter whose budget pays for the task."""
+        """Return whether all fields that never change are equal. It does not matter whose budget pays for the task."""
         return same(self.constraints | {INHERITED: None}, other.constraints | {INHERITED: None}) and all(
             same(getattr(self, name), getattr(other, name)) for name in _IMMUTABLE if name != "constraints"
         )
@@ -234,7 +233,7 @@ class TaskRecord:
         _set(task, "submitted_by", self.submitted_by)
 
     def to_task(self) -> Task:
-        """A new Task object that shares nothing with this record."""
+        """Return a new Task object that shares nothing with this record."""
         return Task(
             id=self.id,
             objective=copied(self.objective),
@@ -259,12 +258,12 @@ class TaskRecord:
         )
 
     def to_claim(self) -> Claim:
-        """The claim of the agent that holds the task."""
+        """Return the claim of the agent that holds the task."""
         budgets = budgets_of(self.id, self.constraints) if self.constraints.keys() & {"budget", INHERITED} else None
         return Claim(self.id, self.assigned_to or "", self.attempt, self.lease_expires_at or 0.0, budgets)
 
     def to_first_task(self, task_id: str) -> Task:
-        """A new PENDING task with the same request under another id."""
+        """Return a new PENDING task with the same request under another id."""
         known = {name: value for name, value in self.constraints.items() if name in _CONSTRAINTS}  # of any version
         never = {
             "constraints": known,
@@ -287,11 +286,11 @@ class TaskRecord:
         return latest[0] if isinstance(latest, list) and isinstance(latest[0], int | float) else self.submitted_at
 
     def events(self) -> list[TaskEvent]:
-        """The history, without entries that this version cannot read."""
+        """Return the history, without entries that this version cannot read."""
         return [event for entry in self.history for event in _events(entry)]
 
     def failed_attempt(self) -> FailedAttempt:
-        """The attempt that has just failed."""
+        """Return the attempt that has just failed."""
         last = self.events()[-1]
         call = call_text(self.objective, self.inputs, self.required_capabilities)
         reason = " ".join((last.reason or last.event).split())
@@ -385,7 +384,7 @@ class TaskRecord:
     def try_claim(self, agent_id: str, now: float, *, fits: bool, is_expired: bool) -> TaskRecord:
         """Return the record after a claim by `agent_id`: claimed, ended for lack of attempts, or unchanged.
 
-        `is_expired` says whether the present lease has run out. The agent's own claims that the caller knows of must be
+        `is_expired` says whether the current lease has run out. The agent's own claims that the caller knows of must be
         handled before: this takes over any others.
         """
         own, record = self.assigned_to == agent_id, self
@@ -457,7 +456,7 @@ class TaskRecord:
         return self._fail("failed", _storable(reason), now, retry=retry)
 
     def time_out(self, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
-        """As `fail`, because the attempt has taken `timeout_sec`."""
+        """Like `fail`, because the attempt has taken `timeout_sec`."""
         self._check_claimant(agent_id, attempt)
         return self._fail("timed out", f"timed out after {self.timeout_sec:g} s", now)
 
@@ -554,7 +553,7 @@ class TaskRecord:
         return now + self.lease_sec
 
     def _with(self, **changes: object) -> TaskRecord:
-        """A changed copy. The values come from this class, so they are not checked."""
+        """Return a changed copy. The values come from this class, so they are not checked."""
         copy = object.__new__(TaskRecord)
         copy.__dict__.update(self.__dict__)
         copy.__dict__.update(changes)
@@ -578,7 +577,7 @@ class TaskRecord:
         return [*kept, [now, event, agent_id, attempt, short]]
 
     def _check_claimant(self, agent_id: str, attempt: int | None) -> None:
-        """`ClaimLost` unless the agent holds the task under `attempt`; None checks the agent alone."""
+        """Raise `ClaimLost` unless the agent holds the task under `attempt`; None checks the agent alone."""
         holder = self.state == _ASSIGNED and self.assigned_to == agent_id
         if holder and attempt in (None, self.attempt):
             return
@@ -593,7 +592,7 @@ class TaskRecord:
         raise ClaimLost(f"task {self.id} is not held by {agent_id}: {now}; nothing was stored", self.id)
 
     def _check(self) -> None:
-        """`ValueError` unless every field is valid."""
+        """Raise `ValueError` unless every field is valid."""
         self._check_shape()
         if not all(isinstance(name, str) for name in self.required_capabilities):
             raise ValueError(f"required_capabilities holds names, not {self.required_capabilities!r}")
@@ -621,7 +620,7 @@ class TaskRecord:
 
 
 def retry_id(task_id: str) -> str:
-    """The id of the copy that `requeue` submits for this task."""
+    """Return the id of the copy that `requeue` submits for this task."""
     copy = _RETRY_ID.fullmatch(task_id)
     return f"{task_id}~2" if copy is None else f"{copy['base']}~{int(copy['number']) + 1}"
 
@@ -629,12 +628,12 @@ def retry_id(task_id: str) -> str:
 def _storable(reason: str) -> str:
     """Escape lone surrogates, which file names may contain, so that any `reason` can be stored."""
     if not isinstance(reason, str):
-        raise TypeError(f"a reason is a str, not {type(reason).__name__}")
+        raise TypeError(f"a reason must be a str, not {type(reason).__name__}")
     return reason.encode(errors="backslashreplace").decode()
 
 
 def _growing(first: float, number: int, longest: float) -> float:
-    """The pause after `number` earlier ones: each is twice as long as the one before."""
+    """Return the pause after `number` earlier ones: each is twice as long as the one before."""
     return min(first * 2.0 ** min(number, 64), longest)
 
 
@@ -645,11 +644,11 @@ def _check_submitted(constraints: Mapping[str, Plain]) -> None:
         raise ValueError(f"there is no constraint {name!r}.{hint} What your agents need to know belongs in inputs")
     timeout = constraints.get("timeout_sec")
     if isinstance(timeout, int | float) and timeout < _SHORTEST_SEC:
-        raise ValueError(f"the constraint timeout_sec is at least {_SHORTEST_SEC}, not {timeout!r}")
+        raise ValueError(f"the constraint timeout_sec must be at least {_SHORTEST_SEC}, not {timeout!r}")
     for name in ("cpu", "memory_mb"):
         need = constraints.get(name, 0)
         if isinstance(need, bool) or not isinstance(need, int | float) or not 0 <= need < math.inf:
-            raise ValueError(f"the constraint {name} is a finite number of at least 0, not {need!r}")
+            raise ValueError(f"the constraint {name} must be a finite number of at least 0, not {need!r}")
     if not isinstance(constraints.get(INHERITED, {}), dict):
         raise ValueError(f"the constraint {INHERITED} is invalid; set it with Task.spend_from")
     for budget in budgets_of("", constraints).values():
@@ -657,23 +656,23 @@ def _check_submitted(constraints: Mapping[str, Plain]) -> None:
 
 
 def _check_constraints(constraints: Mapping[str, Plain]) -> None:
-    """`ValueError` for an invalid constraint."""
+    """Raise `ValueError` for an invalid constraint."""
     for name in ("claim_ttl_sec", "timeout_sec", "deadline", "retry_backoff_sec"):
         seconds = constraints.get(name)
         if seconds is None:
             continue
         if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not math.isfinite(seconds):
-            raise ValueError(f"the constraint {name} is a finite number of seconds, not {seconds!r}")
+            raise ValueError(f"the constraint {name} must be a finite number of seconds, not {seconds!r}")
         if name in ("claim_ttl_sec", "timeout_sec") and seconds <= 0:
-            raise ValueError(f"the constraint {name} is above 0, not {seconds!r}")
+            raise ValueError(f"the constraint {name} must be above 0, not {seconds!r}")
         if name == "retry_backoff_sec" and seconds < 0:
-            raise ValueError(f"the constraint {name} is at least 0, not {seconds!r}")
+            raise ValueError(f"the constraint {name} must be at least 0, not {seconds!r}")
     for name, least in (("max_retries", 0), ("max_attempts", 1)):
         count = constraints.get(name)
         if count is not None and (type(count) is not int or count < least):
-            raise ValueError(f"the constraint {name} is an int of at least {least}, not {count!r}")
+            raise ValueError(f"the constraint {name} must be an int of at least {least}, not {count!r}")
     if not isinstance(constraints.get("award_only"), bool | None):
-        raise ValueError(f"the constraint award_only is true or false, not {constraints['award_only']!r}")
+        raise ValueError(f"the constraint award_only must be true or false, not {constraints['award_only']!r}")
 
 
 def _events(entry: Plain) -> Iterator[TaskEvent]:

@@ -65,12 +65,12 @@ class TaskStore:
     # -- reading
 
     def read(self, task_id: str) -> tuple[TaskRecord, int] | None:
-        """The record and its version, None when it does not exist; `ForeignRecord` when it is not a task."""
+        """Return the record and its version, None if it does not exist. Raises `ForeignRecord` if it is not a task."""
         found = self.store.get_versioned(_TASK + task_id)
         return None if found is None else (self._decoded(_TASK + task_id, *found), found[1])
 
     def read_valid(self, task_id: str) -> tuple[TaskRecord, int] | None:
-        """As `read`, but None for a value that is not a task, which is counted and logged."""
+        """Like `read`, but None for a value that is not a task, which is counted and logged."""
         try:
             return self.read(task_id)
         except ForeignRecord as error:
@@ -78,7 +78,7 @@ class TaskStore:
             return None
 
     def read_many(self, task_ids: Iterable[str]) -> dict[str, tuple[TaskRecord, int]]:
-        """`read_valid` for each task that exists, by id, in one call of the store."""
+        """Like `read_valid` for each task that exists, by id, in one call of the store."""
         found: dict[str, tuple[TaskRecord, int]] = {}
         for key, (value, version) in self.store.get_many(_TASK + task_id for task_id in task_ids).items():
             try:
@@ -88,7 +88,7 @@ class TaskStore:
         return found
 
     def read_again(self, task_id: str) -> tuple[TaskRecord, int] | None:
-        """As `read`, for a task that has probably not changed: its value is fetched only if it has."""
+        """Like `read`, for a task that has probably not changed: its value is fetched only if it has."""
         known, key = self._known.get(task_id), _TASK + task_id
         return known if known and self.store.versions_of([key]).get(key) == known[1] else self.read(task_id)
 
@@ -97,16 +97,16 @@ class TaskStore:
         return self._known.get(task_id)
 
     def existing(self, task_ids: Iterable[str]) -> list[str]:
-        """Those of `task_ids` that exist."""
+        """Return those of `task_ids` that exist."""
         found = self.store.versions_of(_TASK + task_id for task_id in task_ids)
         return [key.removeprefix(_TASK) for key in found]
 
     def cursor(self) -> int:
-        """The present end of the change feed."""
+        """Return the current end of the change feed."""
         return self.store.changes()[0]
 
     def changes(self, cursor: int) -> tuple[int, list[tuple[str, TaskRecord | None, int]]]:
-        """The new cursor, and (id, record or None for a deleted one, version) of each task that changed since."""
+        """Return the new cursor, and (id, record or None if deleted, version) of each task that changed since."""
         newer, changes = self.store.changes(cursor, _TASK)
         found: list[tuple[str, TaskRecord | None, int]] = []
         for key, value, version in changes:
@@ -123,7 +123,7 @@ class TaskStore:
         return newer, found
 
     def ids(self, start: str) -> list[str]:
-        """The ids that begin with `start`."""
+        """Return the ids that begin with `start`."""
         return [key.removeprefix(_TASK) for key in self.store.list(_TASK + start)]
 
     def latest(self, states: Collection[str], limit: int) -> list[TaskRecord]:
@@ -144,7 +144,7 @@ class TaskStore:
         return sorted(found, key=lambda record: record.ended_at, reverse=True)[:limit]
 
     def ended_last(self, state: str, limit: int) -> list[str]:
-        """The ids of at least `limit` tasks that ended in this state, as far as there are lists of them."""
+        """Return the ids of at least `limit` tasks that ended in this state, as far as there are lists of them."""
         ids: list[str] = []
         for key in reversed(self.store.list(f"{_ENDED}{state}:")):
             ids += cast("list[str]", self.store.get(key) or [])
@@ -205,11 +205,11 @@ class TaskStore:
     # -- hints
 
     def open_ids(self) -> list[str]:
-        """The ids of all open tasks, and perhaps of some that have ended."""
+        """Return the ids of all open tasks, and perhaps of some that have ended."""
         return [hint.removeprefix(_OPEN) for hint in self.store.list(_OPEN)]
 
     def dead_ids(self) -> list[str]:
-        """The ids of all tasks that have FAILED, and perhaps of others."""
+        """Return the ids of all tasks that have FAILED, and perhaps of others."""
         return [hint.removeprefix(_DEAD) for hint in self.store.list(_DEAD)]
 
     def note_ended(self, record: TaskRecord) -> None:
@@ -248,7 +248,7 @@ class TaskStore:
     # -- forgetting
 
     def ended_lists(self, state: TaskState, before: float) -> list[str]:
-        """The keys of the lists of tasks that had ended in this state before a Unix time, the oldest first."""
+        """Return the keys of the lists of tasks that had ended in this state before a Unix time, oldest first."""
         keys = self.store.list(f"{_ENDED}{state.value}:")
         return [*takewhile(lambda key: int(key.split(":")[2]) <= before, keys)]
 
@@ -302,7 +302,7 @@ class TaskStore:
 
 
 def _lists(ended: Iterable[TaskRecord]) -> dict[str, Plain]:
-    """A list of ended tasks for each of their states, by key."""
+    """Return a list of ended tasks for each of their states, by key."""
     by_state: dict[str, list[TaskRecord]] = {}
     for record in ended:
         by_state.setdefault(record.state, []).append(record)

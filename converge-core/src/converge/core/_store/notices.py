@@ -68,7 +68,7 @@ class Notices(ABC):
 
     @abstractmethod
     def fileno(self) -> int:
-        """The descriptor, for `select` and event loops; -1 when this is closed."""
+        """Return the descriptor, for `select` and event loops; -1 when this is closed."""
 
     @abstractmethod
     def clear(self) -> None:
@@ -90,7 +90,7 @@ class Notifier:
         self._lock = threading.Lock()
 
     def notices(self) -> Notices:
-        """A new object for `VersionedStore.notices` to return. It may be closed from any thread."""
+        """Return a new object for `VersionedStore.notices` to return. It may be closed from any thread."""
         notices = _LocalNotices(self._remove)
         with self._lock:
             self._open = (*self._open, notices)
@@ -131,7 +131,7 @@ class _LocalNotices(Notices):
                 self._writer.send(b"!")
 
     def fileno(self) -> int:
-        """The descriptor, -1 when this is closed."""
+        """Return the descriptor, -1 when this is closed."""
         return self._reader.fileno()
 
     def clear(self) -> None:
@@ -170,7 +170,7 @@ class FileNotices(Notices):
 
     @classmethod
     def of(cls, path: Path) -> Self | None:
-        """Notices of the writes to `path`; None where the system has no inotify or no watch left."""
+        """Watch `path` for writes. Return None if the system has no inotify or no watch left."""
         if sys.platform != "linux":
             return None
         try:
@@ -180,7 +180,7 @@ class FileNotices(Notices):
             return None
 
     def fileno(self) -> int:
-        """The inotify descriptor, -1 when this is closed."""
+        """Return the inotify descriptor, -1 when this is closed."""
         return self._descriptor
 
     def clear(self) -> None:
@@ -213,7 +213,7 @@ class FileNotices(Notices):
 
 
 def _is_write_only(events: bytes) -> bool:
-    """Whether the file was only written to. The kernel merges equal events that nobody has read yet into one."""
+    """Return whether the file was only written to. The kernel merges equal events that nobody has read yet into one."""
     return len(events) == 16 and int.from_bytes(events[4:8], sys.byteorder) == _MODIFIED
 
 
@@ -241,7 +241,7 @@ class Pace:
                 notices.close()
 
     def pause(self, *, changed: bool) -> float:
-        """Seconds until the next poll, after one that found a change or not."""
+        """Return the seconds until the next poll, after one that found a change or not."""
         self._unchanged = 0 if changed else self._unchanged + 1
         if not changed and self._notices is not None and self._notices.is_after_commit:
             self._next = NOTIFIED_INTERVAL_SEC

@@ -44,7 +44,7 @@ def update(store: VersionedStore, key: str, change: Callable[[Plain], Plain], *,
 
 
 def resolve(store: VersionedStore, writes: Sequence[Write], unknown: OutcomeUnknown) -> list[int | None]:
-    """The new versions of conditional writes that raised `unknown`; None where the key holds another value now.
+    """Return the new versions of conditional writes that raised `unknown`; None where the key holds another value now.
 
     Repeating them is safe, because only one of two writes can find the expected version. Where the repeat is too late,
     an equal value counts as the first write. Raises `unknown` when the store still fails.
@@ -69,10 +69,10 @@ class Record(Protocol):
 
     @classmethod
     def from_plain(cls, data: object) -> Self:
-        """The record in a stored value; `ValueError` or `TypeError` when it is not one of this version."""
+        """Parse a stored record. Raises `ValueError` or `TypeError` if this version cannot read it."""
 
     def to_plain(self) -> dict[str, Plain]:
-        """The record as plain data."""
+        """Return the record as plain data."""
 
 
 class _Identified(Protocol):
@@ -87,8 +87,8 @@ _I = TypeVar("_I", bound=_Identified)
 class Records(Generic[_R]):
     """The records of `kind` under `prefix` in `store`, or in memory when there is none.
 
-    Safe between threads, and between processes that share the store; it caches nothing. `unknown` makes the error for
-    an id that does not exist. A value that is not a record of this version raises `ForeignRecord`.
+    Thread-safe, and between processes that share the store; it caches nothing. `unknown` makes the error for an id that
+    does not exist. A value that is not a record of this version raises `ForeignRecord`.
     """
 
     def __init__(self, store: Store | None, prefix: str, kind: type[_R], unknown: Callable[[str], Exception]) -> None:
@@ -97,14 +97,14 @@ class Records(Generic[_R]):
         self._kind, self._unknown = kind, unknown
 
     def find(self, record_id: str) -> _R | None:
-        """The record as the store holds it now; None when there is none."""
+        """Return the record from the store, or None if there is none."""
         check_text(record_id, "an id")
         key = self.prefix + record_id
         found = self.store.get_versioned(key)
         return None if found is None else self.decoded(key, found[0])
 
     def get(self, record_id: str) -> _R:
-        """The record as the store holds it now; raises the error for an unknown id when there is none."""
+        """Return the record from the store; raises the error for an unknown id when there is none."""
         found = self.find(record_id)
         if found is None:
             raise self._unknown(record_id)
@@ -145,12 +145,12 @@ class Records(Generic[_R]):
         return moved
 
     def decoded(self, key: str, value: Plain) -> _R:
-        """The record in the stored `value` of `key`."""
+        """Return the record in the stored `value` of `key`."""
         return decoded(key, self.prefix, value, self._kind.from_plain)
 
 
 def decoded(key: str, prefix: str, value: Plain, from_plain: Callable[[Plain], _I]) -> _I:
-    """The record in the stored `value` of `key`, which is `prefix` and the id of the record.
+    """Return the record in the stored `value` of `key`, which is `prefix` and the id of the record.
 
     Raises `ForeignRecord` when `from_plain` raises `ValueError` or `TypeError`, and when the record has another id.
     """
@@ -171,11 +171,11 @@ class Follower:
         self.cursor: int | None = None  # 0 on a store that nobody has written to: changes(0) reports no deletions
 
     def may_have_changed(self) -> bool:
-        """Whether `poll` could return anything; cheap, and never False by mistake."""
+        """Return whether `poll` could return anything; cheap, and never False by mistake."""
         return self.cursor is None or self._store.may_have_changed(self.cursor)
 
     def poll(self) -> tuple[bool, list[Change]]:
-        """Whether the cache must be emptied first, and the changes to apply.
+        """Return whether the cache must be emptied first, and the changes to apply.
 
         The first call, the first one after a store's first write, and one after the cursor has expired return
         everything there is: they say nothing of deletions, so the cache must be emptied. When this raises, the next

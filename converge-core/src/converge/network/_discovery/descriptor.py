@@ -58,14 +58,14 @@ _SIGNED_FIELDS = {"body", "public_key", "signature"}
 
 
 def check_ttl(ttl_sec: object) -> float:
-    """`ttl_sec` itself; `ValueError` unless it is a number of seconds above 0 and of at most `MAX_TTL_SEC`."""
+    """Return `ttl_sec`. Raises `ValueError` unless it is a number of seconds above 0 and of at most `MAX_TTL_SEC`."""
     if isinstance(ttl_sec, bool) or not isinstance(ttl_sec, int | float) or not 1e-6 <= ttl_sec <= MAX_TTL_SEC:
         raise ValueError(f"ttl_sec must be a number of seconds above 0, at most {MAX_TTL_SEC:.0f}, not {ttl_sec!r}")
     return ttl_sec
 
 
 def topics_of(values: Iterable[Topic]) -> tuple[Topic, ...]:
-    """The topics as a tuple; `TypeError` for anything but an iterable of them."""
+    """Return the topics as a tuple. Raises `TypeError` for anything but an iterable of them."""
     if isinstance(values, str | Topic):
         raise TypeError(f"topics are given as a list of Topic, not {type(values).__name__}")
     topics = tuple(values)
@@ -94,7 +94,7 @@ class AgentDescriptor:
             raise IdentityError(f"the public key in the descriptor of {self.id} belongs to another agent")
 
     def to_dict(self) -> dict[str, Json]:
-        """The descriptor as data that `json.dumps` takes; the key in hex."""
+        """Return the descriptor as data that `json.dumps` takes; the key in hex."""
         return {
             "id": self.id,
             "topics": [topic.to_dict() for topic in self.topics],
@@ -150,7 +150,7 @@ class Registration:
     is_signed: bool = False
 
     def to_plain(self, identity: Identity | None) -> dict[str, Plain]:
-        """The record that is stored, signed by `identity` if there is one."""
+        """Return the record that is stored, signed by `identity` if there is one."""
         fields: dict[str, Any] = self.descriptor.to_dict()
         if identity is not None:
             body = pack([_FORMAT, self.issued_us, self.lifetime, fields])
@@ -159,7 +159,7 @@ class Registration:
 
     @classmethod
     def from_plain(cls, agent_id: str, value: object) -> Registration:
-        """The registration of `agent_id` in a stored record.
+        """Return the registration of `agent_id` in a stored record.
 
         Raises `ValueError` when the record is malformed or too large, of another agent, or not signed by the key that
         it names.

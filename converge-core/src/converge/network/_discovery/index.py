@@ -48,7 +48,7 @@ class AgentIndex:
         self._unsorted: set[_Term] = set()
 
     def get(self, agent_id: str) -> AgentDescriptor | None:
-        """The agent of this id, or None."""
+        """Return the agent of this id, or None."""
         return self._agents.get(_EVERYBODY, {}).get(agent_id)
 
     def put(self, agent: AgentDescriptor) -> None:
@@ -66,7 +66,7 @@ class AgentIndex:
         self._terms[agent.id] = terms
 
     def remove(self, agent_id: str) -> None:
-        """Remove an agent; an unknown id is no error."""
+        """Remove an agent; an unknown id is ignored."""
         for term in self._terms.pop(agent_id, ()):
             self._drop(term, agent_id)
 
@@ -77,7 +77,7 @@ class AgentIndex:
             self._unsorted.discard(term)
 
     def find(self, topics: Iterable[Topic], capabilities: Iterable[str]) -> list[AgentDescriptor]:
-        """The agents that have any of the topics (if there are any) and all of the capabilities, sorted by id."""
+        """Return the agents that have any of the topics (if given) and all of the capabilities, sorted by id."""
         required: list[_Term] = [(name,) for name in capabilities]
         found = [self._with_topic(topic, required) for topic in topics] or [self._with_all(required)]
         if len(found) == 1:

@@ -18,7 +18,7 @@ _T = TypeVar("_T")
 
 
 def reserve_share(used: int, limit: int) -> int:
-    """How much one sender may have in a full mailbox that holds `used`, in messages or in bytes.
+    """Return how much one sender may have in a full mailbox that holds `used`, in messages or in bytes.
 
     A mailbox has a reserve as large as its `limit`. A sender gets a part of what is left of it, so some remains for the
     next sender (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998).
@@ -43,7 +43,7 @@ class FairQueue(Generic[_T]):
         return len(self._queues)
 
     def load(self, sender: str) -> tuple[int, int]:
-        """How many items, and bytes, `sender` has here."""
+        """Return how many items, and bytes, `sender` has here."""
         return len(self._queues.get(sender, ())), self._sizes.get(sender, 0)
 
     def append(self, item: _T, sender: str) -> None:
@@ -59,7 +59,7 @@ class FairQueue(Generic[_T]):
             self.size += size
 
     def peek(self) -> _T:
-        """The item that `pop` returns next."""
+        """Return the item that `pop` returns next."""
         return next(iter(self._queues.values()))[0]
 
     def pop(self) -> _T:

@@ -86,7 +86,7 @@ class _Write(NamedTuple):
 
 
 class StoreMailboxes:
-    """All mailboxes of `store`, kept in memory from its change feed. For one event loop.
+    """All mailboxes of `store`, kept in memory from its change feed. Use it from one event loop.
 
     Give one to all store transports of a process, so that they follow the feed once, and what they write while a commit
     is under way is committed together in the next. Expired messages to agents that are in another process or offline
@@ -143,7 +143,7 @@ class StoreMailboxes:
     # -- queries
 
     def has_box(self, agent_id: str) -> bool:
-        """Whether there is a mailbox of this agent, as far as is known here."""
+        """Return whether there is a mailbox of this agent, as far as is known here."""
         box = self._boxes.get(agent_id)
         return box is not None and box.until > self._now()
 
@@ -155,13 +155,13 @@ class StoreMailboxes:
         return [agent for agent in agents if agent != sender and self.has_box(agent)]
 
     def load(self, agent_id: str) -> tuple[int, int]:
-        """How many items, and bytes, wait in the mailbox or are on their way to it."""
+        """Return how many items, and bytes, wait in the mailbox or are on their way to it."""
         box = self._boxes.get(agent_id) or _Box()
         sent = self._sent.get(agent_id, {})
         return len(box.items) + len(sent), box.size + sum(sent.values())
 
     def load_from(self, sender: str, agent_id: str) -> tuple[int, int]:
-        """The part of `load` that comes from the transport with the tag `sender`."""
+        """Return the part of `load` that comes from the transport with the tag `sender`."""
         items, size = (self._boxes.get(agent_id) or _Box()).by_sender.get(sender, (0, 0))
         sent = [each for key, each in self._sent.get(agent_id, {}).items() if key.endswith(sender)]
         return items + len(sent), size + sum(sent)
@@ -191,7 +191,7 @@ class StoreMailboxes:
         return self.write(puts, [key for key, _, _ in items])
 
     async def read_before(self, agent_id: str) -> dict[str, float]:
-        """The digests of the messages that the agent has acknowledged, and until when they are remembered."""
+        """Return the digests of the messages that the agent has acknowledged, and until when they are remembered."""
         keys = await self._call(self.store.list, f"{_READ}{agent_id}:")
         return {key.rpartition(":")[2]: _until(key) for key in keys}
 
@@ -272,7 +272,7 @@ class StoreMailboxes:
         """Apply the store's latest changes, and return whether there were any."""
         if not self.store.blocking and not self._follower.may_have_changed():
             return False
-        # The feed returns each change once: what was read is applied also when the caller is cancelled.
+        # The feed returns each change once: what was read is applied even when the caller is cancelled.
         return await asyncio.shield(self._read_changes(time.perf_counter()))
 
     async def _read_changes(self, asked_at: float) -> bool:

@@ -131,7 +131,7 @@ class Transport(ABC):
         *,
         allow_unsigned: bool = False,
     ) -> Message | None:
-        """The next message if it is authentic, fresh and addressed to this agent; None when one was refused.
+        """Return the next message if it is authentic, fresh and addressed to this agent, or None if one was refused.
 
         Authentic: signed by the key that hashes to its sender, and that sender in `identity_registry` when one is
         given. Fresh: accepted by `replay_window`. Addressed to this agent: it is the recipient, or subscribed to one of
@@ -239,7 +239,7 @@ class Mailbox(Generic[_T]):
         return None
 
     async def get(self, timeout: float | None = None) -> _T:
-        """The next item. Raises `TimeoutError` after `timeout` seconds, `TransportClosed` once it is closed."""
+        """Return the next item. Raises `TimeoutError` after `timeout` seconds, `TransportClosed` once it is closed."""
         if timeout is not None and not self._items and self._backlog is None:
             async with asyncio.timeout(timeout):
                 return await self.get()

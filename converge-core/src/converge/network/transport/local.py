@@ -36,7 +36,7 @@ _log = logging.getLogger(__name__)
 
 
 class LocalTransportRegistry:
-    """The mailboxes of the agents in this process, and their subscriptions. For one event loop."""
+    """The mailboxes of the agents in this process, and their subscriptions. Use it from one event loop."""
 
     def __init__(self) -> None:
         self._mailboxes: dict[str, _Mailbox] = {}
@@ -74,11 +74,11 @@ class LocalTransportRegistry:
             self._topics_of.pop(agent_id, None)
 
     def mailbox(self, agent_id: str) -> _Mailbox | None:
-        """The mailbox of `agent_id`, or None when it is not in this process."""
+        """Return the mailbox of `agent_id`, or None when it is not in this process."""
         return self._mailboxes.get(agent_id)
 
     def audience(self, message: Message) -> list[_Mailbox]:
-        """The mailboxes of a topic message's subscribers, or of everybody for a broadcast; never the sender's."""
+        """Return the mailboxes of a topic message's subscribers, or all of them for a broadcast; never the sender's."""
         mailboxes, sender = self._mailboxes, message.sender
         agents: Iterable[str] = mailboxes
         if message.topics:
@@ -171,7 +171,7 @@ class LocalTransport(Transport):
             )
 
     def _recipients(self, message: Message) -> list[_Mailbox]:
-        """The mailboxes `message` is for; `Undeliverable` when its one recipient has none."""
+        """Return the mailboxes `message` is for. Raises `Undeliverable` when its one recipient has none."""
         if message.recipient is not None:
             if (mailbox := self._registry.mailbox(message.recipient)) is not None:
                 return [mailbox]
@@ -186,7 +186,7 @@ class LocalTransport(Transport):
         return mailboxes
 
     async def receive(self, timeout: float | None = None) -> Message:
-        """The next message; see `Transport.receive`."""
+        """Return the next message; see `Transport.receive`."""
         copier = await self._own_mailbox().get(timeout)
         return copier()
 
@@ -203,7 +203,7 @@ class LocalTransport(Transport):
             self._registry.unsubscribe(self.agent_id, topic)
 
     def _is_registered(self) -> bool:
-        """Whether the id is this transport's: another one of the same id may have taken over."""
+        """Return whether the id is this transport's: another one of the same id may have taken over."""
         return self._mailbox is not None and self._registry.mailbox(self.agent_id) is self._mailbox
 
     def _own_mailbox(self) -> _Mailbox:

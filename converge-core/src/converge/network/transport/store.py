@@ -168,7 +168,7 @@ class StoreTransport(Transport):
         await self._sent(message.recipient, self._post(message))
 
     async def send_many(self, messages: Sequence[Message]) -> list[Exception | None]:
-        """As `Transport.send_many`, in one commit."""
+        """Like `Transport.send_many`, in one commit."""
         await self._catch_up_for(messages)
         results: list[Exception | None] = []
         waiting: list[tuple[int, Message, asyncio.Future[None]]] = []
@@ -239,7 +239,7 @@ class StoreTransport(Transport):
             raise Undeliverable(recipient, f"the store write failed: {error}") from error
 
     async def receive(self, timeout: float | None = None) -> Message:
-        """The next message; see `Transport.receive`."""
+        """Return the next message; see `Transport.receive`."""
         deadline = None if timeout is None else asyncio.get_running_loop().time() + timeout
         while True:
             items = self._items
@@ -251,7 +251,7 @@ class StoreTransport(Transport):
                 return message
 
     def _opened(self, item: Item) -> Message | None:
-        """The message in an item, or None for one that is dropped and counted."""
+        """Return the message in an item, or None for one that is dropped and counted."""
         if item.expires_at <= self._now():
             self._drop(item, "expired")
             return None

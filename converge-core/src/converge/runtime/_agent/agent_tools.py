@@ -36,7 +36,7 @@ class AgentTools(ToolRegistry):
             self._taken += (*self._tools.keys() - known,)
 
     def register(self, tool: Tool) -> None:
-        """As `ToolRegistry.register`; `ValueError` too for the name of another tool in the shared registry."""
+        """Like `ToolRegistry.register`; `ValueError` too for the name of another tool in the shared registry."""
         name: object = getattr(tool, "name", None)
         shared = self._shared.get(name) if self._shared is not None and isinstance(name, str) else None
         if shared is tool:
@@ -46,12 +46,12 @@ class AgentTools(ToolRegistry):
         super().register(tool)
 
     def get(self, name: str) -> Tool | None:
-        """The tool of that name, or None."""
+        """Return the tool of that name, or None."""
         own = super().get(name)
         return self._shared.get(name) if own is None and self._shared is not None else own
 
     def list_names(self) -> list[str]:
-        """The names of all tools, sorted."""
+        """Return the names of all tools, sorted."""
         return sorted({*super().list_names(), *([] if self._shared is None else self._shared.list_names())})
 
     def __contains__(self, name: object) -> bool:

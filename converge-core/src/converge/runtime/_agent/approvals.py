@@ -69,11 +69,11 @@ class ApprovalGate:
             policy.check_tools(tools)
 
     def allowed(self, decision: object) -> bool:
-        """Whether this decision object was approved and is being executed."""
+        """Return whether this decision object was approved and is being executed."""
         return any(decision is allowed for allowed in self._allowed)
 
     def needs(self, name: str, decision: Decision) -> bool:
-        """Whether `decision`, handled as a `name`, needs approval; True if the policy raises."""
+        """Return whether `decision`, handled as a `name`, needs approval; True if the policy raises."""
         if self.allowed(decision):
             return False
         try:
@@ -104,7 +104,7 @@ class ApprovalGate:
         return Outcome(decision, "waiting", value=approval_id)
 
     def _attempt_of(self, name: str, decision: Decision) -> tuple[str | None, int | None]:
-        """The task and attempt of a decision: the task that it names, or else the only one that the agent holds."""
+        """Return a decision's task and attempt: the task that it names, or else the only one that the agent holds."""
         if self._tasks is None:
             return None, None
         if isinstance(decision, ClaimTask):
@@ -118,7 +118,7 @@ class ApprovalGate:
         return held.popitem() if len(held) == 1 else (None, None)
 
     def _is_lost(self, record: ApprovalRecord) -> bool:
-        """Whether the attempt that `record` belongs to has ended without completing its task. Reads the store."""
+        """Return whether the attempt of `record` has ended without completing its task. Reads the store."""
         if self._tasks is None or record.task_id is None or record.attempt is None:
             return False
         task = self._tasks.get_task(record.task_id)
@@ -127,7 +127,7 @@ class ApprovalGate:
         return task.state not in (TaskState.ASSIGNED, TaskState.COMPLETED)
 
     def is_waiting(self) -> bool:
-        """Whether a person still has to answer for this agent."""
+        """Return whether a person still has to answer for this agent."""
         return any(one.standing is ApprovalState.WAITING for one in self.approvals.of_agent(self.agent_id))
 
     def notice(self) -> None:

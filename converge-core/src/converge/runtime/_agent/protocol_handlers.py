@@ -52,7 +52,7 @@ class ProtocolHandlers:
         return any(protocol is not None and protocol.blocking for protocol in protocols)
 
     def table(self) -> dict[type[Decision], Callable[[Any], object]]:
-        """The handler of each kind of decision."""
+        """Return the handler of each kind of decision."""
         return {
             SubmitBid: self._bid,
             Propose: self._propose,

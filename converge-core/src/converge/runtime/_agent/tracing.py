@@ -155,7 +155,7 @@ class MoveTrace:
         self._here = get_current_traceparent()
 
     def traceparent(self, index: int) -> str | None:
-        """The trace in which the decision number `index` is executed."""
+        """Return the trace in which the decision number `index` is executed."""
         return self._spans[index].traceparent if self._spans else self._here
 
     def end(self, outcomes: Sequence[Outcome]) -> None:
@@ -182,7 +182,7 @@ def _move_span(decision: Decision) -> Span:
 
 
 def _names_a_trace(messages: Sequence[Message], tasks: Sequence[Task]) -> bool:
-    """Whether there may be a trace to pass on. Called in each turn, so it must be fast."""
+    """Return whether there may be a trace to pass on. Called in each turn, so it must be fast."""
     for message in messages:
         if message.headers:
             return True

@@ -56,7 +56,7 @@ class ToolCalls:
         if isinstance(allowlist, str | bytes):  # `in` would match substrings
             raise TypeError(f"tool_allowlist is a list of names; write [{allowlist!r}]")
         if isolation not in ISOLATIONS:
-            raise ValueError(f"isolation is one of {', '.join(ISOLATIONS)}, not {isolation!r}")
+            raise ValueError(f"isolation must be one of {', '.join(ISOLATIONS)}, not {isolation!r}")
         if max_result_bytes < 1:
             raise ValueError(f"max_result_bytes is {max_result_bytes!r}; it must be at least 1")
         self._agent_id, self._registry, self._timeout = agent_id, registry, timeout_sec
@@ -121,7 +121,7 @@ class ToolCalls:
     def _place(
         self, name: str, tool: Tool, timeout: float | None
     ) -> tuple[Literal["inline", "thread", "process"], ToolReference | None]:
-        """Where the tool runs, and how a process finds it."""
+        """Return where the tool runs, and how a process finds it."""
         wanted = getattr(tool, "isolation", "auto") if self._isolation == "auto" else self._isolation
         if wanted == "inline":
             return "inline", None

@@ -27,13 +27,13 @@ class FrameError(ValueError):
 
 
 def encode(value: object) -> bytes:
-    """`value` as a frame; `TypeError` for what is not plain data."""
+    """Return `value` as a frame. Raises `TypeError` for anything that is not plain data."""
     body = pack(value)
     return _LENGTH.pack(len(body)) + body
 
 
 def body_length(header: bytes, maximum: int = MAX_FRAME_BYTES) -> int:
-    """How many bytes follow a header; `FrameError` when more than `maximum`."""
+    """Return how many bytes follow a header. Raises `FrameError` when more than `maximum`."""
     (length,) = _LENGTH.unpack(header)
     if length > maximum:
         raise FrameError(f"a frame of {length} bytes; the maximum is {maximum}")

@@ -203,7 +203,7 @@ def _failure(text: str) -> bytes:
 
 
 def _span_of(call: ToolCall) -> AbstractContextManager[None]:
-    """A block inside the trace of the call, which was started in the runtime's process."""
+    """Return a block inside the trace of the call, which was started in the runtime's process."""
     if call.traceparent is None:
         return nullcontext()
     from converge.observability.tracing import continuing  # only needed with tracing
@@ -212,7 +212,7 @@ def _span_of(call: ToolCall) -> AbstractContextManager[None]:
 
 
 def _is_clean() -> bool:
-    """Whether the tool has left no process; those that have ended by now are reaped."""
+    """Return whether the tool has left no process; those that have ended by now are reaped."""
     for _ in child_processes():
         try:
             while os.waitpid(-1, os.WNOHANG)[0]:

@@ -50,8 +50,8 @@ class ToolPool:
 
     Processes are forked when they are needed and reused while they are healthy. A tool that times out, or whose call is
     cancelled, is killed with everything it has started, and so is one that leaves a process behind. Nothing is left
-    when the pool is closed, or when the process that owns it ends in any way. Agents may share a pool. For the
-    coroutines of one event loop.
+    when the pool is closed, or when the process that owns it ends in any way. Agents may share a pool. Use it from one
+    event loop.
     """
 
     def __init__(self, workers: int = DEFAULT_WORKERS) -> None:
@@ -174,7 +174,7 @@ class _Guard:
         return self._process.poll() is None
 
     def fork(self, limits: ToolLimits) -> ToolWorker:
-        """A new worker under `limits`; `OSError` when the guard has ended."""
+        """Return a new worker under `limits`. Raises `OSError` when the guard has ended."""
         channel, theirs = socket.socketpair()
         lifeline, guards = socket.socketpair()
         with theirs, guards:
@@ -223,8 +223,8 @@ class ToolWorker:
     ) -> object:
         """Return the tool's result. Raises `ToolFailed`, which describes its exception or how its process died.
 
-        `TimeoutError` after `timeout` seconds since its `run` began. After a timeout, a failure of the process or a
-        cancellation the process is not `reusable`, and has to be ended.
+        Raises `TimeoutError` after `timeout` seconds since its `run` began. After a timeout, a failure of the process
+        or a cancellation the process is not `reusable`, and has to be ended.
         """
         self.reusable, loop = False, asyncio.get_running_loop()
         request = encode([*astuple(reference), list(astuple(call)), params, max_result_bytes])

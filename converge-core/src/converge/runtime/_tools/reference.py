@@ -22,7 +22,7 @@ _MAIN_NAME = "__mp_main__"
 
 
 def can_isolate() -> bool:
-    """Whether tools can run in processes on this system: on Linux."""
+    """Return whether tools can run in processes on this system: on Linux."""
     return sys.platform == "linux"
 
 
@@ -40,7 +40,7 @@ class ToolReference:
 
     @classmethod
     def of(cls, tool: Tool) -> ToolReference:
-        """The reference of `tool`; `ToolNotImportable` when another process cannot import an equal one.
+        """Return the reference of `tool`. Raises `ToolNotImportable` when another process cannot import an equal one.
 
         The tool has to be a global of a module (a function with `@tool`, an object), or an object without state whose
         class is a global and needs no arguments.
@@ -56,7 +56,7 @@ class ToolReference:
 
     @classmethod
     def of_function(cls, function: object) -> ToolReference:
-        """The reference of a function that is a global of its module; `ToolNotImportable` for any other."""
+        """Return the reference of a module-level function. Raises `ToolNotImportable` for any other."""
         found = _function(function)
         if found is None:
             raise ToolNotImportable(f"{function!r:.80} is not a global of its module, where another process finds it")
