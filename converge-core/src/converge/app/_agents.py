@@ -57,7 +57,7 @@ class AgentFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         return self._ask(self.typed.to_inputs(args, kwargs))
 
     async def _ask(self, inputs: dict[str, Plain]) -> R_co:
-        context = self._client.speaker().context
+        context = self._client.require_agent().context
         question = Message(recipient=await self._find(context), payload=inputs)
         answer = (await context.network.request(question, self._timeout)).payload
         if "error" in answer:

@@ -105,7 +105,7 @@ class Client:
         tasks, task.submitted_by = self._tasks_of(agent), agent.id
         if tasks.blocking and in_event_loop():
             node = agent.context.node
-            self._write(task, node, _stored(task, node.tasks(tasks).batcher))
+            self._write(task, node, _submit_with_retries(task, node.tasks(tasks).batcher))
         else:
             tasks.submit(task)
 
@@ -113,7 +113,7 @@ class Client:
         """Wait for the task to end, and return it."""
         if (write := self._writes.get(task.id)) is not None:
             await asyncio.shield(asyncio.wrap_future(write))  # finish the write, so the task can be cancelled
-        agent = self.speaker()
+        agent = self.require_agent()
         tasks, node = self._tasks_of(agent), agent.context.node
         if asyncio.get_running_loop() is not node.loop:  # a plain `work` may run one of its own, in its thread
             return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.wait(task), node.loop))
@@ -180,7 +180,7 @@ class Client:
         if not in_event_loop() and (current_agent.get() is not None or _in_tool()):
             raise RuntimeError(f"a plain function cannot wait for {call}(…); write `async def`, and `await {call}(…)`")
 
-    def speaker(self) -> Agent:
+    def require_agent(self) -> Agent:
         """Return the agent that sends questions from this context. Raises `NotOpen` if there is none."""
         agent = self._agent_here()
         if agent is None:
@@ -248,7 +248,7 @@ class Client:
             _log.warning("nobody offers %r, so task %s waits; start workers for it: `converge run`", needed, task.id)
 
 
-async def _stored(task: Task, batcher: TaskBatcher) -> None:
+async def _submit_with_retries(task: Task, batcher: TaskBatcher) -> None:
     """Submit `task`, retrying while the store is full or unavailable."""
     streak = FailureStreak()
     while True:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 __all__ = ["Schedule", "Timetable"]
 
 _MIN_INTERVAL_SEC = 1.0
-_CLOCKS_DIFFER_SEC = 900.0  # between hosts, at most
+_MAX_CLOCK_SKEW_SEC = 900.0  # between hosts, at most
 _MAX_SLEEP_SEC = 30.0  # a clock that was set, and a computer that slept, are noticed after that time
 _log = logging.getLogger(__name__)
 
@@ -99,7 +99,7 @@ class Timetable:
             store.put(key, {**period, "task": "", "era": 0})  # a new schedule begins with its next period
             return
         era = last["era"]
-        if last["at"] > now + _CLOCKS_DIFFER_SEC:  # the clock was set back, and the same times come once more
+        if last["at"] > now + _MAX_CLOCK_SKEW_SEC:  # the clock was set back, and the same times come once more
             store.put(key, {**period, "task": "", "era": era + 1})
             return
         if due <= last["at"]:

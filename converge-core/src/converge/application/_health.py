@@ -58,7 +58,7 @@ REPORT_TIMEOUT_SEC: Final = 0.8
 GetReport: TypeAlias = "Callable[[], Awaitable[Report]]"
 """Returns the report of the whole run."""
 
-_OF_THE_STORE = frozenset({"converge_tasks", "converge_task_oldest_pending_seconds"})
+_STORE_METRICS = frozenset({"converge_tasks", "converge_task_oldest_pending_seconds"})
 """Store-wide metrics. Every process reports the same values, so a run shows them once."""
 _PROGRESS_TIMEOUT_SEC = 0.5
 _OLDEST_INTERVAL_SEC = 10.0
@@ -190,7 +190,7 @@ class ProcessMonitor:
 
 
 def _health_of(states: Mapping[str, bool]) -> Health:
-    problems = [name for name, is_well in states.items() if not is_well]
+    problems = [name for name, is_ok in states.items() if not is_ok]
     return Health(not problems, len(states), tuple(problems[:MAX_NAMED]))
 
 
@@ -255,7 +255,7 @@ def merge_reports(answers: Mapping[int, Report | str], extra: Iterable[Family] =
     families: dict[str, Family] = {family.name: family for family in extra}
     for number, report in reports.items():
         for name, kind, series in report.families:
-            if name in _OF_THE_STORE:
+            if name in _STORE_METRICS:
                 families.setdefault(name, Family(name, kind, series))
                 continue
             known = families.setdefault(name, Family(name, kind, []))

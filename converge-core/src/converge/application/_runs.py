@@ -42,7 +42,7 @@ __all__ = ["LEASE_SEC", "LeaseThread", "RunLease"]
 LEASE_SEC = 20.0
 _RENEW_SEC = LEASE_SEC / 4
 _POLL_SEC = 0.5
-_LONG_AGO_SEC = 86_400.0  # more than the clocks of two hosts differ
+_STALE_SEC = 86_400.0  # more than the clocks of two hosts differ
 _PREFIX, _END = "run:", ":end"
 _log = logging.getLogger(__name__)
 
@@ -99,7 +99,7 @@ class RunLease:
         if not self._first_version:
             self._first_version = self._store.compare_and_set(self._key, self._stamped(), 0)
         self._read()
-        dead = [key for key, seen in self._seen.items() if self._clock.time() - seen.record.renewed_at > _LONG_AGO_SEC]
+        dead = [key for key, seen in self._seen.items() if self._clock.time() - seen.record.renewed_at > _STALE_SEC]
         for key, (other, written, at) in self._rivals().items():
             if written > self._first_version:
                 if other.order:

@@ -36,10 +36,10 @@ OnOutput = Callable[[str, bool], None]
 _STOP_TIMEOUT_SEC = 15.0
 _MAX_STARTS = 3  # of a process that has never started
 _MAX_PAUSE_SEC = 10.0  # before a restart
-_LONG_LIFE_SEC = 60.0  # uptime after which the backoff resets
+_BACKOFF_RESET_SEC = 60.0  # uptime after which the backoff resets
 _HANGING_CHECKS = 120  # missed checks before a restart: long after others have taken over its agents' tasks
 _STACK_TIMEOUT_SEC = 0.5
-_LAST_WORDS_SEC = 0.5  # for output that is not read yet when a process has ended
+_DRAIN_OUTPUT_SEC = 0.5  # for output that is not read yet when a process has ended
 _MAX_LINE_BYTES = 1024 * 1024
 _MAX_LAST_LINE = 300
 _log = logging.getLogger(__name__)
@@ -198,7 +198,7 @@ class _Supervisor:
                 return
             if code == EXIT_CONFIG and not process.has_started:
                 raise ConfigError(self._config.file.name, f"process {process.number} cannot run it; its error is above")
-            failures = 1 if now() - began > _LONG_LIFE_SEC else failures + 1
+            failures = 1 if now() - began > _BACKOFF_RESET_SEC else failures + 1
             if not process.has_started and failures >= _MAX_STARTS:
                 raise ProcessFailed(process.ended(code, f"before its agents had started, {failures} times in a row"))
             pause = backoff(failures, _MAX_PAUSE_SEC)
@@ -324,7 +324,7 @@ class _Process:
         watching = asyncio.create_task(self._watch(child, starting, lifeline))
         code = await child.wait()
         watching.cancel()
-        await asyncio.wait({starting, watching, *self._outputs}, timeout=_LAST_WORDS_SEC)
+        await asyncio.wait({starting, watching, *self._outputs}, timeout=_DRAIN_OUTPUT_SEC)
         if starting.done() and starting.result() and code != EXIT_NOT_STARTED:
             self.has_started = True
         starting.cancel()

@@ -36,7 +36,7 @@ MAX_REQUESTS: Final = 100
 
 _MAX_VALUES: Final = 50_000
 _STORE_TIMEOUT_SEC: Final = 30.0
-_OF_FUNCTIONS: Final = ("max_retries", "max_attempts", "retry_backoff_sec", "timeout_sec", "claim_ttl_sec")
+_FUNCTION_CONSTRAINTS: Final = ("max_retries", "max_attempts", "retry_backoff_sec", "timeout_sec", "claim_ttl_sec")
 _PARAMETERS: Final = {"GET": ("wait",), "POST": ("wait", "pool", "priority")}
 _log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ def submit_call(tasks: TaskManager, discovery: DiscoveryService, task: Task) -> 
         agents = discovery.query(DiscoveryQuery(capabilities=task.required_capabilities), refresh_from_store=True)
         offered = (each for agent in agents for each in agent.capabilities if each.name == task.objective)
         published = next((each.constraints for each in offered if each.constraints), {})
-        defaults = {name: value for name, value in published.items() if name in _OF_FUNCTIONS}
+        defaults = {name: value for name, value in published.items() if name in _FUNCTION_CONSTRAINTS}
     task.constraints = defaults | task.constraints
     tasks.submit(task)
 

@@ -94,7 +94,7 @@ def is_simple(function: Callable[..., object]) -> bool:
     """
     hints = hints_of(function)
     parameters = inspect.signature(function).parameters.values()
-    return all(_is_simple(hints[each.name]) and not _is_of_pydantic(each.default) for each in parameters)
+    return all(_is_simple(hints[each.name]) and not _is_pydantic(each.default) for each in parameters)
 
 
 def schema_of(function: Callable[..., object], tool: str) -> ToolSchema:
@@ -115,7 +115,7 @@ def schema_of(function: Callable[..., object], tool: str) -> ToolSchema:
     adapters: dict[str, TypeAdapter[Any]] = {}
     for name, parameter in parameters.items():
         hint, is_optional = hints[name], parameter.default is not parameter.empty
-        if _is_of_pydantic(parameter.default):  # x: int = Field(default=3, ge=1)
+        if _is_pydantic(parameter.default):  # x: int = Field(default=3, ge=1)
             hint = typing.Annotated[hint, parameter.default]
             is_optional = not parameter.default.is_required()
             if is_optional:
@@ -164,7 +164,7 @@ def _annotate(entry: dict[str, Any], parameter: inspect.Parameter, description: 
 
     if description is not None:
         entry.setdefault("description", description)
-    if parameter.default is not parameter.empty and not _is_of_pydantic(parameter.default):
+    if parameter.default is not parameter.empty and not _is_pydantic(parameter.default):
         with contextlib.suppress(TypeError):  # a default without a JSON form works, it is only not shown
             entry["default"] = msgspec.to_builtins(parameter.default)
 
@@ -189,14 +189,14 @@ def _is_simple(hint: Any) -> bool:  # noqa: ANN401  # as above
     return origin in (*_SIMPLE, typing.Union, UnionType) and all(map(_is_simple, typing.get_args(hint)))
 
 
-def _is_of_pydantic(value: object) -> bool:
+def _is_pydantic(value: object) -> bool:
     """Return whether `value` is a `Field` of pydantic or one of the bounds that it reads. It need not be installed."""
     return type(value).__module__.partition(".")[0] in ("pydantic", "annotated_types")
 
 
 def is_for_pydantic(hint: Any, seen: set[Any]) -> bool:  # noqa: ANN401  # as above
     """Return whether `hint` has parts, perhaps in the fields of a class, that only pydantic understands."""
-    if any(map(_is_of_pydantic, getattr(hint, "__metadata__", ()))):
+    if any(map(_is_pydantic, getattr(hint, "__metadata__", ()))):
         return True
     if hasattr(hint, "__get_pydantic_core_schema__") or hasattr(hint, "__pydantic_validator__"):
         return True

@@ -227,15 +227,15 @@ def traceback_of(error: BaseException) -> str:
     trace = TracebackException.from_exception(error)
     origin = (trace.__cause__ or trace) if isinstance(error, CallFailed) else trace
     if any(map(_is_own, origin.stack)) and not _log.isEnabledFor(logging.DEBUG):
-        _leave_libraries_out(trace)
+        _drop_library_frames(trace)
     return "".join(trace.format()).rstrip()
 
 
-def _leave_libraries_out(trace: TracebackException) -> None:
+def _drop_library_frames(trace: TracebackException) -> None:
     trace.stack[:] = filter(_is_own, trace.stack)
     for other in (trace.__cause__, trace.__context__, *(trace.exceptions or ())):
         if other is not None:
-            _leave_libraries_out(other)
+            _drop_library_frames(other)
 
 
 def _is_own(frame: FrameSummary) -> bool:

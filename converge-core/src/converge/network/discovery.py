@@ -41,7 +41,7 @@ __all__ = ["AgentDescriptor", "DiscoveryQuery", "DiscoveryService"]
 
 _PREFIX = "agent:"
 _KEPT_SEC = 600.0  # a process that was paused, or is started again, finds the records of its agents
-_REMOVED_AT_ONCE = 100
+_DELETE_BATCH_SIZE = 100
 
 _log = logging.getLogger(__name__)
 
@@ -168,7 +168,7 @@ class DiscoveryService:
             node_id = None  # what is registered here ends with this process anyway
         with self._lock:
             if node_id is not None and node_id not in self._alive_nodes:
-                self._look(refresh_from_store=True)
+                self._refresh(refresh_from_store=True)
             self._put(_Own(descriptor, identity, ttl_sec, node_id))
 
     def renew(self, agent_id: str) -> bool:
@@ -188,7 +188,7 @@ class DiscoveryService:
         agents that left long ago. Store errors propagate.
         """
         with self._lock:
-            self._look(refresh_from_store=True)
+            self._refresh(refresh_from_store=True)
             for agent_id, own in self._own.items():
                 if own.node_id == node_id:
                     known = self._known.get(agent_id)
@@ -253,11 +253,11 @@ class DiscoveryService:
         ]
         # An agent that comes back in this very moment may be deleted too: `renew` and `restore` register it again.
         if old:
-            self._store.delete_many([_PREFIX + agent_id for agent_id in old[:_REMOVED_AT_ONCE]])
+            self._store.delete_many([_PREFIX + agent_id for agent_id in old[:_DELETE_BATCH_SIZE]])
 
     # -- the local cache
 
-    def _look(self, refresh_from_store: bool) -> None:
+    def _refresh(self, refresh_from_store: bool) -> None:
         """Apply new changes from the store, if requested, and expire leases."""
         if refresh_from_store:
             is_complete, changes = self._changes.poll()
@@ -327,7 +327,7 @@ class DiscoveryService:
             ends_at = self._clock.monotonic() + registration.lifetime / 1e6 - max(0.0, age)
         known = _Known(registration, version, ends_at, is_own)
         self._known[registration.descriptor.id] = known
-        self._show(registration.descriptor.id, known)
+        self._reindex(registration.descriptor.id, known)
 
     def _forget(self, agent_id: str) -> None:
         known = self._known.pop(agent_id, None)
@@ -347,9 +347,9 @@ class DiscoveryService:
         self._unregistered = {agent_id: entry for agent_id, entry in self._unregistered.items() if entry[1] > now}
         self._next_end = min((until for _, until in self._unregistered.values()), default=math.inf)
         for agent_id, known in self._known.items():
-            self._show(agent_id, known)
+            self._reindex(agent_id, known)
 
-    def _show(self, agent_id: str, known: _Known) -> None:
+    def _reindex(self, agent_id: str, known: _Known) -> None:
         now, lifetime = self._clock.monotonic(), known.registration.lifetime
         if known.ends_at <= now or (isinstance(lifetime, str) and lifetime not in self._alive_nodes):
             known.over_since = now if known.over_since is None else known.over_since
@@ -368,7 +368,7 @@ class DiscoveryService:
     def get(self, agent_id: str, refresh_from_store: bool = False) -> AgentDescriptor | None:
         """Return the descriptor of one agent, or None; `refresh_from_store` as in `query`."""
         with self._lock:
-            self._look(refresh_from_store)
+            self._refresh(refresh_from_store)
             return self._index.get(agent_id)
 
     def query(
@@ -386,7 +386,7 @@ class DiscoveryService:
         """
         if candidates is None:
             with self._lock:
-                self._look(refresh_from_store)
+                self._refresh(refresh_from_store)
                 found = self._index.find(query.topics, query.capabilities)
         else:
             fitting = [one for one in candidates if self._is_authentic(one) and query.matches(one)]

@@ -23,7 +23,7 @@ __all__ = ["AgentStatus", "NodeDirectory", "NodeRecord"]
 
 _PREFIX = "node:"
 _KEPT_LIFETIMES = 10  # a process that was paused finds its record again when it goes on
-_REMOVED_AT_ONCE = 16
+_DELETE_BATCH_SIZE = 16
 
 _log = logging.getLogger(__name__)
 
@@ -140,7 +140,7 @@ class NodeDirectory:
         self._clock: Clock = SystemClock() if clock is None else clock
         self._follower = Follower(self._store, _PREFIX)
         self._observed: dict[str, _Observed] = {}
-        self._last_look = -math.inf
+        self._last_read = -math.inf
         self._lock = threading.Lock()
 
     @property
@@ -165,7 +165,9 @@ class NodeDirectory:
                 if now - observed.seen_at > _KEPT_LIFETIMES * observed.record.ttl_sec
             ]
         if old:
-            self._store.delete_many(old[:_REMOVED_AT_ONCE])  # if one comes back now, its next heartbeat writes it again
+            self._store.delete_many(
+                old[:_DELETE_BATCH_SIZE]
+            )  # if one comes back now, its next heartbeat writes it again
         return record
 
     def remove(self, node_id: str) -> None:
@@ -190,8 +192,8 @@ class NodeDirectory:
 
     def _refresh(self) -> None:
         now = self._clock.monotonic()
-        all_of_them, changes = self._follower.poll()
-        if all_of_them:
+        is_complete, changes = self._follower.poll()
+        if is_complete:
             present = {change.key for change in changes}
             self._observed = {key: one for key, one in self._observed.items() if _PREFIX + key in present}
         for key, value, version in changes:
@@ -200,7 +202,7 @@ class NodeDirectory:
                 self._observed.pop(node_id, None)
             elif node_id not in self._observed or self._observed[node_id].version != version:
                 self._observe(node_id, version, value, now)
-        self._last_look = now
+        self._last_read = now
 
     def _observe(self, node_id: str, version: int, value: object, now: float) -> None:
         try:
@@ -210,5 +212,5 @@ class NodeDirectory:
         except ValueError as error:
             _log.warning("ignoring the record of node %r: %s", node_id, error)
             return
-        age = min(max(0.0, self._clock.time() - record.renewed_at), now - self._last_look)
+        age = min(max(0.0, self._clock.time() - record.renewed_at), now - self._last_read)
         self._observed[node_id] = _Observed(record, version, now, now + record.ttl_sec - age)

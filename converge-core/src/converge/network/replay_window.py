@@ -73,8 +73,8 @@ class ReplayWindow:
         self._bucket_ms = max(1, (self._max_age_ms + self._max_ahead_ms) // _BUCKETS_IN_WINDOW)
         self._buckets: dict[int, _Bucket] = {}
         self._forget_at_ms: float = inf  # until when there is nothing to forget
-        self._of_sender: dict[str, int] = {}
-        self._capacity_of_one = max(1, capacity // 2)
+        self._sender_counts: dict[str, int] = {}
+        self._sender_capacity = max(1, capacity // 2)
         self._size = 0
         self._floor = -1  # the newest timestamp in all buckets that were dropped
 
@@ -104,7 +104,7 @@ class ReplayWindow:
         bucket = self._buckets.get(sent // self._bucket_ms)
         if bucket is not None and key in bucket.seen.get(sender, ()):
             return "replayed"
-        if self._size >= self._capacity or self._of_sender.get(sender, 0) >= self._capacity_of_one:
+        if self._size >= self._capacity or self._sender_counts.get(sender, 0) >= self._sender_capacity:
             return "window_full"
         self._remember(sender, key, sent)
         return None
@@ -121,7 +121,7 @@ class ReplayWindow:
         keys = set() if bucket is None else bucket.seen.get(message.sender, set())
         if (key := self._key(message)) in keys:
             keys.remove(key)
-            self._count_out(message.sender, 1)
+            self._decrement(message.sender, 1)
             self._forgotten(message.sender, key, message.timestamp // self._bucket_ms)
 
     def _forgotten(self, sender: str, key: _Key, bucket: int) -> None:
@@ -138,7 +138,7 @@ class ReplayWindow:
         if keys is None:
             keys = bucket.seen[sender] = set()
         keys.add(key)
-        self._of_sender[sender] = self._of_sender.get(sender, 0) + 1
+        self._sender_counts[sender] = self._sender_counts.get(sender, 0) + 1
         self._size += 1
 
     def _drop_buckets(self, oldest_ms: float) -> None:
@@ -147,16 +147,16 @@ class ReplayWindow:
             bucket = self._buckets.pop(number)
             self._floor = max(self._floor, bucket.newest)
             for sender, keys in bucket.seen.items():
-                self._count_out(sender, len(keys))
+                self._decrement(sender, len(keys))
                 for key in keys:
                     self._forgotten(sender, key, number)
         self._forget_at_ms = (min(self._buckets) + 1) * self._bucket_ms if self._buckets else inf
 
-    def _count_out(self, sender: str, count: int) -> None:
+    def _decrement(self, sender: str, count: int) -> None:
         self._size -= count
-        self._of_sender[sender] -= count
-        if not self._of_sender[sender]:
-            del self._of_sender[sender]
+        self._sender_counts[sender] -= count
+        if not self._sender_counts[sender]:
+            del self._sender_counts[sender]
 
     def _key(self, message: Message) -> _Key:
         """Return the id, hashed if it is long, so that `capacity` bounds the memory."""

@@ -125,7 +125,7 @@ class Installed:
 
     def _current(self) -> dict[tuple[Kind, str], tuple[PluginInfo, ...]]:
         with self._lock:
-            folders = _look(self._folders or {})
+            folders = _list_folders(self._folders or {})
             if self._folders is None or _metadata_of(folders) != _metadata_of(self._folders):
                 if self._folders is not None:
                     importlib.invalidate_caches()  # import has to find a module installed since, too
@@ -138,7 +138,7 @@ class Installed:
             return self._plugins
 
 
-def _look(before: dict[str, _Folder]) -> dict[str, _Folder]:
+def _list_folders(before: dict[str, _Folder]) -> dict[str, _Folder]:
     """Return the folders of `sys.path` in order; a folder is listed again only if its modification time has changed."""
     now: dict[str, _Folder] = {}
     for entry in sys.path:

@@ -280,8 +280,8 @@ class StoreMailboxes:
             if self._read_at > asked_at:
                 return False
             cursor, began_at = self._follower.cursor, time.perf_counter()
-            anew, changes = await self._call(self._follower.poll)
-            if anew:
+            is_complete, changes = await self._call(self._follower.poll)
+            if is_complete:
                 for box in self._boxes.values():
                     box.items.clear()
                     box.by_sender.clear()

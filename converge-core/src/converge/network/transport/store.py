@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 __all__ = ["StoreMailboxes", "StoreTransport", "StoreTransportOptions"]
 
-_MOST_ID_BYTES = 900
+_MAX_ID_BYTES = 900
 _log = logging.getLogger(__name__)
 
 
@@ -79,8 +79,8 @@ class StoreTransport(Transport):
         mailboxes: StoreMailboxes | None = None,
     ) -> None:
         super().__init__(agent_id)
-        if len(agent_id.encode()) > _MOST_ID_BYTES:
-            raise ValueError(f"an agent id in a store has at most {_MOST_ID_BYTES} bytes, as it is part of a key")
+        if len(agent_id.encode()) > _MAX_ID_BYTES:
+            raise ValueError(f"an agent id in a store has at most {_MAX_ID_BYTES} bytes, as it is part of a key")
         self.replay_window = ReplayWindow(max_age_sec=retention_sec, now=now, started_at=0)
         self._now = now
         # Mailbox quotas are per transport: a message can name any sender, and a new key costs nothing.
