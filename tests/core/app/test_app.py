@@ -158,7 +158,7 @@ def test_two_functions_of_one_name_are_refused() -> None:
         def same() -> None: ...
 
     make()
-    with pytest.raises(ValueError, match="this app has 'same' already"):
+    with pytest.raises(ValueError, match="this app already has 'same'"):
         make()
 
 
@@ -441,7 +441,7 @@ def test_waiting_for_what_nobody_does_is_an_error_that_says_what_to_do() -> None
 
 
 def test_run_says_what_it_takes() -> None:
-    with pytest.raises(TypeError, match=r"takes what can be awaited, such as main\(\)"):
+    with pytest.raises(TypeError, match=r"takes an awaitable, such as main\(\)"):
         app.run(3)  # type: ignore[call-overload]  # the mistake
 
 
