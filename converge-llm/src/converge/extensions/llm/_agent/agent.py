@@ -385,7 +385,8 @@ class LLMAgent(Agent):
         system = "\n\n".join(filter(None, (self._words.strip(), form.text)))
         known = await self._known_agents()
         messages = talk.prompt(system, self._memory, self._prompt_bytes - form.size - len(known.encode()))
-        messages[-1] = evolve(messages[-1], content=messages[-1].content + known)
+        if known:
+            messages[-1] = evolve(messages[-1], content=messages[-1].content + known)
         request = Request(tuple(messages), form.specs, self._output_limit(), self._temperature, form.schema)
         return await (self._call_on_task_budget(talk, request) if talk.budgets else self._call(talk, request))
 
@@ -426,8 +427,9 @@ class LLMAgent(Agent):
             self._ledger.cancel()
             raise CallFailed("store", "the agent's spending could not be stored", spent=False)
         self.counts.add("requests")
-        news = [*takewhile(lambda message: message.role in ("user", "tool"), reversed(request.messages))]
-        self._print(talk, "<", *(message.content for message in reversed(news)))
+        if self.verbose:
+            news = [*takewhile(lambda message: message.role in ("user", "tool"), reversed(request.messages))]
+            self._print(talk, "<", *(message.content for message in reversed(news)))
         used = estimated  # also if this is cancelled
         try:
             reply = await call(self.provider, request, agent_id=self.id, timeout_sec=self._timeout)
@@ -437,7 +439,8 @@ class LLMAgent(Agent):
             raise
         finally:
             self._charge(used)
-        self._print(talk, ">", reply.text, *(f"{one.name}({to_json(one.arguments)})" for one in reply.tool_calls))
+        if self.verbose:
+            self._print(talk, ">", reply.text, *(f"{one.name}({to_json(one.arguments)})" for one in reply.tool_calls))
         return reply
 
     def _form(self, talk: Talk) -> ReplyForm:
@@ -764,11 +767,10 @@ class LLMAgent(Agent):
         return self.metrics if self.metrics is not None or self._context is None else self._context.metrics
 
     def _print(self, talk: Talk, mark: str, *texts: str) -> None:
-        """Show a person what was said, if `verbose`."""
-        if self.verbose:
-            about = "message" if talk.task is None else f"task {shorten_ids(talk.task.id)}"
-            text = "\n  ".join(line for text in texts for line in text.splitlines())
-            sys.stderr.write(printable(f"{self.name} {mark} {about}\n  {text}\n"))
+        """Show a person what was said."""
+        about = "message" if talk.task is None else f"task {shorten_ids(talk.task.id)}"
+        text = "\n  ".join(line for text in texts for line in text.splitlines())
+        sys.stderr.write(printable(f"{self.name} {mark} {about}\n  {text}\n"))
 
 
 def _unwrapped(value: Any) -> Any:  # noqa: ANN401  # JSON

@@ -32,6 +32,8 @@ def fit_messages(messages: Sequence[ChatMessage], max_bytes: int) -> tuple[ChatM
     out, each with the results of its tool calls. If that is not enough, the longest texts lose their middle.
     """
     left = size_of(messages)
+    if left <= max_bytes:
+        return tuple(messages)
     first = next((place for place, message in enumerate(messages) if message.role != "system"), 0) + 1
     head, turns = list(messages[:first]), _turns(messages[first:])
     while len(turns) > 1 and left > max_bytes:
@@ -69,5 +71,7 @@ def _without_middle(text: str, excess: int) -> str:
 
 
 def _size(message: ChatMessage) -> int:
-    calls = sum(len(call.name) + len(call.raw or str(call.arguments)) for call in message.tool_calls)
-    return len(message.content.encode(errors="replace")) + calls
+    size = len(message.content.encode(errors="replace"))
+    for call in message.tool_calls:
+        size += len(call.name) + len(call.raw or str(call.arguments))
+    return size
