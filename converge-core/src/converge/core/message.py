@@ -41,6 +41,7 @@ _NO_HEADERS: Mapping[str, str | int] = MappingProxyType({})
 _DICT_KEYS = frozenset({"id", "sender", "payload", "timestamp"})
 _OPTIONAL_DICT_KEYS = frozenset({"recipient", "topics", "task_id", "headers", "signature", "public_key", "body"})
 _DEFAULT: Any = object()  # a new id, an empty payload, the present time
+_new, _set = object.__new__, object.__setattr__  # bypass the checks of a frozen class
 _M = TypeVar("_M", bound="Message")
 _random_digits: list[str] = []
 if hasattr(os, "register_at_fork"):
@@ -155,7 +156,7 @@ class Message:
             "headers": headers if headers is _NO_HEADERS else _checked_headers(headers),
             "_signed": None,
         }
-        object.__setattr__(self, "__dict__", fields)
+        _set(self, "__dict__", fields)
 
     @property
     def is_direct(self) -> bool:
@@ -227,7 +228,13 @@ class Message:
                     f"it takes {size} bytes and a frame has at most {max_size}; put large data in a store and "
                     "send its key"
                 )
-        return lambda: _with(self, payload=unpack_own(payload))
+
+        def copy() -> Self:
+            message = _new(type(self))
+            _set(message, "__dict__", {**self.__dict__, "payload": unpack_own(payload)})
+            return message
+
+        return copy
 
     def reply(self, payload: dict[str, Any], *, sender: str = "") -> Self:
         """An unsigned answer to this message: to its sender, about the same task, in the same trace.
@@ -406,7 +413,7 @@ class Message:
             topics = tuple([Topic(*topic) for topic in body.topics])
         except (TypeError, ValueError) as error:
             raise MessageDecodeError(f"body: {error}") from None
-        message = object.__new__(cls)
+        message = _new(cls)
         vars(message).update(
             id=body.id,
             sender=body.sender,
@@ -470,8 +477,8 @@ class Message:
 
 def _with(message: _M, **values: Any) -> _M:
     """A copy of `message` with other values, which were checked before."""
-    copy = object.__new__(type(message))
-    object.__setattr__(copy, "__dict__", message.__dict__ | values)
+    copy = _new(type(message))
+    _set(copy, "__dict__", message.__dict__ | values)
     return copy
 
 

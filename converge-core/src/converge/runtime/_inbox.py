@@ -413,7 +413,7 @@ class TaskView:
         shown again, so that nobody is asked twice.
         """
         shown = {task.id: task for task in tasks}
-        for outcome in outcomes:
+        for outcome in outcomes if shown else ():
             if not isinstance(outcome.decision, ClaimTask) or outcome.status == "done":
                 continue
             if (task := shown.get(outcome.decision.task_id)) is None:

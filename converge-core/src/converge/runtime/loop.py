@@ -693,7 +693,7 @@ class AgentRuntime:
         agent.outcomes = await self._carry_out(decisions)
         self._view.decided(tasks, decisions)
         self._view.claimed(tasks, agent.outcomes)
-        if _has(agent.outcomes, JoinPool):
+        if self._tasks is not None and _has(agent.outcomes, JoinPool):
             self._scheduler.notify()  # the pool may have tasks, and nothing about them has changed
 
     def _note_work(self, decisions: Sequence[Decision], seconds: float) -> None:
@@ -1066,7 +1066,8 @@ class AgentRuntime:
         await self._inbox.push(message)
         self._scheduler.notify()
         self._count("converge_messages_received_total")
-        await self._emit("message_received", message=message)
+        if self._lifecycle is not None:
+            await self._emit("message_received", message=message)
 
     def _record(self, log: ReplayLog, message: Message) -> None:
         try:

@@ -152,6 +152,12 @@ class LocalTransport(Transport):
             copier = message.copier(DEFAULT_FRAME_BYTES)  # what no other transport could carry is refused here too
         except (TypeError, ValueError) as error:
             raise Undeliverable(message.recipient, str(error)) from error
+        direct = None if message.recipient is None else self._registry.mailbox(message.recipient)
+        if direct is None or direct.put(copier, self.agent_id) is not None:
+            await self._deliver(message, copier)
+
+    async def _deliver(self, message: Message, copier: Callable[[], Message]) -> None:
+        """Deliver to several mailboxes, or to one that did not take the message at once."""
         mailboxes = self._recipients(message)
         refused = _put(copier, self.agent_id, mailboxes)
         if "mailbox_full" in refused.values():
