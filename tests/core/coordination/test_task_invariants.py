@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from attrs import asdict
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
@@ -99,7 +100,7 @@ class TaskDisorder(RuleBasedStateMachine):
         left, self.store.left = self.store.left, 0
         found = [TaskRecord.from_plain(self.store.get(key)) for key in self.store.list("task:")]
         self.store.left = left
-        return {record.id: vars(record) for record in found}
+        return {record.id: asdict(record) for record in found}
 
     def is_paused(self, record: dict[str, Any]) -> bool:
         """Whether the pause of a record is not over yet, however often the wall clocks have jumped."""

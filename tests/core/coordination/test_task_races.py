@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import threading
+import time
 from typing import TYPE_CHECKING
 
 import pytest
@@ -67,6 +68,7 @@ class ReadCheckPut(MemoryStore):
         found = self.get_versioned(key)
         if (found[1] if found else 0) != expected:
             raise VersionConflict(key, expected, None)
+        time.sleep(0.001)  # as a round trip would; a busy machine may not switch threads here otherwise
         self.put(key, value)
         found = self.get_versioned(key)
         assert found is not None

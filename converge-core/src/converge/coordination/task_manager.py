@@ -13,9 +13,12 @@ import logging
 import math
 import threading
 from collections import Counter
-from contextlib import nullcontext, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias, TypeVar, cast
+
+from attrs import define
 
 from converge.coordination._tasks.cache import (
     ANYTHING,
@@ -38,7 +41,7 @@ from converge.observability.metrics import Sample
 from converge.observability.tracing import get_current_traceparent
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Awaitable, Collection, Iterable, Iterator, Mapping, Sequence
 
     from converge.core.store import Notices, Store
     from converge.core.topic import Topic
@@ -68,6 +71,7 @@ MAX_TOGETHER = 1_000
 
 _POLL_SEC, _MAX_POLL_SEC = 0.005, 0.1  # how often a waiting caller reads its task: at first, and after a few seconds
 _TOO_LARGE = (errno.ENOSPC, errno.EFBIG)
+_NO_LOCK = nullcontext()
 _log = logging.getLogger(__name__)
 _R = TypeVar("_R")
 
@@ -138,7 +142,8 @@ MoveResult: TypeAlias = str | Claim | FailedAttempt | bool | Exception | None
 _Request: TypeAlias = "tuple[Callable[[], Sequence[Move]], asyncio.Future[list[MoveResult]]]"
 
 
-class _Change(NamedTuple):
+@define
+class _Change:
     """A change of one task: `transition(record, *arguments, now)` returns the next record, or the same one for none.
 
     `new` is the record of a task that is being submitted. It is stored when the task does not exist.
@@ -150,10 +155,11 @@ class _Change(NamedTuple):
     new: TaskRecord | None = None
 
 
-class _Changed(NamedTuple):
+@define(eq=False)
+class _Changed:
     record: TaskRecord
     version: int
-    stored: bool  # False when there was nothing to store
+    stored: bool = True  # False when there was nothing to store
 
 
 class TaskManager:
@@ -193,7 +199,7 @@ class TaskManager:
 
     def submit(self, task: Task) -> str:
         """Store `task`; its id. See `submit_many`."""
-        return self.submit_many([task])[0]
+        return cast("str", self._move(SubmitMove(task, get_current_traceparent())))
 
     def submit_many(self, tasks: Iterable[Task]) -> list[str]:
         """Store tasks, in one commit where the store can; their ids.
@@ -207,14 +213,17 @@ class TaskManager:
         """
         tasks = [*tasks]
         new = self._new_records(tasks, get_current_traceparent())
-        with self._cache.mirror.submitting(tasks):
+        self._cache.mirror.begin_submit(tasks)
+        try:
             stored = self._store([_submission(record) for record in new.values()], as_one=True)
             results = dict(zip(new, stored, strict=True))
             for task in tasks:
                 if isinstance(result := results[task.id], _Changed):
                     self._cache.mirror.accept(task, result.record, result.version)
-        self._finish(results.values())
-        for result in results.values():
+        finally:
+            self._cache.mirror.end_submit(tasks)
+        self._finish(stored)
+        for result in stored:
             _raised(result)
         return [task.id for task in tasks]
 
@@ -352,7 +361,7 @@ class TaskManager:
         is taken over under a new attempt, and so is one whose lease has run out.
         """
         move = ClaimMove(agent_id, task_id, _wanted(pool_ids, capabilities))
-        return cast("Claim | Literal[False]", _raised(self._carry_out([move])[0]))
+        return cast("Claim | Literal[False]", self._move(move))
 
     def claim_many(
         self,
@@ -385,7 +394,7 @@ class TaskManager:
         is no such task, `TypeError` when `result` is not plain data. Repeating an equal report by the same claim is not
         an error.
         """
-        _raised(self._carry_out([ReportMove(agent_id, task_id, result, claim)])[0])
+        self._move(ReportMove(agent_id, task_id, result, claim))
 
     def report_many(self, agent_id: str, results: Mapping[str, Plain]) -> dict[str, Exception]:
         """`report` for each task (id → result), in one commit where the store can.
@@ -443,7 +452,7 @@ class TaskManager:
         if agent_id is None:
             self._change(task_id, TaskRecord.end, TaskState.FAILED, reason)
             return None
-        return cast("FailedAttempt", _raised(self._carry_out([FailMove(agent_id, task_id, reason, retry, claim)])[0]))
+        return cast("FailedAttempt", self._move(FailMove(agent_id, task_id, reason, retry, claim)))
 
     def release_task(self, agent_id: str, task_id: str, *, after_sec: float = 0.0, claim: Claim | None = None) -> None:
         """Put a task back that the agent holds: it is PENDING again after `after_sec` seconds.
@@ -451,7 +460,7 @@ class TaskManager:
         The attempt does not count, neither as one nor as a failure. Without `after_sec` the first release has no pause
         and each further one a longer pause, up to 30 s. Raises `ClaimLost` when the agent does not hold the task.
         """
-        _raised(self._carry_out([ReleaseMove(agent_id, task_id, after_sec, claim)])[0])
+        self._move(ReleaseMove(agent_id, task_id, after_sec, claim))
 
     def revoke_claim(self, task_id: str, *, by: str, attempt: int | None = None) -> None:
         """Take a task from the agent that holds it and make it PENDING. For an operator, whom `by` names.
@@ -466,7 +475,7 @@ class TaskManager:
 
         `reason` and `agent_id`, the agent or person that cancels it, are kept in its history and in `error`.
         """
-        return _raised(self._carry_out([CancelMove(agent_id, task_id, reason)])[0]) is True
+        return self._move(CancelMove(agent_id, task_id, reason)) is True
 
     def award(
         self, task_id: str, agent_id: str, *, start_within_sec: float = 30.0, attempt: int | None = None
@@ -760,13 +769,20 @@ class TaskManager:
 
     # -- making changes
 
+    def _move(self, move: Move) -> MoveResult:
+        """The result of one move. Raises its error."""
+        (result,) = self._carry_out((move,))
+        if isinstance(result, Exception):
+            raise result
+        return result
+
     def _carry_out(self, moves: Sequence[Move]) -> list[MoveResult]:
         """The results of moves of different tasks."""
         results: list[MoveResult] = [None] * len(moves)
         places: list[int] = []
         changes: list[_Change] = []
         submitted: list[Task] = []
-        has_claims = False
+        lock: AbstractContextManager[object] = _NO_LOCK
         for place, move in enumerate(moves):
             try:
                 changes.append(self._change_of(move))
@@ -774,44 +790,45 @@ class TaskManager:
                 results[place] = error
                 continue
             places.append(place)
-            has_claims |= isinstance(move, ClaimMove)
-            if isinstance(move, SubmitMove):
+            if isinstance(move, ClaimMove):
+                lock = self._claiming  # or a second thread of the agent could take over what the first is claiming
+            elif isinstance(move, SubmitMove):
                 submitted.append(move.task)
-        # Without the lock, a second thread of an agent could take over what the first is just claiming.
-        with (
-            self._claiming if has_claims else nullcontext(),
-            self._cache.mirror.submitting(submitted) if submitted else nullcontext(),
-        ):
-            changed = self._store(changes)
-            for place, result in zip(places, changed, strict=True):
-                results[place] = self._result_of(moves[place], result)
+        if submitted:
+            self._cache.mirror.begin_submit(submitted)
+        try:
+            with lock:
+                changed = self._store(changes)
+            for index, place in enumerate(places):
+                results[place] = self._result_of(moves[place], changed[index])
+        finally:
+            if submitted:
+                self._cache.mirror.end_submit(submitted)
         self._finish(changed)
         return results
 
     def _change_of(self, move: Move) -> _Change:
-        match move:
-            case SubmitMove(task, traceparent, submitted_by):
-                if task.state is TaskState.PENDING and not task.depends_on:  # nothing else to check
-                    return _submission(TaskRecord.of(task, self._clock.time(), traceparent, submitted_by))
-                return _submission(self._new_records([task], traceparent, submitted_by)[task.id])
-            case ClaimMove(agent_id, task_id, wanted):
-                _check_agent(agent_id, task_id)
-                return _Change(task_id, self._try_claim, (agent_id, wanted))
-            case ReportMove(agent_id, task_id, result, claim):
-                attempt = self._attempt(agent_id, task_id, claim)
-                return _Change(task_id, TaskRecord.report, (agent_id, attempt, unpack_own(pack(result))))
-            case FailMove(agent_id, task_id, reason, retry, claim):
-                attempt = self._attempt(agent_id, task_id, claim)
-                return _Change(task_id, partial(TaskRecord.fail, retry=retry), (agent_id, attempt, reason))
-            case ReleaseMove(agent_id, task_id, after_sec, claim):
-                if not 0 <= after_sec < math.inf:
-                    raise ValueError(f"after_sec is a finite number of seconds from 0 up, not {after_sec!r}")
-                attempt = self._attempt(agent_id, task_id, claim)
-                return _Change(task_id, TaskRecord.release, (agent_id, attempt, after_sec))
-            case CancelMove(agent_id, task_id, reason):
-                text = "cancelled" if agent_id is None else f"cancelled by {agent_id}"
-                text = text if reason is None else f"{text}: {reason}"
-                return _Change(task_id, partial(TaskRecord.end, by=agent_id), (TaskState.CANCELLED, text))
+        if isinstance(move, ClaimMove):
+            _check_agent(move.agent_id, move.task_id)
+            return _Change(move.task_id, self._try_claim, (move.agent_id, move.wanted))
+        if isinstance(move, SubmitMove):
+            task, traceparent, submitted_by = move
+            if task.state is TaskState.PENDING and not task.depends_on:  # nothing else to check
+                return _submission(TaskRecord.of(task, self._clock.time(), traceparent, submitted_by))
+            return _submission(self._new_records([task], traceparent, submitted_by)[task.id])
+        if isinstance(move, CancelMove):
+            text = "cancelled" if move.agent_id is None else f"cancelled by {move.agent_id}"
+            text = text if move.reason is None else f"{text}: {move.reason}"
+            return _Change(move.task_id, partial(TaskRecord.end, by=move.agent_id), (TaskState.CANCELLED, text))
+        agent_id, task_id = move.agent_id, move.task_id
+        attempt = self._attempt(agent_id, task_id, move.claim)
+        if isinstance(move, ReportMove):
+            return _Change(task_id, TaskRecord.report, (agent_id, attempt, unpack_own(pack(move.result))))
+        if isinstance(move, FailMove):
+            return _Change(task_id, partial(TaskRecord.fail, retry=move.retry), (agent_id, attempt, move.reason))
+        if not 0 <= move.after_sec < math.inf:
+            raise ValueError(f"after_sec is a finite number of seconds from 0 up, not {move.after_sec!r}")
+        return _Change(task_id, TaskRecord.release, (agent_id, attempt, move.after_sec))
 
     def _result_of(self, move: Move, result: _Changed | Exception) -> MoveResult:
         if isinstance(result, Exception):
@@ -819,18 +836,14 @@ class TaskManager:
             is_answer |= isinstance(move, CancelMove) and isinstance(result, UnknownTask | InvalidTransition)
             return False if is_answer else result
         record = result.record
-        match move:
-            case SubmitMove(task):
-                self._cache.mirror.accept(task, record, result.version)
-                return record.id
-            case ClaimMove(agent_id):
-                return record.to_claim() if record.is_assigned and record.assigned_to == agent_id else False
-            case CancelMove():
-                return True
-            case FailMove():
-                return record.failed_attempt()
-            case ReportMove() | ReleaseMove():
-                return None
+        if isinstance(move, ClaimMove):
+            return record.to_claim() if record.is_assigned and record.assigned_to == move.agent_id else False
+        if isinstance(move, SubmitMove):
+            self._cache.mirror.accept(move.task, record, result.version)
+            return record.id
+        if isinstance(move, FailMove):
+            return record.failed_attempt()
+        return True if isinstance(move, CancelMove) else None
 
     def _change(self, task_id: str, transition: Callable[..., TaskRecord], *arguments: object) -> TaskRecord:
         """The record after one change; raises what the transition or the store raises."""
@@ -850,46 +863,51 @@ class TaskManager:
         saves reading them: that is safe for a compare-and-set, but not for an answer. So a change that was rejected, or
         had nothing to store, is tried again with what the store holds, and so is one that another write preceded.
         """
-        results: list[_Changed | Exception | None] = [None] * len(changes)
-        waiting, is_first = [*range(len(changes))], True
-        while waiting:
-            ready: list[int] = []
-            writes: list[tuple[TaskRecord, int]] = []
-            try:
-                found = self._records_for([changes[index] for index in waiting], use_known=is_first)
-            except Exception as error:  # noqa: BLE001  # it is the result of each of them
-                return [error if result is None else result for result in results]
-            now = self._clock.time()
-            for index in waiting:
-                change = changes[index]
-                try:
-                    before, version = found.get(change.task_id) or self._before(change)
-                    after = change.transition(before, *change.arguments, now) if version else before
-                except Exception as error:  # noqa: BLE001  # it is the result of this change alone
-                    if not is_first:
-                        results[index] = error
-                    continue
-                if after is not before or not version:
-                    ready.append(index)
-                    writes.append((after, version))
-                elif not is_first:
-                    results[index] = _Changed(before, version, stored=False)
-            is_first = False
-            for index, (record, version), new_version in zip(
-                ready, writes, self._write(writes, as_one=as_one), strict=True
-            ):
-                if isinstance(new_version, Exception):
-                    results[index] = new_version
-                    if isinstance(new_version, OutcomeUnknown) and record.is_assigned and not record.is_awarded:
-                        self._cache.unconfirmed[record.id] = record
-                elif new_version is not None:
-                    if version:  # nobody holds a new task, and its Task object is handled by the submission
-                        self._cache.note_stored(record, new_version)
-                    results[index] = _Changed(record, new_version, stored=True)
-            waiting = [index for index in waiting if results[index] is None]
-        return [result for result in results if result is not None]
+        results = self._try_to_store(changes, as_one=as_one, is_first=True)
+        while None in results:
+            waiting = [index for index, result in enumerate(results) if result is None]
+            again = self._try_to_store([changes[index] for index in waiting], as_one=as_one, is_first=False)
+            for index, result in zip(waiting, again, strict=True):
+                results[index] = result
+        return cast("list[_Changed | Exception]", results)
 
-    def _write(self, writes: Sequence[tuple[TaskRecord, int]], *, as_one: bool) -> list[int | Exception | None]:
+    def _try_to_store(
+        self, changes: Sequence[_Change], *, as_one: bool, is_first: bool
+    ) -> list[_Changed | Exception | None]:
+        """One round of `_store`. The result is None for each change that needs another round."""
+        try:
+            found = self._records_for(changes, use_known=is_first)
+        except Exception as error:  # noqa: BLE001  # it is the result of each of them
+            return [error] * len(changes)
+        results: list[_Changed | Exception | None] = [None] * len(changes)
+        places: list[int] = []
+        writes: list[tuple[TaskRecord, int]] = []
+        now = self._clock.time()
+        for place, change in enumerate(changes):
+            try:
+                before, version = found.get(change.task_id) or self._before(change)
+                after = change.transition(before, *change.arguments, now) if version else before
+            except Exception as error:  # noqa: BLE001  # it is the result of this change alone
+                results[place] = None if is_first else error
+                continue
+            if after is not before or not version:
+                places.append(place)
+                writes.append((after, version))
+            elif not is_first:
+                results[place] = _Changed(before, version, stored=False)
+        for index, new_version in enumerate(self._write(writes, as_one=as_one)):
+            record, version = writes[index]
+            if isinstance(new_version, int):
+                if version:  # nobody holds a new task, and its Task object is handled by the submission
+                    self._cache.note_stored(record, new_version)
+                results[places[index]] = _Changed(record, new_version)
+            else:
+                results[places[index]] = new_version
+                if isinstance(new_version, OutcomeUnknown) and record.is_assigned and not record.is_awarded:
+                    self._cache.unconfirmed[record.id] = record
+        return results
+
+    def _write(self, writes: Sequence[tuple[TaskRecord, int]], *, as_one: bool) -> Sequence[int | Exception | None]:
         """The new version of each record, None where another write preceded it, or why it cannot be stored.
 
         Unless they are `as_one`, a record that can never be stored, or that is too large for what is left of the disk,
@@ -898,7 +916,7 @@ class TaskManager:
         if not writes:
             return []
         try:
-            return [*self._tasks.write_many(writes)]
+            return self._tasks.write_many(writes)
         except Exception as error:  # noqa: BLE001  # it is the result of each of them
             is_of_one = isinstance(error, TypeError | ValueError) or getattr(error, "errno", None) in _TOO_LARGE
             if as_one or len(writes) == 1 or not is_of_one:
@@ -968,7 +986,7 @@ class TaskManager:
                     return record.miss_dependency(each.id, each.state, now)
             if any(each.is_open for each in needed):
                 return record
-        fits = wanted.takes(record)
+        fits = wanted is ANYTHING or wanted.takes(record)
         if record.is_pending and record.not_before is not None:
             with self._cache.synced() as index:
                 fits = fits and index.is_ready(record.id)
@@ -1194,7 +1212,7 @@ def _stored_ids(results: Iterable[_Changed | Exception]) -> list[str]:
 
 
 def _submission(record: TaskRecord) -> _Change:
-    return _Change(record.id, _check_same, (record,), new=record)
+    return _Change(record.id, _check_same, (record,), record)
 
 
 def _check_same(known: TaskRecord, record: TaskRecord, _now: float) -> TaskRecord:

@@ -80,7 +80,9 @@ class AwakeClock:
 
     def monotonic(self) -> float:
         """Seconds that this process was awake, comparable within this process only."""
-        return self.awake_at(self._clock.monotonic())
+        now, ticked = self._clock.monotonic(), self._ticked
+        has_slept = self._sleeps or (ticked is not None and now > ticked + _ASLEEP_SEC)
+        return self.awake_at(now) if has_slept else now
 
     def awake_at(self, reading: float) -> float:
         """What `monotonic` was, or will be, at a reading of the underlying monotonic clock."""

@@ -69,9 +69,9 @@ _NATIVE_TYPES_ONLY = (
 )
 # The first bytes of msgpack values (github.com/msgpack/msgpack/blob/master/spec.md)
 _CONTAINERS = bytes([*range(0x80, 0xA0), *range(0xDC, 0xE0)])
-_BYTES_AND_EXTENSIONS = bytes([*range(0xC4, 0xCA), *range(0xD4, 0xD9)])
-_ORDINARY = bytes({*range(256)} - {*_CONTAINERS} - {*_BYTES_AND_EXTENSIONS})
-_ORDINARY_OR_EXTENSIONS = bytes({*range(256)} - {*_CONTAINERS, 0xC4, 0xC5, 0xC6})
+_BYTES = bytes(range(0xC4, 0xC7))
+_EXTENSIONS = bytes([*range(0xC7, 0xCA), *range(0xD4, 0xD9)])
+_ORDINARY = bytes({*range(256)} - {*_CONTAINERS, *_BYTES, *_EXTENSIONS})
 _LARGE = re.compile(rb"\xcf[\x80-\xff]")  # an unsigned integer of 64 bits whose highest bit is set
 
 
@@ -149,9 +149,9 @@ def pack(value: object, where: str = "$") -> bytes:
     except TypeError:
         check(value, where)  # its error has the path
         raise
-    if _may_not_be_plain(packed):  # most often because a float may have any byte; look for the real thing
-        may_have_bytearray = _may_not_be_plain(packed, _ORDINARY_OR_EXTENSIONS)
-        if (may_have_bytearray or _has_extensions(packed)) and not _has_plain_types(value, packed):
+    if marks := _suspicious_bytes(packed):  # most often those of a float, which may have any byte
+        needs_walk = marks.strip(_EXTENSIONS) or _has_extensions(packed)
+        if needs_walk and not _has_plain_types(value, packed):
             check(value, where)
     return packed
 
@@ -194,6 +194,8 @@ def same(one: Plain, other: Plain) -> bool:
 
 def copied(value: Plain) -> Plain:
     """A copy that shares no list and no dict with `value`."""
+    if type(value) in _SCALAR_TYPES:
+        return value
     if isinstance(value, dict):
         return {key: copied(item) for key, item in value.items()}
     return [copied(item) for item in value] if isinstance(value, list | tuple) else value
@@ -201,20 +203,22 @@ def copied(value: Plain) -> Plain:
 
 def check_packed(value: object, packed: bytes, where: str = "$") -> None:
     """`check` for a value that the msgpack libraries read from `packed` or wrote as it; faster in most cases."""
-    if _may_not_be_plain(packed) and not _has_plain_types(value, packed):
+    if _suspicious_bytes(packed) and not _has_plain_types(value, packed):
         check(value, where)
 
 
-def _may_not_be_plain(packed: bytes, ordinary: bytes = _ORDINARY) -> bool:
-    """Whether msgpack that the libraries accepted may hold something else than plain data; True means: look closer.
+def _suspicious_bytes(packed: bytes) -> bytes:
+    """The bytes of valid msgpack that may start a value which is not plain data. Empty if it is certainly plain.
 
-    They accept a bytearray, bytes as a key, extensions, integers from 2**63 up, and deep nesting. Each of these begins
+    The libraries accept a bytearray, bytes as a key, extensions, integers from 2**63 up, and deep nesting. Each starts
     with a byte that is rare in text and small numbers, so searching the bytes saves a walk over most values.
     """
-    marks = packed.translate(None, ordinary)
-    if len(marks) > MAX_DEPTH or marks.translate(None, _CONTAINERS):
-        return True
-    return 0xCF in packed and _LARGE.search(packed) is not None
+    marks = packed.translate(None, _ORDINARY)
+    if len(marks) > MAX_DEPTH:
+        return marks
+    if 0xCF in packed and _LARGE.search(packed):
+        return b"\xcf"
+    return marks.translate(None, _CONTAINERS)
 
 
 def _has_extensions(packed: bytes) -> bool:

@@ -555,29 +555,28 @@ class TaskMirror:
         self._followed: dict[str, _Followed] = {}
         self._dropped: deque[str] = deque()  # filled by weakref callbacks, which run at any moment and so take no lock
 
-    @contextmanager
-    def submitting(self, tasks: Sequence[Task]) -> Iterator[None]:
-        """Keep the states that arrive between the write of these tasks and `accept`."""
+    def begin_submit(self, tasks: Sequence[Task]) -> None:
+        """Keep the states of these tasks that arrive between their write and `accept`, until `end_submit`."""
         with self._lock:
             self._clean()
             for task in tasks:
                 self._followed.setdefault(task.id, _Followed()).submitting += 1
-        try:
-            yield
-        finally:
-            with self._lock:
-                for task in tasks:
-                    followed = self._followed[task.id]
-                    followed.submitting -= 1
-                    if not followed.submitting:
-                        followed.newest = None
-                    self._drop_unneeded(task.id)
+
+    def end_submit(self, tasks: Sequence[Task]) -> None:
+        """Undo `begin_submit`, whether or not the tasks were stored."""
+        with self._lock:
+            for task in tasks:
+                followed = self._followed[task.id]
+                followed.submitting -= 1
+                if not followed.submitting:
+                    followed.newest = None
+                self._drop_unneeded(task.id)
 
     def accept(self, task: Task, record: TaskRecord, version: int) -> None:
-        """Start to update `task`, which the store holds as `record`. To be called within `submitting`."""
+        """Start to update `task`, which the store holds as `record`. Call it before `end_submit`."""
         with self._lock:
             followed = self._followed[task.id]
-            if not any(reference() is task for reference in followed.objects):
+            if not followed.objects or all(reference() is not task for reference in followed.objects):
                 followed.objects.append(weakref.ref(task, partial(_note_dropped, self._dropped, task.id)))
             if version >= followed.version:
                 self._update(followed, record, version)
@@ -785,7 +784,8 @@ class TaskCache:
         """Update claims and submitted objects from a record that was stored or read."""
         self.mirror.update(record, version)
         self.claims.see(record)
-        self.confirm(record)
+        if self.unconfirmed:
+            self.confirm(record)
 
     def confirm(self, record: TaskRecord) -> None:
         """Take the claim of a stored record as made here, if it is one whose write had an unknown outcome."""

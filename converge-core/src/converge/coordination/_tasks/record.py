@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 import re
 import zlib
+from operator import attrgetter
 from types import NoneType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -50,9 +51,10 @@ _RETRY_ID = re.compile(r"(?P<base>.*)~(?P<number>[1-9][0-9]*)", re.DOTALL)
 _MAX_DEATHS = 5  # a task that kills its process takes the work of others with it each time
 _PENDING, _ASSIGNED = TaskState.PENDING.value, TaskState.ASSIGNED.value  # .value is a property, slow in a hot path
 _COMPLETED, _FAILED = TaskState.COMPLETED.value, TaskState.FAILED.value
+_NUMBER = (int, float)
 _OPEN = frozenset({_PENDING, _ASSIGNED})
 _STATE_NAMED = {state.value: state for state in TaskState}
-_set = object.__setattr__  # of a task's fields, none of which has a converter
+_set = object.__setattr__  # bypasses attrs; none of the fields set this way has a converter
 _IMMUTABLE = (
     *("objective", "inputs", "outputs", "constraints", "evaluator"),
     *("pool_id", "topic", "required_capabilities", "priority", "depends_on", "idempotency_key"),
@@ -77,6 +79,7 @@ _SHAPE: dict[str, tuple[type, ...]] = {
 
 
 _GIVEN = ("id", *_IMMUTABLE, "traceparent", "submitted_by")
+_given_values = attrgetter(*_GIVEN)
 _valid_shapes: set[tuple[object, ...]] = set()  # names and types of the fields of valid records
 _MAX_SHAPES = 1_000
 
@@ -137,7 +140,10 @@ class FailedAttempt(NamedTuple):
 
 @frozen(kw_only=True, slots=False)  # with a __dict__ a changed copy costs a tenth
 class TaskRecord:
-    """A task as the store holds it. Times are Unix seconds. `history` holds `[time, event, agent, attempt, reason]`."""
+    """A task as the store holds it. Times are Unix seconds. `history` holds `[time, event, agent, attempt, reason]`.
+
+    Its `__dict__` is the stored value. Most fields are None or empty; these are left out, and read from the class.
+    """
 
     id: str
     objective: Plain
@@ -180,20 +186,24 @@ class TaskRecord:
             raise ValueError("a task needs an id: a non-empty str")
         if task.topic is not None and not isinstance(task.topic, Topic):
             raise ValueError(f"task {task.id}: topic is a Topic or None, not {task.topic!r}")
-        given = {name: getattr(task, name) for name in _GIVEN}
+        given = dict(zip(_GIVEN, _given_values(task), strict=True))
         if task.topic is not None:
             given["topic"] = task.topic.to_dict()
-        record = object.__new__(cls)
-        record.__dict__.update(_UNTOUCHED)
-        record.__dict__.update(unpack_own(pack(given)))
-        record.__dict__.update(submitted_at=now, history=[[now, "submitted", None, 0, None]])
-        if traceparent is not None and task.traceparent is None:
-            record.__dict__["traceparent"] = traceparent
-        if submitted_by is not None and task.submitted_by is None:
-            record.__dict__["submitted_by"] = submitted_by
+        if task.traceparent is None:
+            given["traceparent"] = traceparent
+        if task.submitted_by is None:
+            given["submitted_by"] = submitted_by
+        given = {
+            name: value
+            for name, value in unpack_own(pack(given)).items()
+            if value or type(value) is not type(_DEFAULTS[name])
+        }
+        given.update(state=_PENDING, submitted_at=now, history=[[now, "submitted", None, 0, None]])
+        record = _record(given)
         try:
             record._check()
-            _check_submitted(record.constraints)
+            if record.constraints:
+                _check_submitted(record.constraints)
         except ValueError as error:
             raise ValueError(f"task {task.id}: {error}") from None
         return record
@@ -203,17 +213,15 @@ class TaskRecord:
         """The record in a stored value; `ValueError` when it is not one of this version."""
         if not isinstance(data, dict):
             raise ValueError(f"it is {type(data).__name__}, not a dict")
-        if unknown := data.keys() - _UNTOUCHED.keys():
+        if unknown := data.keys() - _DEFAULTS.keys():
             raise ValueError(f"it has the unknown fields {', '.join(map(str, unknown))}")
-        record = object.__new__(cls)
-        record.__dict__.update(_UNTOUCHED)
-        record.__dict__.update(data)
+        record = _record(data.copy())
         record._check()
         return record
 
     def to_plain(self) -> dict[str, Plain]:
-        """The record as plain data. Fields that are None or empty would be a quarter of it, and are left out."""
-        return {name: value for name, value in self.__dict__.items() if value or not (value is None or name in _EMPTY)}
+        """The record as plain data."""
+        return self.__dict__.copy()
 
     def same_task_as(self, other: TaskRecord) -> bool:
         """Whether all fields that never change are equal. It does not matter whose budget pays for the task."""
@@ -259,8 +267,8 @@ class TaskRecord:
 
     def to_claim(self) -> Claim:
         """The claim of the agent that holds the task."""
-        budgets = budgets_of(self.id, self.constraints) if self.constraints.keys() & {"budget", INHERITED} else None
-        return Claim(self.id, self.assigned_to or "", self.attempt, self.lease_expires_at or 0.0, budgets)
+        budgets = budgets_of(self.id, self.constraints) if self.constraints else None
+        return Claim(self.id, self.assigned_to or "", self.attempt, self.lease_expires_at or 0.0, budgets or None)
 
     def to_first_task(self, task_id: str) -> Task:
         """A new PENDING task with the same request under another id."""
@@ -283,7 +291,7 @@ class TaskRecord:
     def ended_at(self) -> float:
         """The Unix time of the latest event: for a task that has ended, its end."""
         latest = self.history[-1] if self.history else None
-        return latest[0] if isinstance(latest, list) and isinstance(latest[0], int | float) else self.submitted_at
+        return latest[0] if isinstance(latest, list) and isinstance(latest[0], _NUMBER) else self.submitted_at
 
     def events(self) -> list[TaskEvent]:
         """The history, without entries that this version cannot read."""
@@ -329,7 +337,7 @@ class TaskRecord:
 
     def _number(self, constraint: str, default: float) -> float:
         value = self.constraints.get(constraint)
-        return value if isinstance(value, int | float) else default
+        return value if value is not None and isinstance(value, _NUMBER) else default
 
     @property
     def claim_ttl_sec(self) -> float:
@@ -339,6 +347,8 @@ class TaskRecord:
     @property
     def lease_sec(self) -> float:
         """How long a claim lasts after its last renewal, in seconds."""
+        if not self.constraints:
+            return DEFAULT_CLAIM_TTL_SEC
         return max(_SHORTEST_SEC, min(self.claim_ttl_sec, self.timeout_sec))
 
     @property
@@ -406,7 +416,7 @@ class TaskRecord:
             assigned_to=agent_id,
             attempt=attempt,
             claimed_at=now,
-            lease_expires_at=self._lease_from(now),
+            lease_expires_at=now + self.lease_sec,
             not_before=None,
             history=self._history(now, "claimed", agent_id, attempt, None),
         )
@@ -414,7 +424,7 @@ class TaskRecord:
     def start(self, now: float) -> TaskRecord:
         """Started by the agent it was awarded to, under the attempt of the award."""
         event = self._history(now, "started", self.assigned_to, self.attempt, None)
-        return self._with(claimed_at=now, lease_expires_at=self._lease_from(now), history=event)
+        return self._with(claimed_at=now, lease_expires_at=now + self.lease_sec, history=event)
 
     def award(self, agent_id: str, start_within_sec: float, attempt: int | None, now: float) -> TaskRecord:
         """Assigned to `agent_id`, which must start within `start_within_sec` seconds."""
@@ -440,7 +450,7 @@ class TaskRecord:
     def renew(self, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
         """The lease begun again. Its holder ends the attempt at `timeout_sec`; see `time_out`."""
         self._check_claimant(agent_id, attempt)
-        return self.start(now) if self.is_awarded else self._with(lease_expires_at=self._lease_from(now))
+        return self.start(now) if self.is_awarded else self._with(lease_expires_at=now + self.lease_sec)
 
     def report(self, agent_id: str, attempt: int | None, result: Plain, now: float) -> TaskRecord:
         """COMPLETED with `result`; unchanged when the same claim has already reported an equal result."""
@@ -448,7 +458,7 @@ class TaskRecord:
         if again and attempt in (None, self.attempt) and same(self.result, result):
             return self
         self._check_claimant(agent_id, attempt)
-        return self._end(TaskState.COMPLETED, "completed", now, result=result)
+        return self._end(_COMPLETED, "completed", now, result=result)
 
     def fail(self, agent_id: str, attempt: int | None, reason: str, now: float, *, retry: bool = True) -> TaskRecord:
         """Failed by its claimant: PENDING again while `retry` and `max_retries` allow, else FAILED."""
@@ -463,7 +473,7 @@ class TaskRecord:
     def _fail(self, event: str, reason: str, now: float, *, retry: bool = True) -> TaskRecord:
         failed = self._with(failures=self.failures + 1)
         if not retry or failed.failures > self._number("max_retries", 0) or self.is_exhausted:
-            return failed._end(TaskState.FAILED, event, now, error=reason)
+            return failed._end(_FAILED, event, now, error=reason)
         pause = _growing(self._number("retry_backoff_sec", 0.0), self.failures, MAX_RETRY_PAUSE_SEC)
         return failed._requeue(event, reason, now, now + pause if pause else None)
 
@@ -499,7 +509,7 @@ class TaskRecord:
         deaths = sum(event.reason == _PROCESS_DIED for event in self.events())
         if deaths + 1 >= _MAX_DEATHS:
             error = f"the process that worked on it died {deaths + 1} times"
-            return self._end(TaskState.FAILED, "expired", now, error=error)
+            return self._end(_FAILED, "expired", now, error=error)
         spread = 0.5 + zlib.crc32(f"{self.id}#{self.attempt}".encode()) / 2**32
         return self.expire(now, _PROCESS_DIED, spread * _growing(0.1, deaths, 60.0))
 
@@ -509,30 +519,30 @@ class TaskRecord:
             return self._with(not_started=self.not_started + 1)._requeue("not started", reason, now)
         if self.is_exhausted:
             error = f"{reason} at attempt {self.attempt} of {self.max_attempts}"
-            return self._end(TaskState.FAILED, "expired", now, error=error)
+            return self._end(_FAILED, "expired", now, error=error)
         return self._requeue("expired", reason, now, now + pause if pause else None)
 
     def miss_deadline(self, now: float) -> TaskRecord:
         """FAILED because the deadline has passed."""
         error = "the deadline has passed: no attempt may start any more"
-        return self._end(TaskState.FAILED, "overdue", now, error=error)
+        return self._end(_FAILED, "overdue", now, error=error)
 
     def miss_dependency(self, dependency: str, state: str, now: float) -> TaskRecord:
         """FAILED because a dependency will never be COMPLETED; unchanged unless the task is PENDING."""
         if self.state != _PENDING:
             return self
         error = f"it depends on task {dependency}, which is {state}"
-        return self._end(TaskState.FAILED, "dependency failed", now, error=error)
+        return self._end(_FAILED, "dependency failed", now, error=error)
 
     def end(self, state: TaskState, reason: str, now: float, *, by: str | None = None) -> TaskRecord:
         """Ended from outside as FAILED or CANCELLED, even while an agent holds it; `by` is the agent that did so."""
         if not self.is_open:
             raise InvalidTransition(f"task {self.id} is {self.state} already and stays so", self.id)
-        return self._end(state, state.value, now, error=_storable(reason), by=by)
+        return self._end(state.value, state.value, now, error=_storable(reason), by=by)
 
     def _end(
         self,
-        state: TaskState,
+        state: str,
         event: str,
         now: float,
         *,
@@ -541,7 +551,7 @@ class TaskRecord:
         by: str | None = None,
     ) -> TaskRecord:
         return self._with(
-            state=state.value,
+            state=state,
             lease_expires_at=None,
             not_before=None,
             result=result,
@@ -549,15 +559,15 @@ class TaskRecord:
             history=self._history(now, event, by or self.assigned_to, self.attempt, error),
         )
 
-    def _lease_from(self, now: float) -> float:
-        return now + self.lease_sec
-
     def _with(self, **changes: object) -> TaskRecord:
         """A changed copy. The values come from this class, so they are not checked."""
-        copy = object.__new__(TaskRecord)
-        copy.__dict__.update(self.__dict__)
-        copy.__dict__.update(changes)
-        return copy
+        values = self.__dict__.copy()
+        for name, value in changes.items():
+            if value is not None:
+                values[name] = value
+            elif name in values:
+                del values[name]
+        return _record(values)
 
     def _requeue(self, event: str, reason: str | None, now: float, not_before: float | None = None) -> TaskRecord:
         return self._with(
@@ -594,9 +604,9 @@ class TaskRecord:
     def _check(self) -> None:
         """`ValueError` unless every field is valid."""
         self._check_shape()
-        if not all(isinstance(name, str) for name in self.required_capabilities):
+        if self.required_capabilities and not all(isinstance(name, str) for name in self.required_capabilities):
             raise ValueError(f"required_capabilities holds names, not {self.required_capabilities!r}")
-        if not all(isinstance(name, str) for name in self.depends_on) or "" in self.depends_on:
+        if self.depends_on and not all(isinstance(name, str) and name for name in self.depends_on):
             raise ValueError(f"depends_on holds ids of tasks, not {self.depends_on!r}")
         if self.state not in _STATES:
             raise ValueError(f"{self.state!r} is not the state of a stored task")
@@ -617,6 +627,13 @@ class TaskRecord:
                 raise ValueError(f"{name} is {wanted}, not {value!r}")
         if len(_valid_shapes) < _MAX_SHAPES:
             _valid_shapes.add(shape)
+
+
+def _record(values: dict[str, Any]) -> TaskRecord:
+    """A record that owns `values`, unchecked."""
+    record = object.__new__(TaskRecord)
+    _set(record, "__dict__", values)
+    return record
 
 
 def retry_id(task_id: str) -> str:
@@ -685,12 +702,14 @@ def _copied(value: dict[str, Plain]) -> dict[str, Plain]:
     return {key: copied(item) for key, item in value.items()}
 
 
-_EMPTY: dict[str, Any] = {
+_DEFAULTS: dict[str, Any] = {each.name: None for each in fields(TaskRecord)} | {
+    "state": _PENDING,
     "inputs": {},
     "constraints": {},
     "required_capabilities": [],
     "depends_on": [],
     **dict.fromkeys(("priority", "attempt", "failures", "not_started"), 0),
 }
-_UNTOUCHED: dict[str, Any] = {each.name: None for each in fields(TaskRecord)} | _EMPTY | {"state": _PENDING}
-"""All fields in their order, with the values that are not stored. Records never change, so they may share them."""
+"""The value of each field that is not stored. Records never change, so they can share these."""
+for _name, _value in _DEFAULTS.items():
+    setattr(TaskRecord, _name, _value)

@@ -176,9 +176,10 @@ class TaskStore:
             places.append(len(with_hints))
             with_hints.append(Write(_TASK + record.id, record.to_plain(), version))
         results = self._write(with_hints)
-        stored = [results[place] for place in places]
+        stored: list[int | None] = []
         with self._lock:
-            for (record, version), new_version in zip(writes, stored, strict=True):
+            for index, (record, version) in enumerate(writes):
+                stored.append(new_version := results[places[index]])
                 self._remember(record, new_version)
                 if new_version is None and version:
                     self._count("contended", 1)
@@ -192,9 +193,9 @@ class TaskStore:
 
     def _write(self, writes: list[Write]) -> list[int | None]:
         try:
-            if len(writes) > 1:
+            if len(writes) != 1:
                 return self.store.compare_and_set_many(writes)
-            return [self.store.compare_and_set(*write) for write in writes]  # a single write needs no transaction
+            return [self.store.compare_and_set(*writes[0])]  # a single write needs no transaction
         except VersionConflict:
             return [None] * len(writes)
         except OutcomeUnknown as unknown:  # None is safe here: the state machine makes no change twice

@@ -64,10 +64,11 @@ class Database:
             self._real = Path(os.path.realpath(path))  # one lock file, whatever links lead to the database
             make_folder(self._real.parent)
             self._lock_file = open_lock_file(self._real)
+            self._file_lock = _FileLock(self._lock_file)
             self.drop_lock_file = weakref.finalize(self, os.close, self._lock_file)
             opened: list[apsw.Connection] = []
             try:
-                with self._locked_file():
+                with self._file_lock:
                     require_own_log(self._real, self._lock_file)
                     opened.append(again_if_corrupt(lambda: prepare(self._real, path, durability)))
                     self._files = OpenFiles(self._real, self._lock_file)
@@ -89,9 +90,10 @@ class Database:
         """
         self._require_usable()
         with self._write_lock:
-            self._require_usable()  # it may have been closed while this waited
+            if self._closed or self._files.problem:  # it happened during the wait for the lock
+                self._require_usable()
             try:
-                with self._locked_file():
+                with self._file_lock:
                     self._files.check_data()
                     if self._interrupted:
                         self._writer.undo()
@@ -159,7 +161,7 @@ class Database:
         self._require_usable()
         with self._write_lock:
             self._require_usable()
-            with translated(self.path), self._locked_file():
+            with translated(self.path), self._file_lock:
                 self._files.check_data()
                 self._writer.undo()  # what an interrupted commit may have left
                 before = self._size()
@@ -215,14 +217,6 @@ class Database:
         log = self._log
         return self._real.stat().st_size + (log.stat().st_size if log.exists() else 0)
 
-    @contextmanager
-    def _locked_file(self) -> Iterator[None]:
-        fcntl.flock(self._lock_file, fcntl.LOCK_EX)
-        try:
-            yield
-        finally:
-            fcntl.flock(self._lock_file, fcntl.LOCK_UN)
-
     def _require_usable(self) -> None:
         if self._closed:
             raise StoreError(f"{self.path}: this store is closed; open it again")
@@ -248,6 +242,19 @@ class Database:
             self._files.fail(f"the data went back from version {seen} to {newest}")
         self._seen = newest
         return newest
+
+
+class _FileLock:
+    """An exclusive `flock`, as a context manager."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+
+    def __enter__(self) -> None:
+        fcntl.flock(self._descriptor, fcntl.LOCK_EX)
+
+    def __exit__(self, *_error: object) -> None:
+        fcntl.flock(self._descriptor, fcntl.LOCK_UN)
 
 
 _databases: weakref.WeakSet[Database] = weakref.WeakSet()
