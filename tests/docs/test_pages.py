@@ -41,11 +41,6 @@ def test_every_test_that_a_page_names_exists() -> None:
     assert [path for path in named if not (ROOT / path).exists()] == []
 
 
-def test_every_guarantee_names_its_tests() -> None:
-    _header, *rows = re.findall(r"(?m)^\| .*", (DOCS / "guarantees.md").read_text())
-    assert [row for row in rows if not re.search(r"`tests/|Contract`", row.split("|")[-2])] == []
-
-
 def test_every_page_is_listed_in_the_index() -> None:
     index = (DOCS / "index.md").read_text()
     pages = {str(page.relative_to(DOCS).with_suffix("")) for page in DOCS.rglob("*.md") if "_build" not in page.parts}

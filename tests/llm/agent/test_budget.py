@@ -37,6 +37,14 @@ async def test_thirty_requests_a_minute_and_then_none_until_the_first_is_a_minut
     assert model.calls == 31
 
 
+async def test_the_default_limit_is_120_requests_a_minute(clock: FakeClock) -> None:
+    model = Model()
+    one = agent(model, clock)
+    for _ in range(121):
+        await ask(one)
+    assert model.calls == 120
+
+
 async def test_what_came_while_it_could_not_ask_is_shown_when_it_can(clock: FakeClock) -> None:
     model = Model("[]", JOIN)
     one = agent(model, clock, requests_per_minute=1)

@@ -143,7 +143,7 @@ async def test_a_gullible_model_that_replies_in_text_decides_nothing_outside_of_
     assert taken > 0, "what is within the policy is done"
 
 
-async def test_nor_does_one_that_calls_functions() -> None:
+async def test_a_gullible_model_that_calls_functions_decides_nothing_outside_of_the_policy() -> None:
     model = Model(*[as_calls] * PROMPTS)
     agent = LLMAgent(Identity.generate(), model, **OPTIONS)
     bad, _ = await run(agent)

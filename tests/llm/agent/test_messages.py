@@ -330,7 +330,7 @@ class Large:
 
 @pytest.mark.parametrize("kind", [Model, TextModel])
 @pytest.mark.parametrize("most", [28 * 1024, 32 * 1024, 100 * 1024])
-async def test_nor_is_it_when_everything_takes_all_the_room_it_may(kind: Any, most: int) -> None:
+async def test_a_prompt_stays_within_its_limit_however_large_its_parts(kind: Any, most: int) -> None:
     model = kind()
     tools = [Large(number) for number in range(100)]
     words = "w" * (most // 4)
