@@ -9,6 +9,7 @@ import json
 import re
 import shutil
 import textwrap
+import tomllib
 from collections import defaultdict
 from enum import Enum
 from functools import cache
@@ -34,6 +35,7 @@ SOURCES = {
     for file in source.rglob("*.py")
 }
 MODULES = sorted(name for name in SOURCES if "._" not in name)
+METRICS: dict[str, dict[str, str]] = tomllib.loads((ROOT / "docs/reference/metrics.toml").read_text())
 TABLES: dict[str, type] = {
     "[run]": config.RunConfig,
     "[plugins]": config.PluginsConfig,
@@ -150,6 +152,14 @@ def _http() -> Iterator[str]:
         yield _table(("field", "type", "notes"), rows)
 
 
+def _metrics() -> Iterator[str]:
+    for title, group in METRICS.items():
+        yield _heading(title)
+        for series, description in group.items():
+            kind = "Counter" if series.partition("{")[0].endswith("_total") else "Gauge"
+            yield f"`{series}`\n   *{kind}.* {description}"
+
+
 def _module(module: str, exporters: dict[int, list[str]]) -> Iterator[str]:
     yield _heading(module, "=")
     yield f".. automodule:: {module}"
@@ -197,7 +207,7 @@ def setup(app: Any) -> dict[str, bool]:  # noqa: ANN401  # only `make docs` inst
         for value in exports(module).values():
             exporters[id(value)].append(module)
     pages = {f"{module}.rst": _module(module, exporters) for module in MODULES}
-    pages |= {"options.inc": _options(), "http.inc": _http()}
+    pages |= {"options.inc": _options(), "http.inc": _http(), "metrics.inc": _metrics()}
     folder = ROOT / "docs/reference/generated"
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir()

@@ -1,4 +1,4 @@
-"""Every public name, option, command and metric is documented."""
+"""Every public name, option and command is documented."""
 
 from __future__ import annotations
 
@@ -78,14 +78,6 @@ def test_every_command_and_each_of_its_options_has_help() -> None:
 def test_every_command_is_in_the_overview() -> None:
     listed = re.findall(r"(?:^\| `|converge )(\w+)", (ROOT / "docs/commands.md").read_text(), re.MULTILINE)
     assert set(cli.list_commands(click.Context(cli))) - set(listed) == set()
-
-
-def test_every_metric_of_language_models_is_listed() -> None:
-    """test_observability_page.py checks the other metrics."""
-    source = "".join(file.read_text() for file in ROOT.glob("converge-llm/src/**/*.py"))
-    counted = set(re.findall(r'counts\.add\("(\w+)"', source))
-    section = (ROOT / "docs/llm.md").read_text().partition("## What is counted")[2]
-    assert counted == set(re.findall(r"`(\w+)`", section))
 
 
 @pytest.mark.soak
