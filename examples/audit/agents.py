@@ -55,7 +55,7 @@ class AuditOptions:
 
 @frozen
 class AuditorOptions(AuditOptions):
-    """`lens`: the figure by which this auditor ranks modules when it votes."""
+    """`lens`: the metric by which this auditor ranks modules when it votes."""
 
     lens: str = field(default="complexity", validator=validators.in_(sorted(election.LENSES)))
 
@@ -111,7 +111,7 @@ class Auditor(Agent):
         return election.rank(results, self._lens, 10 * self._seats)
 
     def _places(self, question: Message) -> dict[str, Any]:
-        """The figure by which I rank, and the places of the given modules in my vote, counted from 1."""
+        """Return this auditor's lens and the rank, from 1, of each given module in its vote."""
         ballots = self.context.ballots
         assert ballots is not None
         mine = _strings(ballots.votes(str(question.payload["ballot"])).get(self.id))
@@ -161,11 +161,11 @@ class Lead(Agent):
         self._greeted = True
         known = await self.context.run(tasks.get_task, f"{self._tag}:collect")
         left = await self.context.run(tasks.open_among, self._file_tasks())
-        resumed = f"; going on, {len(self._files) - len(left)} are done already" if known is not None else ""
+        resumed = f"; resuming, {len(self._files) - len(left)} are done already" if known is not None else ""
         print(f"Auditing {len(self._files)} files of {self._root}{resumed}.")
 
     async def _plan(self) -> list[Decision]:
-        """A task for each file, and one for collecting the results. Existing tasks stay as they are."""
+        """Return a task for each file, and one for collecting the results. Existing tasks stay as they are."""
         tasks = self.context.tasks
         assert tasks is not None
         counted = await self.context.run(tasks.get_task, f"{self._tag}:count")
@@ -178,7 +178,7 @@ class Lead(Agent):
         return [*map(self._file_task, range(len(self._files))), SubmitTask(self._step("collect"))]
 
     async def _ask_for_votes(self, collect: Task) -> list[Decision]:
-        """When every file is done, a task to vote for each member of the pool."""
+        """Wait until every file is done, then submit a voting task for each member of the pool."""
         await self.context.wait_for_tasks(self._file_tasks())
         pools = self.context.pools
         assert pools is not None
@@ -188,7 +188,7 @@ class Lead(Agent):
         return [*ballots, SubmitTask(self._step("count", {"members": list(electorate)})), ReportTask(collect.id, None)]
 
     async def _count(self, count: Task) -> list[Decision]:
-        """When all have voted, the report."""
+        """Wait for the votes, then publish the report."""
         tasks = self.context.tasks
         assert tasks is not None
         ids = [self._ballot(member).id for member in _strings(count.inputs["members"])]
@@ -232,14 +232,14 @@ class Lead(Agent):
         return election.elect({member: _strings(vote) for member, vote in votes.items()}, self._options.seats, resolve)
 
     async def _ask(self, modules: Sequence[str]) -> dict[str, dict[str, int]]:
-        """The places that the members had given to the elected modules, by lens, for those that answer."""
+        """Return the places that the members had given to the elected modules, by lens, for those that answer."""
         pools = self.context.pools
         assert pools is not None
         pool = await self.context.run(pools.get_pool, POOL)
         members = sorted(pool.agents) if pool is not None else []
         answers = await asyncio.gather(*(self._ask_one(member, modules) for member in members))
         heard = [answer for answer in answers if answer is not None]
-        print(f"{len(heard)} of {len(members)} members told where they had placed the elected modules.")
+        print(f"{len(heard)} of {len(members)} members reported how they ranked the elected modules.")
         return {str(answer["lens"]): _places(answer["places"], modules) for answer in heard}
 
     async def _ask_one(self, member: str, modules: Sequence[str]) -> dict[str, Any] | None:
@@ -247,7 +247,7 @@ class Lead(Agent):
         try:
             answer = await self.context.network.request(question, ANSWER_TIMEOUT_SEC)
         except (TimeoutError, Undeliverable) as error:
-            _log.info("%s was asked and has not answered: %s", member, error)
+            _log.info("%s did not answer: %s", member, error)
             return None
         return answer.payload if {"lens", "places"} <= answer.payload.keys() else None
 
@@ -290,7 +290,7 @@ class Lead(Agent):
 
 
 def _ballot_capability(member: str) -> str:
-    """A capability that only this agent has, so that only it can claim the task."""
+    """Return a capability that only this agent has, so that only it can claim the task."""
     return f"ballot:{member}"
 
 
@@ -299,13 +299,13 @@ def _strings(value: object) -> list[str]:
 
 
 def _places(told: object, modules: Sequence[str]) -> dict[str, int]:
-    """The valid places of `modules` in the answer of a member."""
+    """Return the valid places of `modules` in the answer of a member."""
     places = told if isinstance(told, dict) else {}
     return {path: place for path in modules if type(place := places.get(path)) is int and place > 0}
 
 
 def _result(task: Task) -> dict[str, Any]:
-    """The analysis of a file, or the reason why there is none."""
+    """Return the analysis of a file, or the reason why there is none."""
     if task.state is TaskState.COMPLETED and isinstance(task.result, dict):
         return task.result
     return dict(analysis.unreadable(str(task.inputs["path"]), task.error or "it was not analysed"))

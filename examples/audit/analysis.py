@@ -1,4 +1,4 @@
-"""The figures of one Python file: its size, its functions, and how complex their control flow is."""
+"""The metrics of one Python file: its size, its functions, and how complex their control flow is."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["Complex", "Long", "Result", "analyse", "unreadable"]
 
 
 class Long(TypedDict):
-    """A function by its length: lines from its `def` (decorators left out) to its last, both counted."""
+    """A function and its length in lines, from `def` (without decorators) to its last line, inclusive."""
 
     name: str
     line: int
@@ -23,7 +23,7 @@ class Long(TypedDict):
 
 
 class Complex(TypedDict):
-    """A function by its cyclomatic complexity."""
+    """A function and its cyclomatic complexity."""
 
     name: str
     line: int
@@ -33,8 +33,8 @@ class Complex(TypedDict):
 class Result(TypedDict):
     """What `analyse` finds, as plain data that a store or a message can carry.
 
-    `size` is in bytes. `longest` and `worst` are None without functions, and of equals the first in the file.
-    `error` is None, or says why there are no figures: `functions` and `complexity` are 0 then.
+    `size` is in bytes. `longest` and `worst` are None without functions; ties go to the first in the file. `error` is
+    None, or says why there are no metrics; `functions` and `complexity` are then 0.
     """
 
     path: str
@@ -48,7 +48,7 @@ class Result(TypedDict):
 
 
 def analyse(data: bytes, path: str) -> Result:
-    """The figures of the module whose source is `data`; never raises for what is in the file.
+    """Return the metrics of the module whose source is `data`. Invalid source never raises.
 
     Encoding declarations and a byte order mark are respected (PEP 263). A file that does not parse is reported with
     the reason in `error`, which starts with the line (`line 3: …`) when the parser knows it.
@@ -63,8 +63,8 @@ def analyse(data: bytes, path: str) -> Result:
     - each `case` that may fail to match, and each guard of a case; `case _` and `case name` count nothing.
 
     `else`, `finally`, `with` and `assert` open no path of their own and do not count. A nested function counts on its
-    own, as `outer.inner`; a class body and a lambda belong to the function or module that they stand in, and so do
-    the decorators, defaults and annotations of a function.
+    own, as `outer.inner`; a class body and a lambda belong to the function or module that contains them, and so do the
+    decorators, defaults and annotations of a function.
     """
     try:
         tree = _parse(data)
@@ -84,7 +84,7 @@ def analyse(data: bytes, path: str) -> Result:
 
 
 def unreadable(path: str, reason: str) -> Result:
-    """The result of a file that could not be read at all."""
+    """Return the result of a file that could not be read at all."""
     return _failed(path, 0, 0, reason)
 
 
@@ -104,7 +104,7 @@ the depth of all threads' trees in one place, so two at once may end in a System
 
 
 def _parse(data: bytes) -> ast.Module:
-    """The tree of `data`, without the warnings that its literals and operators may cause.
+    """Return the tree of `data`, without the warnings that its literals and operators may cause.
 
     `warnings.catch_warnings` swaps state that all threads share. A filter that stays, for a file name that nobody
     else parses, needs no swap; it has to come first, or a filter "error" would turn a warning into a syntax error.
@@ -122,7 +122,7 @@ def _parse(data: bytes) -> ast.Module:
 
 
 def _reason(error: Exception, data: bytes) -> str:
-    """One line on why `data` does not parse; it can always be encoded as UTF-8."""
+    """Return one line on why `data` does not parse; it can always be encoded as UTF-8."""
     if isinstance(error, RecursionError | MemoryError):
         return f"nested too deeply for the parser ({type(error).__name__})"
     text = error.msg if isinstance(error, SyntaxError) else str(error)
@@ -145,16 +145,16 @@ class _Function:
 
 @define
 class _Scope:
-    """Where a node stands: the function that its decisions count for, and what names in it start with."""
+    """A node's context: the function that its decision points count for, and the prefix for names in it."""
 
     function: _Function
     prefix: str
 
 
 def _measure(tree: ast.Module) -> tuple[list[_Function], int]:
-    """The functions of `tree`, and the complexity of the code outside of them.
+    """Return the functions of `tree`, and the complexity of the code outside of them.
 
-    One walk with its own stack: its time grows with the tree alone, and no depth of nesting is too much for it.
+    Uses one walk with an explicit stack, so it takes linear time and handles any depth of nesting.
     """
     functions: list[_Function] = []
     module = _Scope(_Function("", 0, 0), "")
@@ -169,7 +169,7 @@ def _measure(tree: ast.Module) -> tuple[list[_Function], int]:
         else:
             scope.function.complexity += _decisions(node)
         pending.extend(
-            # of a definition only the statements are inside, its decorators and defaults are not
+            # only a definition's statements are inside it, not its decorators and defaults
             (child, inside if isinstance(child, ast.stmt) else scope)
             for child in ast.iter_child_nodes(node)
             if not isinstance(child, _LEAVES)
@@ -197,7 +197,7 @@ _BRANCHES = (ast.If, ast.IfExp, ast.For, ast.AsyncFor, ast.While, ast.ExceptHand
 
 
 def _enter(node: ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef, scope: _Scope) -> _Scope:
-    """The scope of the statements in a definition that stands in `scope`."""
+    """Return the scope for the body of a definition in `scope`."""
     name = scope.prefix + node.name
     if isinstance(node, ast.ClassDef):
         return _Scope(scope.function, f"{name}.")
@@ -206,7 +206,7 @@ def _enter(node: ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef, scope: _
 
 
 def _decisions(node: ast.AST) -> int:
-    """How many decision points `node` itself is, without the nodes below it."""
+    """Return the number of decision points in `node` itself, without its children."""
     if isinstance(node, _BRANCHES):
         return 1
     if isinstance(node, ast.BoolOp):

@@ -47,9 +47,9 @@ class SourceFile:
 
 
 def root_of(path: str) -> Path:
-    """The folder that the relative paths of `find(path)` start from.
+    """Return the folder that the relative paths of `find(path)` start from.
 
-    `CorpusNotFoundError` when there is no such path.
+    Raises `CorpusNotFoundError` if the path does not exist.
     """
     target = Path(sysconfig.get_path("stdlib") if path == STDLIB else path)
     if not target.exists():
@@ -58,11 +58,11 @@ def root_of(path: str) -> Path:
 
 
 def find(path: str) -> list[SourceFile]:
-    """Every `*.py` file under the folder `path`, or the one file `path`, sorted by relative path.
+    """Return every `*.py` file under the folder `path`, or the one file `path`, sorted by relative path.
 
-    Skipped are folders whose name starts with a dot, `__pycache__`, `site-packages`, and symbolic links to folders, so
-    that no loop can trap the walk and no file is counted twice. Nothing else is left out: what cannot be read is
-    listed with its error, a folder that cannot be opened too. Raises `CorpusNotFoundError` and `EmptyCorpusError`.
+    Skips folders whose name starts with a dot, `__pycache__`, `site-packages`, and symbolic links to folders, so that
+    no loop can trap the walk and no file is counted twice. Nothing else is left out: unreadable files and folders are
+    listed with their errors. Raises `CorpusNotFoundError` and `EmptyCorpusError`.
     """
     root = root_of(path)
     if path == STDLIB or Path(path).is_dir():
@@ -75,7 +75,7 @@ def find(path: str) -> list[SourceFile]:
 
 
 def job_id(files: Iterable[SourceFile]) -> str:
-    """16 hex digits that are equal on every machine that sees the same relative paths with the same contents.
+    """Return 16 hex digits that are the same on any machine for the same relative paths and contents.
 
     A SHA-256 over the sorted paths and content digests, each preceded by its length so that no two lists look alike.
     """
@@ -87,10 +87,10 @@ def job_id(files: Iterable[SourceFile]) -> str:
 
 
 def read(root: Path, path: str) -> bytes:
-    """The contents of the file at the relative `path` under `root`.
+    """Return the contents of the file at the relative `path` under `root`.
 
-    A path that would lead out of `root` is a `ValueError`, for a path may come from another agent. What is not a
-    regular file is an `OSError`, like every other reason why it cannot be read.
+    Raises `ValueError` if the path leads outside `root`, since it may come from another agent. Raises `OSError` if it
+    is not a regular file or cannot be read.
     """
     pure = PurePosixPath(path)
     target = root / pure
@@ -102,7 +102,7 @@ def read(root: Path, path: str) -> bytes:
 
 
 def _walk(root: Path) -> list[SourceFile]:
-    """The Python files under `root` and the folders that cannot be opened, in no order."""
+    """Return the Python files under `root` and the folders that cannot be opened, in no order."""
     found: list[SourceFile] = []
 
     def closed(error: OSError) -> None:
@@ -131,5 +131,5 @@ def _describe(root: Path, name: str) -> SourceFile:
 
 
 def _unreadable(name: str, error: OSError) -> SourceFile:
-    shown = name.encode("utf-8", "backslashreplace").decode()  # a name that is no UTF-8 has lone surrogates
+    shown = name.encode("utf-8", "backslashreplace").decode()  # a non-UTF-8 name has lone surrogates
     return SourceFile(shown, 0, "", f"cannot be read: {error.strerror or error}")

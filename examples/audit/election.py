@@ -13,10 +13,10 @@ if TYPE_CHECKING:
 __all__ = ["LENSES", "Resolve", "Result", "Seat", "elect", "rank"]
 
 Result: TypeAlias = "Mapping[str, Any]"
-"""The figures of one module, as `analysis.analyse` returns them."""
+"""The metrics of one module, as `analysis.analyse` returns them."""
 
 Resolve: TypeAlias = "Callable[[Mapping[str, str]], str | None]"
-"""Votes (member → path) to the path that they decide for, or None when they decide nothing."""
+"""Takes the votes (member → path) and returns the winning path, or None if there is no winner."""
 
 LENSES: dict[str, Callable[[Result], tuple[int, ...]]] = {
     "complexity": lambda result: (result["complexity"], _worst(result)),
@@ -24,7 +24,7 @@ LENSES: dict[str, Callable[[Result], tuple[int, ...]]] = {
     "length": lambda result: (_longest(result), result["lines"]),
     "size": lambda result: (result["lines"], result["size"]),
 }
-"""What a member may look at, by name: the greater the figure, the more attention the module needs.
+"""The ranking criteria, by name. The higher the value, the more attention the module needs.
 
 `complexity` is the whole module's, `hotspot` that of its most complex function, `length` that of its longest function,
 and `size` the lines of the file.
@@ -33,7 +33,7 @@ and `size` the lines of the file.
 
 @frozen
 class Seat:
-    """One elected module: in how many rounds it was found, and each member's vote (member → path) in the last one."""
+    """One elected module: how many rounds it took, and each member's vote (member → path) in the last one."""
 
     module: str
     rounds: int
@@ -41,10 +41,10 @@ class Seat:
 
 
 def rank(results: Iterable[Result], lens: str, limit: int) -> list[str]:
-    """The paths of the first `limit` modules as seen through `lens`; equal figures go by path.
+    """Return the paths of the top `limit` modules by `lens`. Ties are ordered by path.
 
-    A file that does not parse has no figures to compare, so it comes after all that do, whatever the lens. An unknown
-    lens or a negative limit is a `ValueError`.
+    Files that do not parse have no metrics, so they rank last with any lens. Raises `ValueError` for an unknown lens or
+    a negative limit.
     """
     if lens not in LENSES:
         raise ValueError(f"there is no lens {lens!r}; choose one of {', '.join(sorted(LENSES))}")
@@ -57,17 +57,17 @@ def rank(results: Iterable[Result], lens: str, limit: int) -> list[str]:
 
 
 def elect(ballots: Mapping[str, Sequence[str]], seats: int, resolve: Resolve) -> list[Seat]:
-    """The modules elected from `ballots` (member → paths, the most wanted first), one seat after the other.
+    """Return the modules elected from `ballots` (member → paths, best first), one seat at a time.
 
     For each seat a member votes for the first module on its ballot that is still in the running, and `resolve`, the
     governance of the pool, is shown the votes. If it decides, the seat is taken. If it returns None, the module with
-    the fewest votes is eliminated for this seat and the votes are counted anew (instant-runoff voting), until it
-    decides or a single module is left. Equal votes are decided by the Borda count over the whole ballots (of m
-    candidates the first on a ballot gets m points, the next m - 1, one that is not on it none); the lower is
-    eliminated, and of equals the one whose path sorts last.
+    the fewest votes is eliminated for this seat and the votes are recounted (instant-runoff voting), until it decides
+    or a single module is left. Ties are broken by the Borda count over the whole ballots (of m candidates the first on
+    a ballot gets m points, the next m - 1, one that is not on it none); the lower is eliminated, or if still tied, the
+    one whose path sorts last.
 
-    A member whose ballot is exhausted has no vote. With fewer candidates than seats every candidate is elected. A
-    negative `seats`, or a resolution for a module that nobody votes for, is a `ValueError`.
+    A member whose ballot is exhausted has no vote. With fewer candidates than seats every candidate is elected. Raises
+    `ValueError` if `seats` is negative or `resolve` picks a module without votes.
     """
     if seats < 0:
         raise ValueError(f"the number of seats is {seats}; give 0 or more")
@@ -90,19 +90,19 @@ def _fill_seat(
         module = _decide(votes, resolve)
         if module is not None:
             return Seat(module, rounds, votes)
-        # those without a vote would go first, one by one, and no vote would move: they go together with the next
+        # eliminating modules without votes would transfer none, so drop them all in this round
         counts = Counter(votes.values())
         running = set(counts) - {_last(counts, points)}
 
 
 def _votes(ballots: Mapping[str, Sequence[str]], running: set[str]) -> dict[str, str]:
-    """Each member's vote; a member whose ballot has no module in the running is left out."""
+    """Return each member's vote; a member whose ballot has no module in the running is left out."""
     firsts = {member: next((path for path in ballot if path in running), None) for member, ballot in ballots.items()}
     return {member: path for member, path in firsts.items() if path is not None}
 
 
 def _decide(votes: Mapping[str, str], resolve: Resolve) -> str | None:
-    """What `resolve` decides, or the only module that is voted for."""
+    """Return what `resolve` decides, or the only module that is voted for."""
     options = set(votes.values())
     module = resolve(votes)
     if module is None and len(options) == 1:
@@ -113,7 +113,7 @@ def _decide(votes: Mapping[str, str], resolve: Resolve) -> str | None:
 
 
 def _last(counts: Mapping[str, int], points: Mapping[str, int]) -> str:
-    """The module to eliminate: the fewest votes, then the fewest points, then the path that sorts last."""
+    """Return the module to eliminate: the fewest votes, then the fewest points, then the path that sorts last."""
     fewest = min((count, points[path]) for path, count in counts.items())
     return max(path for path, count in counts.items() if (count, points[path]) == fewest)
 

@@ -20,7 +20,7 @@ _HEADER = ("#", "module", "lines", "functions", "complexity", "most complex func
 
 
 class Job(TypedDict):
-    """What was to be audited: the corpus's id, the folder or name it was given by, and the paths in it."""
+    """The audit's input: the corpus id, the folder or name that was given, and the paths in it."""
 
     id: str
     root: str
@@ -49,8 +49,8 @@ class Counts(TypedDict):
 
 
 class Elected(TypedDict):
-    """An elected module: its result, how it was elected, how many of its last round's votes it had, and where members
-    had placed it, by the lens that they look through; of those who told.
+    """An elected module: its result, the rounds it took, its votes in the last round, and its rank by lens for the
+    members that answered.
     """
 
     result: dict[str, Any]
@@ -61,7 +61,7 @@ class Elected(TypedDict):
 
 
 class Failure(TypedDict):
-    """A file that has no figures, and why."""
+    """A file that could not be analysed, and why."""
 
     path: str
     error: str
@@ -85,12 +85,11 @@ def summary(
     members: Mapping[str, Sequence[str]],
     places: Mapping[str, Mapping[str, int]] | None = None,
 ) -> Summary:
-    """The report on `job`, equal for equal input whatever its order.
+    """Return the report on `job`. The order of the input does not affect it.
 
     `results` are those of `analysis.analyse`, `members` says which paths each member analysed, `places` where elected
-    modules stood on a member's ballot (lens → path → place). A path of the job that
-    is missing from either or stands there twice, and one that the job does not have, is a `ValueError` naming it; so
-    is a seat for a module without a result.
+    modules stood on a member's ballot (lens → path → place). Raises `ValueError` naming any path that is missing from
+    `results` or `members`, appears twice, or is not in the job, and any seat for a module without a result.
     """
     ordered = sorted(map(dict, results), key=lambda result: str(result["path"]))
     _check_once(job["paths"], job["paths"], "the job")
@@ -125,7 +124,7 @@ def _elected(seat: SeatLike, by_path: Mapping[str, dict[str, Any]], places: Mapp
 
 
 def _check_once(expected: Iterable[str], found: Iterable[str], where: str) -> None:
-    """`ValueError` unless `found` has each of `expected` exactly once and nothing else."""
+    """Raise `ValueError` unless `found` has each of `expected` exactly once and nothing else."""
     wanted, counts = set(expected), Counter(found)
     twice = sorted(path for path, count in counts.items() if count > 1)
     for wrong, what in (
@@ -139,7 +138,7 @@ def _check_once(expected: Iterable[str], found: Iterable[str], where: str) -> No
 
 
 def table(report: Summary) -> list[list[str]]:
-    """The elected modules as a header and one row each, safe to print: control characters are shown escaped."""
+    """Return the elected modules as a header and one row each, safe to print: control characters are shown escaped."""
     return [list(_HEADER), *(_row(place, elected) for place, elected in enumerate(report["elected"], 1))]
 
 
@@ -159,7 +158,7 @@ def _row(place: int, elected: Elected) -> list[str]:
 
 
 def _printable(text: str) -> str:
-    """`text` with what a terminal or a browser would obey rather than show (escapes, bidi marks) in backslash form."""
+    """Return `text` with control characters (terminal escapes, bidi marks) backslash-escaped."""
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
@@ -177,7 +176,7 @@ def _replace(path: Path, text: str) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_name(f".{uuid.uuid4().hex}.tmp")  # beside it: a rename is atomic in one file system only
     try:
-        # a path that is no UTF-8 has lone surrogates: their backslash form is a JSON escape, too
+        # a non-UTF-8 path has lone surrogates; their backslash form is also a valid JSON escape
         with temporary.open("x", encoding="utf-8", errors="backslashreplace", newline="\n") as file:
             file.write(text)
             file.flush()
@@ -268,7 +267,7 @@ def _places(seats: Sequence[Elected]) -> str:
     ]
     header = ["module", *map(_printable, lenses)]
     return _section(
-        "Placed by", "Where the members had placed them, each through its lens", header, rows, "Nobody told."
+        "Placed by", "How each member ranked the elected modules, by lens", header, rows, "No member answered."
     )
 
 
@@ -283,7 +282,7 @@ def _members(members: Mapping[str, int]) -> str:
 
 
 def _section(title: str, caption: str, header: Sequence[str], rows: Sequence[Sequence[str]], otherwise: str) -> str:
-    """A heading with a table of cells that are HTML already, or the words `otherwise` if there is no row."""
+    """Return a heading and a table of HTML cells, or the text `otherwise` if there are no rows."""
     if not rows:
         return f"<section>\n<h2>{title}</h2>\n<p>{otherwise}</p>\n</section>"
     columns = "".join(f'<th scope="col">{escape(name)}</th>' for name in header)

@@ -23,7 +23,7 @@ import psycopg
 
 
 def find_programs() -> Path | None:
-    """The folder with initdb and postgres."""
+    """Return the folder with initdb and postgres."""
     if named := os.environ.get("CONVERGE_POSTGRES_BIN"):
         return Path(named)
     found = [Path(on_path).resolve()] if (on_path := shutil.which("postgres")) else []

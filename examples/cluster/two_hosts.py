@@ -29,7 +29,7 @@ HOSTS = {"south": ["size", "hotspot"], "north": ["lead", "complexity", "length"]
 
 
 def isolated(host: str) -> list[str]:
-    """The words before a command that give it a host name and a network of its own; none if that is not allowed."""
+    """Return the command prefix for a separate host name and network, or nothing if that is not allowed."""
     as_root = [] if os.geteuid() == 0 else ["--map-root-user"]
     words = ["unshare", *as_root, "--net", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', host]
     works = shutil.which("unshare") and subprocess.run([*words, "true"], capture_output=True).returncode == 0
@@ -55,7 +55,7 @@ def main(source: str = "stdlib") -> int:
             stack.callback(run.terminate)
             while run.poll() is None and not any(len(node.agents) > 1 for node in nodes.nodes()):
                 time.sleep(0.1)  # a small audit could be over before south has joined
-        return runs[1].wait() or runs[0].wait()  # the end of the lead ends both
+        return runs[1].wait() or runs[0].wait()  # both exit when the lead finishes
 
 
 if __name__ == "__main__":

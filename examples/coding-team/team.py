@@ -93,7 +93,7 @@ def add(folder: Path, file: Path) -> None:
 
 
 def entry_of(issue: dict[str, Any]) -> dict[str, Any]:
-    """An issue as an entry of tasks.toml. A line such as `Paths: billing/, README.md` gives its paths."""
+    """Return an issue as an entry of tasks.toml. A line such as `Paths: billing/, README.md` gives its paths."""
     body = issue.get("body") or ""
     paths = ",".join(re.findall(r"^paths:(.*)", body, re.IGNORECASE | re.MULTILINE))
     return {

@@ -1,9 +1,9 @@
 """Three agents with a model and one without: a cited answer to a question, from real files.
 
-The editor, who has no model, makes the plan of the work: the planner splits the question, the researcher finds lines in
-the library, the planner writes the answer, the editor checks by code that each quote stands where the answer says, and
-the critic judges it. An answer whose quotes are not there, or that the critic rejects, is written once more. Each task
-has a typed result. All of it is in the store, so a run that was killed goes on where it was.
+The editor, who has no model, directs the work: the planner splits the question, the researcher finds lines in the
+library, the planner writes the answer, the editor checks in code that each quote appears where the answer says, and the
+critic judges it. An answer whose quotes are not there, or that the critic rejects, is written once more. Each task has
+a typed result. All of it is in the store, so a run that was killed resumes where it stopped.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class EditorOptions:
 
 @frozen(kw_only=True)
 class ResearcherOptions(LLMAgentOptions):
-    """Besides those of any agent with a model, the folder of texts."""
+    """The options of an LLM agent, plus the folder of texts."""
 
     library: Path = Path("library")
 
@@ -135,7 +135,7 @@ class Editor(Agent):
         return f"no answer: {objection}"
 
     async def _round(self, number: int, findings: list[dict[str, Any]], objection: str) -> str:
-        """The objection to this round's answer; empty if the answer was published."""
+        """Return the objection to this round's answer; empty if the answer was published."""
         draft = await self._do(f"write-{number}", "plan", _WRITING, Draft, findings=findings, objection=objection)
         problems = [problem for one in draft.citations if (problem := self._library.problem(one))]
         if problems or not draft.citations:
@@ -147,7 +147,7 @@ class Editor(Agent):
         return ""
 
     async def _do(self, name: str, capability: str, objective: str, result: type[T], **inputs: Any) -> T:
-        """The result of a task, which is submitted if it is not yet; `ValueError` with the reason if it has none."""
+        """Submit a task unless it exists, and return its result. Raises `ValueError` with the reason if it fails."""
         assert self.context.tasks is not None
         task = Task(
             id=f"{self._job}-{name}",

@@ -44,13 +44,13 @@ class Library:
         )
 
     def lines(self, name: str) -> list[str]:
-        """The lines of a text; `LookupError` naming those there are when there is none of this name."""
+        """Return the lines of a text. Raises `LookupError`, listing the available texts, for an unknown name."""
         if name not in self.names():
             raise LookupError(f"there is no text {name!r}; there is {', '.join(self.names()) or 'none'}")
         return (self._root / name).read_text(encoding="utf-8", errors="replace").splitlines()
 
     def problem(self, citation: Citation) -> str | None:
-        """Why a citation does not hold; None when the quote stands in that line."""
+        """Return why a citation is wrong, or None if the quote appears in that line."""
         try:
             lines = self.lines(citation.file)
         except LookupError as error:
@@ -62,7 +62,7 @@ class Library:
         return None
 
     def tools(self) -> list[Tool]:
-        """What a researcher may call."""
+        """Return the researcher's tools."""
 
         @tool(isolation="thread")
         def search(words: list[str]) -> list[dict[str, Any]]:

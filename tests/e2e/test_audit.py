@@ -27,14 +27,14 @@ def test_a_run_in_one_process_accounts_for_every_file_exactly_once(audit: Audit)
     out = audit.finish(audit.start(processes=1))
     assert f"Auditing {audit.files} files" in out
     assert "1 files do not parse" in out
-    assert "4 of 4 members told where they had placed the elected modules" in out
+    assert "4 of 4 members reported how they ranked the elected modules" in out
     audit.check_report(all_told=True)
 
 
 def test_so_does_a_run_in_two_processes_and_a_second_run_finds_everything_done(audit: Audit) -> None:
     out = audit.finish(audit.start())
     assert f"Auditing {audit.files} files" in out
-    assert "4 of 4 members told where they had placed the elected modules" in out
+    assert "4 of 4 members reported how they ranked the elected modules" in out
     audit.check_report(all_told=True)
     versions = {path: record.history for path, record in audit.records().items()}
     out = audit.finish(audit.start())
@@ -49,7 +49,7 @@ def test_the_same_configuration_talks_through_a_hub(audit: Audit) -> None:
     assert hub.stdout is not None
     uri = json.loads(hub.stdout.readline())["uri"]
     out = audit.finish(audit.start("--set", "transport.use=websocket", "--set", f"transport.uri={uri}"))
-    assert "4 of 4 members told where they had placed the elected modules" in out
+    assert "4 of 4 members reported how they ranked the elected modules" in out
     audit.check_report(all_told=True)
     hub.terminate()
     assert hub.wait(30) == 0
@@ -60,7 +60,7 @@ def test_with_the_local_transport_the_members_of_the_other_process_are_out_of_re
     audit: Audit,
 ) -> None:
     out = audit.finish(audit.start("--set", "transport.use=local"))
-    assert "2 of 4 members told where they had placed the elected modules" in out
+    assert "2 of 4 members reported how they ranked the elected modules" in out
     audit.check_report()
 
 
@@ -85,7 +85,7 @@ def test_a_run_that_is_killed_goes_on_where_it_was(audit: Audit, seed: int) -> N
     done = {path: record for path, record in audit.records().items() if record.state == "completed"}
     assert done
     out = audit.finish(audit.start())
-    assert "going on" in out
+    assert "resuming" in out
     audit.check_report()
     after = audit.records()
     assert {path: after[path] for path in done} == done, "what was done stays as it was"

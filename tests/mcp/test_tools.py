@@ -286,7 +286,7 @@ def test_the_plugin_is_found_by_name_and_its_secret_is_read_from_the_environment
     [
         ({}, "either command"),
         ({"command": "a", "url": "https://b.example/mcp"}, "either command"),
-        ({"url": "ftp://b.example"}, "is an http or https URL"),
+        ({"url": "ftp://b.example"}, r"must be an http\(s\) URL"),
         ({"url": "http://b.example/mcp"}, "is not encrypted"),
         ({"url": "https://me:pass@b.example/mcp"}, "user name or password"),
         ({"url": "https://b.example/mcp", "args": ["x"]}, "args is for a server with command"),

@@ -218,7 +218,7 @@ def test_a_damaged_batch_is_told_at_each_use_and_its_removal_goes_on(content: by
                 lambda: opened.get("k"), lambda: opened.put("k", 2), opened.changes, lambda: opened.may_have_changed(1),
             ]  # fmt: skip
             for use in uses:
-                with pytest.raises(StoreFolderError, match="repair the store to go on") as caught:
+                with pytest.raises(StoreFolderError, match="repair the store to continue") as caught:
                     use()
                 assert caught.value.path == str(path / ".batch")
             (path / ".batch").unlink()

@@ -142,7 +142,7 @@ def test_a_path_that_cannot_be_a_folder_is_an_os_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
     with pytest.raises(OSError, match="file"):
         FileStore(tmp_path / "file")
-    with pytest.raises(ValueError, match="an empty path names no folder"):
+    with pytest.raises(ValueError, match="the path is empty"):
         FileStore("")
 
 

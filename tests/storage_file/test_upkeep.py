@@ -186,7 +186,7 @@ def test_a_record_in_a_wrong_place_is_told_and_moved_aside(store: FileStore, pat
             found = the_only(store.check())
             assert isinstance(found, StoreFolderError)
             assert found.path == str(folder / name)
-            assert f"belongs into the sub-folder {shard_of('stray' if name == file_name('stray') else LONG)}" in str(
+            assert f"belongs in the sub-folder {shard_of('stray' if name == file_name('stray') else LONG)}" in str(
                 found
             )
             assert "stray" not in store.list()
@@ -254,7 +254,7 @@ def test_a_damaged_journal_is_told_and_a_new_one_begun(
     found = the_only(store.check())
     assert isinstance(found, StoreFolderError)
     assert found.path == str(path / ".journal")
-    assert "cursors of before expire" in str(found)
+    assert "earlier cursors expire" in str(found)
     assert str(the_only(store.repair())) == str(found)
     with pytest.raises(CursorExpired):
         store.changes(cursor)
@@ -272,7 +272,7 @@ def test_lost_counters_are_told_and_found_again_in_the_records(store: FileStore,
     expected = held_by(store)
     for file in [*path.glob(".next-*"), *path.glob("*/.next-*")]:
         file.unlink()
-    assert any("no file tells which versions" in str(problem) for problem in store.check())
+    assert any("the version counters are missing" in str(problem) for problem in store.check())
     assert [*store.repair()]
     assert_repaired(store, expected)
 

@@ -24,7 +24,7 @@ def test_two_hosts_share_the_audit_and_end_together(tmp_path: Path) -> None:
     command = [sys.executable, str(EXAMPLE.parent / "cluster" / "two_hosts.py"), str(corpus)]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    assert "4 of 4 members told" in done.stdout
+    assert "4 of 4 members reported" in done.stdout
     assert "different settings" not in done.stderr
     assert sum(json.loads((tmp_path / "report.json").read_text())["members"].values()) == 30
 

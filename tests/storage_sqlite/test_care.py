@@ -276,10 +276,10 @@ def test_a_backup_replaces_nothing_and_says_what_it_cannot_do(store: SQLiteStore
     taken = tmp_path / "taken"
     taken.write_text("mine")
     for target in (taken, path):
-        with pytest.raises(StoreFileError, match="there is a file already; name another path"):
+        with pytest.raises(StoreFileError, match="the file already exists; name another path"):
             store.backup(target)
     assert taken.read_text() == "mine"
-    with pytest.raises(StoreFileError, match="No such file or directory; see that the folder exists"):
+    with pytest.raises(StoreFileError, match="No such file or directory; check that the folder exists"):
         store.backup(tmp_path / "missing" / "copy.db")
     assert store.get("k") == 1
 

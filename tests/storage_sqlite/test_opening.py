@@ -42,7 +42,7 @@ def test_options_take_a_path_as_text_and_refuse_another_durability(path: Path) -
 def test_a_file_that_is_no_database_is_refused_and_left_alone(path: Path) -> None:
     for content in (b"hello", b"not a database, but long enough to have a header" * 100):
         path.write_bytes(content)
-        with pytest.raises(StoreFormatError, match=r"s\.db: this is no SQLite database") as caught:
+        with pytest.raises(StoreFormatError, match=r"s\.db: this is not a SQLite database") as caught:
             SQLiteStore(path)
         assert isinstance(caught.value.__cause__, apsw.Error)
         assert path.read_bytes() == content
@@ -69,7 +69,7 @@ def test_a_store_of_another_schema_is_refused(path: Path) -> None:
 
 def test_a_folder_in_place_of_the_file_is_refused(path: Path) -> None:
     path.mkdir()
-    with pytest.raises(StoreFileError, match=r"s\.db: SQLite: .*; see that it is a file, not a folder"):
+    with pytest.raises(StoreFileError, match=r"s\.db: SQLite: .*; check that it is a file, not a folder"):
         SQLiteStore(path)
 
 

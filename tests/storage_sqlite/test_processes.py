@@ -40,7 +40,7 @@ def test_a_read_only_folder_is_an_error_that_says_what_to_do() -> None:
         folder = Path(name)
         folder.chmod(0o555)
         said = run("open_in_read_only_folder", folder / "s.db")
-        assert said.startswith(f"StoreFileError: {folder / 's.db'}: Permission denied; see that the folder exists")
+        assert said.startswith(f"StoreFileError: {folder / 's.db'}: Permission denied; check that the folder exists")
         assert list(folder.iterdir()) == []
 
 

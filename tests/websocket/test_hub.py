@@ -65,12 +65,12 @@ async def test_a_busy_port_is_an_os_error_that_leaves_nothing_and_it_can_be_ente
         with pytest.raises(OSError, match="in use"):
             await hub.__aenter__()
         assert asyncio.all_tasks() == before
-        with pytest.raises(RuntimeError, match="does not listen"):
+        with pytest.raises(RuntimeError, match="is not listening"):
             _ = hub.uri
     for _ in range(2):
         async with hub:
             assert hub.uri == f"ws://127.0.0.1:{port}"
-            with pytest.raises(RuntimeError, match="listens already"):
+            with pytest.raises(RuntimeError, match="already listening"):
                 await hub.__aenter__()
             async with WebSocketTransport(ALICE.fingerprint, hub.uri, ALICE, hub_id=hub.hub_id):
                 assert hub.peers == {ALICE.fingerprint}
@@ -240,7 +240,7 @@ def test_files_and_contexts_that_do_not_fit_are_refused(files: tuple[Path, Path]
     empty = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     with pytest.raises(ValueError, match="not both"):
         WebSocketHub(ssl_context=empty, cert=files[0])
-    with pytest.raises(ValueError, match="a key alone makes no TLS"):
+    with pytest.raises(ValueError, match="TLS needs more than a key"):
         WebSocketHub(key=files[1])
     with pytest.raises(ValueError, match="shows no certificate"):
         WebSocketHub(ssl_context=empty)

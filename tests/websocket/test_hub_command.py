@@ -89,7 +89,7 @@ def test_what_is_wrong_is_one_line_and_an_exit_code(tmp_path: Path) -> None:
     for arguments, expected in {
         ("--host", "0.0.0.0"): "--insecure",
         ("--allow", str(tmp_path / "none.txt")): "No such file",
-        ("--allow", str(tmp_path / "agents.txt")): "line 1: 'alice' is no agent id",
+        ("--allow", str(tmp_path / "agents.txt")): "line 1: 'alice' is not an agent id",
         ("--cert", str(tmp_path / "none.pem")): "No such file",
         ("--port", "70000"): "70000 is not in the range",
     }.items():

@@ -164,9 +164,9 @@ async def test_questions_that_overlap_all_get_their_answers(hub: WebSocketHub, a
     ("message", "text"),
     [
         (Message(recipient="x", payload={"n": object()}, sender=ALICE.fingerprint), "object"),
-        (Message(recipient="x").sign(BOB), "messages of its own only"),
-        (Message(recipient="x"), "messages of its own only"),
-        (Message(payload={"x": b"x" * 300_000}).sign(ALICE), "the hub takes 262144"),
+        (Message(recipient="x").sign(BOB), "only its own messages"),
+        (Message(recipient="x"), "only its own messages"),
+        (Message(payload={"x": b"x" * 300_000}).sign(ALICE), "the hub's limit is 262144"),
     ],
     ids=["not plain", "of somebody else", "without a sender", "too large"],
 )
@@ -213,7 +213,7 @@ async def test_a_server_that_is_no_hub_is_refused_or_unreachable() -> None:
     server = await asyncio.start_server(answer, "127.0.0.1", 0)
     async with server:
         uri = f"ws://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        with pytest.raises(HubRefused, match="this is no hub"):
+        with pytest.raises(HubRefused, match="this is not a hub"):
             await WebSocketTransport(ALICE.fingerprint, uri, ALICE).start()
 
 

@@ -63,21 +63,21 @@ def run(contract: StoreContract, test: str, opener: Callable[[], Store]) -> None
 
 KILLS = "what_was_accepted_survives_kills_and_no_version_is_used_again"
 MISTAKES: list[tuple[Callable[[Path], Store], str, str]] = [
-    (broken.GivesVersionsTwice, "no_increment_is_lost_and_no_version_given_twice_among_processes", "later version"),
+    (broken.GivesVersionsTwice, "no_increment_is_lost_and_no_version_given_twice_among_processes", "higher version"),
     (broken.BeginsAnewWhereNothingIs, "processes_may_open_new_data_at_the_same_instant", "open_first|p0"),
-    (broken.SeesItsOwnWritesOnly, "a_change_by_another_process_is_seen_at_once", "a false no"),
+    (broken.SeesItsOwnWritesOnly, "a_change_by_another_process_is_seen_at_once", "missed a change"),
     (broken.KeepsWhatItHasRead, "a_change_by_another_process_is_seen_at_once", "assert 0 == 1"),
     (broken.ForgetsDeletions, "a_change_by_another_process_is_seen_at_once", "DELETED"),
-    (broken.TellsForGood, "notices_tell_of_each_write_by_another_process", "what was cleared is told again"),
-    (broken.TellsOfItsLockFile, "notices_tell_of_each_write_by_another_process", "was told to nobody"),
-    (broken.ForgetsDeletions, "processes_that_write_see_all_of_each_other", "follows the feed"),
-    (broken.SeesItsOwnWritesOnly, "processes_that_write_see_all_of_each_other", "follows the feed"),
-    (broken.EmptiesBeforeItWrites, "a_reader_sees_only_accepted_values_while_processes_write", "always there"),
-    (broken.WritesInTwoSteps, "a_reader_sees_only_accepted_values_while_processes_write", "nobody has written"),
+    (broken.TellsForGood, "notices_tell_of_each_write_by_another_process", "a notice is still pending"),
+    (broken.TellsOfItsLockFile, "notices_tell_of_each_write_by_another_process", "produced no notice"),
+    (broken.ForgetsDeletions, "processes_that_write_see_all_of_each_other", "replica built from the feed"),
+    (broken.SeesItsOwnWritesOnly, "processes_that_write_see_all_of_each_other", "replica built from the feed"),
+    (broken.EmptiesBeforeItWrites, "a_reader_sees_only_accepted_values_while_processes_write", "an existing key"),
+    (broken.WritesInTwoSteps, "a_reader_sees_only_accepted_values_while_processes_write", "never written"),
     (broken.KeepsWhatItHasRead, "a_reader_sees_only_accepted_values_while_processes_write", "shown no more than"),
     (broken.CompactsACopy, "compact_and_check_may_run_while_another_process_writes", "while the store was compacted"),
-    (broken.AcknowledgesBeforeItWrites, KILLS, "told to be accepted"),
-    (broken.WritesManyOneByOne, KILLS, "there in part"),
+    (broken.AcknowledgesBeforeItWrites, KILLS, "accepted writes of a killed writer"),
+    (broken.WritesManyOneByOne, KILLS, "partly applied"),
     (broken.BeginsVersionsAnew, KILLS, "version .*(given|used)"),
     (broken.FindsFaults, KILLS, "made up"),
     (broken.LeavesItsLock, "a_writer_killed_while_it_holds_the_store_leaves_no_lock", "still blocked after 3.0 s"),
@@ -86,10 +86,10 @@ MISTAKES: list[tuple[Callable[[Path], Store], str, str]] = [
     (broken.CompactsByWritingAnew, "compacting_keeps_versions_and_cursors", "has changed versions"),
     (broken.CompactsACopy, "compact_and_check_may_run_while_threads_write", "while the store was compacted"),
     (broken.RepairsWhatIsSound, "repairing_a_sound_store_changes_nothing_or_is_refused", "k59"),
-    (broken.ForgetsDeletions, "threads_on_one_object_end_in_what_the_feed_tells", "not told by the feed"),
-    (broken.SeesItsOwnWritesOnly, "threads_on_several_objects_end_in_what_the_feed_tells", "not told by the feed"),
-    (broken.EmptiesBeforeItWrites, "a_thread_reads_only_accepted_values_while_others_write", "always there"),
-    (broken.SaysItIsNotShared, "what_is_declared_is_what_the_store_says_of_itself", "shared is False; make both tell"),
+    (broken.ForgetsDeletions, "threads_on_one_object_end_in_what_the_feed_tells", "missing from the feed"),
+    (broken.SeesItsOwnWritesOnly, "threads_on_several_objects_end_in_what_the_feed_tells", "missing from the feed"),
+    (broken.EmptiesBeforeItWrites, "a_thread_reads_only_accepted_values_while_others_write", "an existing key"),
+    (broken.SaysItIsNotShared, "what_is_declared_is_what_the_store_says_of_itself", "shared is False; both must say"),
 ]  # fmt: skip
 """A mistake, the test that finds it, and a part of what that says."""
 
@@ -151,7 +151,7 @@ def test_a_shared_store_of_four_methods_passes_what_it_can_do(test: str, tmp_pat
 
 def test_a_store_that_goes_on_after_a_fork_is_found(tmp_path: Path) -> None:
     test = "test_a_store_cannot_be_used_in_a_forked_child_and_its_parent_goes_on"
-    with pytest.raises(AssertionError, match="these were done in the forked child"):
+    with pytest.raises(AssertionError, match="these worked in the forked child"):
         run(FourMethods(), test, partial(broken.FourMethods, tmp_path / "s"))
 
 
@@ -171,7 +171,7 @@ def test_a_store_that_closes_and_declares_that_it_does_not_is_found(tmp_path: Pa
 
 
 def test_an_opener_that_no_other_process_can_have_says_what_to_give_instead(tmp_path: Path) -> None:
-    with pytest.raises(TypeError, match=r"cannot be pickled .* give functools.partial"):
+    with pytest.raises(TypeError, match=r"cannot be pickled .* use functools.partial"):
         Children(lambda: broken.Sound(tmp_path / "s"))
 
 
@@ -192,7 +192,7 @@ def test_a_process_that_is_blocked_and_one_that_fails_are_told_apart(tmp_path: P
     opener = partial(broken.Sound, tmp_path / "s")
     with Children(opener, patience=1.0) as children:
         child = children.start("serve")
-        with pytest.raises(AssertionError, match=r"serve: nothing was heard for 1\.0 s; it is blocked"):
+        with pytest.raises(AssertionError, match=r"serve: no output for 1\.0 s; it is blocked"):
             [child.hear() for _ in range(2)]  # that it is ready, if it has had the time to say so, and then nothing
     with Children(opener) as children:
         child = children.start("serve")
@@ -253,6 +253,6 @@ def test_what_is_left_out_shows_with_its_reason_and_what_is_missing_as_an_error(
     assert outcomes["skipped"] == (of_processes + of_objects) + of_processes, text
     for reason in ("the store declares durable = False, and not shared = True", "the class declares processes = 0"):
         assert reason in text
-    assert "NotImplementedError: a shared store gives the fixture `opener`; or declare `shared = False`" in text
+    assert "NotImplementedError: a shared store needs the fixture `opener`; or declare `shared = False`" in text
     assert "NotImplementedError: override the fixture `opener`, or `store` for a store of one process" in text
     assert "failed" not in outcomes, text

@@ -58,7 +58,7 @@ class Scripted(MemoryStore):
         ([(5, [Change("a", 1, 4), Change("b", 1, 3)])], r"not in the order of their versions: \[4, 3\]"),
         ([(5, [Change("a", 1, 3), Change("a", 1, 4)])], "a key has two entries"),
         ([(5, []), (6, [Change("a", 1, 5)])], "a: version 5 is not after the cursor 5"),
-        ([(5, [Change("a", 1, 9)]), (7, [Change("a", 1, 6)])], "a: version 6 was told after 9"),
+        ([(5, [Change("a", 1, 9)]), (7, [Change("a", 1, 6)])], "a: version 6 came after 9"),
     ],
 )
 def test_a_feed_that_breaks_a_promise_is_found(answers: list[tuple[int, list[Change]]], text: str) -> None:

@@ -129,7 +129,7 @@ async def test_a_long_difference_is_cut(tmp_path: Path) -> None:
     path = tmp_path / "talk.jsonl"
     await RecordingProvider(ScriptedProvider(["one"]), path).complete(HELLO)
     long = [ChatMessage("user", "x" * 10_000)] * 200
-    with pytest.raises(ReplayMismatch, match="lines more") as caught:
+    with pytest.raises(ReplayMismatch, match="more lines") as caught:
         await RecordingProvider(None, path).complete(long)
     assert len(str(caught.value)) < 60 * 320
 
@@ -168,7 +168,7 @@ def test_without_a_file_and_without_a_provider_there_is_nothing_to_do(tmp_path: 
         RecordingProvider(None, tmp_path / "talk.jsonl")
     with pytest.raises(FileNotFoundError, match="mode='record'"):
         RecordingProvider(None, tmp_path / "talk.jsonl", "replay")
-    with pytest.raises(ValueError, match="mode is one of"):
+    with pytest.raises(ValueError, match="mode must be one of"):
         RecordingProvider(None, tmp_path / "talk.jsonl", "play")  # type: ignore[arg-type]  # what is tested
 
 

@@ -1,7 +1,7 @@
 """Copying one store into another while the source is in use.
 
-The copy reads key after key, and between its batches the changes since. After the last key it follows the change feed
-until there are no new changes: the copy then equals the source at that moment.
+The copy reads the keys in batches, and applies new changes between batches. After the last key it follows the change
+feed until there are no new changes: the copy then equals the source at that moment.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ _READINGS: Final = 10_000
 class Copied:
     """The result of a copy.
 
-    `keys` were copied, with `size` bytes written for them (as msgpack), and `deleted` keys that the source does not
-    have. `damaged` records were skipped.
+    `keys` is the number of keys copied, `size` the bytes written (as msgpack), and `deleted` the number of keys removed
+    because the source does not have them. `damaged` lists the skipped records.
     """
 
     keys: int
@@ -141,7 +141,7 @@ class _Copying:
     def read_all(self) -> None:
         """Read all keys, and after each batch the changes since the last one.
 
-        Reading them often keeps them few, and the feed from dropping them.
+        Frequent reads keep the backlog small, so the feed does not drop changes.
         """
         self._cursor, _ = self._source.changes()
         # A feed from cursor 0 has the latest value of every key, so no key needs to be read before.
@@ -163,11 +163,11 @@ class _Copying:
             if not changes:
                 self._batch.flush()
                 return
-            self._apply(changes)  # mostly buffered: the sooner the next reading, the likelier it finds nothing
+            self._apply(changes)  # mostly buffered: the sooner the next poll, the more likely it is empty
         raise SourceTooBusy(f"the source kept changing during {_READINGS} readings")
 
     def finish(self) -> Copied:
-        """Delete the keys that the source does not have, or not any more."""
+        """Delete the keys that are not, or no longer, in the source."""
         extra = [key for key in self._destination.list(self._prefix) if key not in self._expected]
         for start in range(0, len(extra), _BATCH_KEYS):
             self._destination.delete_many(extra[start : start + _BATCH_KEYS])

@@ -1,4 +1,4 @@
-"""What several commands take: a store, a task id, a JSON object."""
+"""Options and arguments that several commands share: a store, a task id, a JSON object."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ wait_option = click.option(
 
 
 def chosen_store(name: str | None) -> NamedStore:
-    """The store that `--store` names, or else that of the config file in this folder."""
+    """Return the store named by `--store`, or else by the config file in this folder."""
     if not name and not Path(CONFIG).exists():
         raise click.UsageError(
             "Which store? Name the one that your workers use, for instance with\n"
@@ -75,7 +75,7 @@ def chosen_store(name: str | None) -> NamedStore:
 
 @contextmanager
 def open_store(named: NamedStore, *, create: bool = False) -> Iterator[Store]:
-    """The open store; a usage error when other processes cannot see it."""
+    """Open the store. Raises a usage error if other processes cannot see it."""
     with named.open(create=create) as store:
         if not store.shared:
             raise click.UsageError(
@@ -87,7 +87,7 @@ def open_store(named: NamedStore, *, create: bool = False) -> Iterator[Store]:
 
 @contextmanager
 def open_view(name: str | None, *, history: int = 500) -> Iterator[StoreView]:
-    """A view of the chosen store, which also knows the names of stopped agents whose keys are here."""
+    """Open a view of the chosen store, which also knows the names of stopped agents whose keys are here."""
     named = chosen_store(name)
     state = Path(".converge") if named.config is None else named.config.state
     with open_store(named) as store:
@@ -95,7 +95,7 @@ def open_view(name: str | None, *, history: int = 500) -> Iterator[StoreView]:
 
 
 def full_id(manager: TaskManager, start: str) -> str:
-    """The id of the only task whose id is `start`, or begins with it. Copies of that task, `<id>~2`, do not count.
+    """Return the only task id that equals or begins with `start`, ignoring copies of that task (`<id>~2`).
 
     A copy may be shortened as `<start of the id>~2`.
     """
@@ -114,7 +114,7 @@ def full_id(manager: TaskManager, start: str) -> str:
 
 
 def complete_id(context: click.Context, parameter: click.Parameter, start: str) -> list[str]:
-    """Task ids for shell completion. Leaves out those that a shell would interpret, as it inserts them unquoted."""
+    """Return task ids for shell completion, omitting those with special characters: shells insert them unquoted."""
     try:
         with open_store(chosen_store(context.params.get("store"))) as store:
             found = TaskManager(store).find_ids(start)
@@ -124,7 +124,7 @@ def complete_id(context: click.Context, parameter: click.Parameter, start: str) 
 
 
 def json_object(texts: tuple[str, ...], command: str) -> dict[str, Plain]:
-    """The object in the only argument, in the file of `@FILE`, or on standard input for `-`."""
+    """Parse a JSON object from the single argument, from a file for `@FILE`, or from standard input for `-`."""
     example = f"""write them as one JSON object, with their names: converge {command} '{{"a": 2, "b": 3}}'"""
     if len(texts) > 1:
         raise click.UsageError(f"These are {len(texts)} inputs; {example}")

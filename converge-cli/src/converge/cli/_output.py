@@ -34,7 +34,7 @@ __all__ = [
 ]
 
 
-EXIT_TIMED_OUT: Final = 124  # as of timeout(1)
+EXIT_TIMED_OUT: Final = 124  # same as timeout(1)
 EXIT_INTERRUPTED: Final = 130
 
 _UNBROKEN: Final = 10_000
@@ -48,15 +48,15 @@ _COLOURS: Final = {
 
 
 def console(*, stderr: bool = False) -> Console:
-    """A console as wide as the terminal; without a terminal, lines are not wrapped."""
-    from rich.console import Console  # here: most commands need none
+    """Return a console as wide as the terminal; without a terminal, lines are not wrapped."""
+    from rich.console import Console  # imported late: most commands do not need it
 
     found = Console(stderr=stderr)
     return found if found.is_terminal else Console(stderr=stderr, width=_UNBROKEN)
 
 
 def is_in_foreground() -> bool:
-    """Whether standard error is the terminal of this process, and no other job has it now."""
+    """Return whether standard error is this process's terminal, and the process is in the foreground."""
     if not hasattr(os, "tcgetpgrp"):  # Windows has no background jobs
         return os.isatty(2)
     try:
@@ -66,7 +66,7 @@ def is_in_foreground() -> bool:
 
 
 def printable(text: str, *, lines: bool = False) -> str:
-    r"""`text` with control characters escaped, such as `\x1b`, so that it cannot control a terminal.
+    r"""Return `text` with control characters escaped, such as `\x1b`, so that it cannot control a terminal.
 
     With `lines`, line breaks are kept.
     """
@@ -93,12 +93,12 @@ def fail(text: str, code: int = 1) -> NoReturn:
 
 
 def counted(number: int, noun: str) -> str:
-    """Such as "1 task" or "2,000 tasks"."""
+    """Format a count, such as "1 task" or "2,000 tasks"."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def table(header: Sequence[str], rows: Sequence[Sequence[str]], *, wrap: bool = True) -> str:
-    """Aligned columns of printable text, for `click.echo`. Without a terminal, each row is one line.
+    """Return aligned columns of printable text, for `click.echo`. Without a terminal, each row is one line.
 
     On a terminal, a last cell that does not fit is wrapped, below its row if there is little room; or cut, without
     `wrap`. Importing rich for this would make each listing a fifth slower.
@@ -134,8 +134,8 @@ def print_json(value: object) -> None:
 
 
 def readable_json(value: Plain) -> str:
-    """`value` as indented JSON that a person reads; bytes are written as `converge.core.plain` does."""
-    from converge.core.plain import to_json  # here: most commands print no values
+    """Return `value` as indented JSON for people to read; bytes are encoded as in `converge.core.plain`."""
+    from converge.core.plain import to_json  # imported late: most commands print no values
 
     text = json.dumps(to_json(value), indent=2, allow_nan=False, ensure_ascii=False)
     # Unprintable characters occur only inside strings, where JSON escapes are valid.

@@ -22,7 +22,7 @@ __all__ = ["Display"]
 
 
 class Display:
-    """Shows on standard error how many tasks are pending, claimed and done, in all and for each agent.
+    """Shows on standard error how many tasks are pending, claimed and done, in total and per agent.
 
     A context manager. Output of the agents appears above the bar: `line` prints that of child processes, and rich
     redirects that of this process. While the run is in the background, the terminal belongs to others, and nothing is
@@ -54,7 +54,7 @@ class Display:
             self._drawn.stop()
 
     def update(self, now: TaskProgress) -> None:
-        """Show the present progress."""
+        """Show the current progress."""
         self._count(now)
         if self._console.is_terminal and not is_in_foreground():
             if self._drawn is not None:
@@ -100,15 +100,15 @@ class Display:
 
 
 class _Console(Console):
-    """Never hides the cursor: a run that is suspended or killed could not give it back."""
+    """Never hides the cursor: a run that is suspended or killed could not restore it."""
 
     def show_cursor(self, show: bool = True) -> bool:
-        """As that of rich, but nothing happens."""
+        """Do nothing."""
         return False
 
 
 def _print_directly() -> None:
-    """In a process that an agent has forked: print without the bar, whose lock may be held for ever here."""
+    """Bypass the progress bar in a process forked by an agent, where the bar's lock may never be released."""
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         setattr(sys, name, getattr(stream, "rich_proxied_file", stream))

@@ -30,16 +30,16 @@ _COMMANDS = {
     "send": "Send a message to an agent.",
     "store": "Show, check and copy the contents of a store.",
     "submit": "Submit a task, and print its result if asked to.",
-    "task": "Show all about one task.",
-    "tasks": "List the tasks that changed last.",
+    "task": "Show the details of a task.",
+    "tasks": "List the most recently changed tasks.",
     "top": "Watch what needs you, what runs and what waits.",
-    "why": "Say why a task is where it is.",
+    "why": "Explain the state of a task.",
 }
 _MODULES = {
     **dict.fromkeys(("cancel", "forget", "release", "retry", "submit"), "tasks"),
     **dict.fromkeys(("agents", "pools", "task", "tasks", "top", "why"), "status"),
 }
-"""Where a command is, if not in the module of its name."""
+"""The module of each command that has no module of its own."""
 
 
 class _LazyGroup(click.Group):
@@ -74,7 +74,7 @@ class _LazyGroup(click.Group):
 
 
 def _from_plugins() -> dict[str, str]:
-    """The subcommands of enabled plugins, each with the distributions that provide it."""
+    """Return the subcommands of enabled plugins, each with the distributions that provide it."""
     from converge.plugins import default_manager
 
     found: dict[str, str] = {}
@@ -86,7 +86,7 @@ def _from_plugins() -> dict[str, str]:
 
 
 def _plugin_command(name: str) -> click.Command | None:
-    """The subcommand of a plugin, or None. Raises `PluginError` when it is disabled, not installed or broken."""
+    """Return the subcommand of a plugin, or None. Raises `PluginError` when it is disabled, not installed or broken."""
     from converge.plugins import PluginBroken, PluginUnknown, default_manager
 
     try:
@@ -120,10 +120,10 @@ def cli(debug: bool) -> None:
 
 
 def main() -> None:
-    """Run the command; an error of Converge is one line on standard error and exit code 2 (usage, config) or 1."""
+    """Run the command. A Converge error prints one line to standard error and exits with 2 (usage, config) or 1."""
     debug = "--debug" in sys.argv[1:]
     if sys.argv[1:] and sys.argv[1] in _COMMANDS and sys.argv[1] != "run":
-        # Searching for garbage, also at exit, is a third of the time of `converge tasks` (benchmarks/commands.py).
+        # Garbage collection, including at exit, takes a third of the time of `converge tasks` (benchmarks/commands.py).
         gc.set_threshold(500_000)
         atexit.register(gc.freeze)
     try:
@@ -140,7 +140,7 @@ def main() -> None:
 
 
 def _exit_code(error: Exception) -> int | None:
-    """2 for errors in the configuration or usage, 1 for other errors of Converge or the system, None for bugs."""
+    """Return 2 for configuration or usage errors, 1 for other Converge or system errors, and None for bugs."""
     from converge.cli._errors import DestinationNotEmpty
     from converge.core.errors import ConvergeError
     from converge.plugins import PluginError

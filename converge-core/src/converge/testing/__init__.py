@@ -1,4 +1,4 @@
-"""Contract tests for authors of plugins: inherit one class, give one fixture, get the suite our own plugins run.
+"""Contract tests for plugin authors: subclass one and override a fixture to run the suite our own plugins pass.
 
 They need pytest (`pip install converge-core[testing]`). The contracts of stores, transports, executors, tools and LLM
 providers have modules of their own: `from converge.testing.store import StoreContract`. The others are here.

@@ -1,4 +1,4 @@
-"""Processes that use the same data: started, told and heard line by line, and none of them left behind."""
+"""Child processes that share a test's data, exchange JSON lines with it, and are always cleaned up."""
 # shipped to authors
 
 from __future__ import annotations
@@ -29,10 +29,9 @@ T = TypeVar("T")
 
 
 class Children:
-    """Starts processes that open the data of `opener`, and ends all of them when its block is left.
+    """Starts processes that open the data of `opener`, and kills them all when the `with` block exits.
 
-    Each is a fresh interpreter, never a fork of this one. What takes longer than `patience` seconds is taken for
-    blocked and is an `AssertionError`.
+    Each is a fresh interpreter, never a fork. A wait longer than `patience` seconds raises `AssertionError`.
     """
 
     def __init__(self, opener: Callable[..., object], patience: float = 30.0, worker: Path = _WORKER) -> None:
@@ -41,19 +40,19 @@ class Children:
             self._opener = pickle.dumps(opener)
         except Exception as error:
             raise TypeError(
-                f"the fixture `opener` cannot be pickled ({error}): give functools.partial of a class or function at "
+                f"the fixture `opener` cannot be pickled ({error}): use functools.partial of a class or function at "
                 "the top of a module, not a lambda or a nested function"
             ) from error
         self._patience = patience
         self._started: list[Child] = []
 
     def start(self, task: str, *arguments: object) -> Child:
-        """A process that runs a task of the worker."""
+        """Start a process that runs one of the worker's tasks."""
         self._started.append(Child(self._opener, self._patience, task, arguments, self._worker))
         return self._started[-1]
 
     def go(self, *ready: Child) -> None:
-        """Let all of these begin at one instant, when each has said that it is ready."""
+        """Wait until all these children are ready, then have them begin at the same instant."""
         for child in ready:
             assert child.hear() == "ready"
         instant = time.monotonic() + 0.05
@@ -69,7 +68,7 @@ class Children:
 
 
 class Child:
-    """One process. Its lines are read as they come, so it never waits for this one."""
+    """A child process. Its output is read continuously, so it never blocks on the parent."""
 
     def __init__(
         self, opener: bytes, patience: float, task: str, arguments: tuple[object, ...], worker: Path = _WORKER
@@ -90,38 +89,38 @@ class Child:
         self._write(base64.b64encode(opener))
 
     def say(self, value: object) -> None:
-        """Give it a line."""
+        """Send a value to the child."""
         self._write(json.dumps(value).encode())
 
-    def hear(self) -> Any:  # noqa: ANN401  # what JSON carries
-        """The next value that it reports."""
+    def hear(self) -> Any:  # noqa: ANN401  # any JSON value
+        """Return the next value that the child reports."""
         try:
             line = self._lines.get(timeout=self._patience)
         except queue.Empty:
-            raise AssertionError(f"{self._task}: nothing was heard for {self._patience} s; it is blocked") from None
+            raise AssertionError(f"{self._task}: no output for {self._patience} s; it is blocked") from None
         if line is None:
             self._lines.put(None)
             raise AssertionError(f"{self._task}: the process ended with code {self._code()}\n{self._complaint()}")
         return json.loads(line)
 
     def finish(self) -> None:
-        """Wait for its end, which has to be a good one."""
+        """Wait for the child to exit, and assert that it succeeded."""
         self._close_input()
         code = self._code()
         assert code == 0, f"{self._task}: the process ended with code {code}\n{self._complaint()}"
 
     def pause(self) -> None:
-        """Stop it where it stands, where the system can do that."""
+        """Suspend the child (SIGSTOP), on systems that support it."""
         if hasattr(signal, "SIGSTOP"):
             self._process.send_signal(signal.SIGSTOP)
 
     def kill(self) -> None:
-        """End it where it stands (SIGKILL). A child of its own lives on while the input stays open."""
+        """Kill the child (SIGKILL). Its own children live on while its input stays open."""
         self._process.kill()
         self._process.wait()
 
     def rest(self) -> list[Any]:
-        """Whatever it reported and nobody has heard, once it is dead."""
+        """Return the values not read yet, after the child has exited."""
         self._close_input()
         self._reader.join(self._patience)
         said = []
@@ -130,7 +129,7 @@ class Child:
         return said
 
     def end(self) -> None:
-        """Kill it if it still runs, and free everything."""
+        """Kill the child if it is still running, and release its resources."""
         self.kill()
         self._close_input()
         self._reader.join(self._patience)
@@ -141,13 +140,13 @@ class Child:
     def _read(self) -> None:
         assert self._process.stdout is not None
         for line in self._process.stdout:
-            if line.endswith(b"\n"):  # else it was killed in the middle of it
+            if line.endswith(b"\n"):  # otherwise it was killed mid-line
                 self._lines.put(line)
         self._lines.put(None)
 
     def _write(self, line: bytes) -> None:
         assert self._process.stdin is not None
-        with contextlib.suppress(BrokenPipeError):  # it has died; hear() tells how
+        with contextlib.suppress(BrokenPipeError):  # it died; the next read reports why
             self._process.stdin.write(line + b"\n")
             self._process.stdin.flush()
 
@@ -168,7 +167,7 @@ class Child:
 
 
 class Call:
-    """A call that may block, in a thread of its own from now on."""
+    """Runs a call that may block in its own thread, starting immediately."""
 
     def __init__(self, work: Callable[[], object]) -> None:
         self._work = work
@@ -178,12 +177,12 @@ class Call:
         self._thread.start()
 
     def ended(self, seconds: float) -> bool:
-        """Whether it ends within `seconds` from now."""
+        """Return whether the call finishes within `seconds`."""
         self._thread.join(seconds)
         return not self._thread.is_alive()
 
     def result(self, patience: float) -> Any:  # noqa: ANN401  # what the call returns
-        """What it returned, or raised; `AssertionError` when it is blocked for `patience` seconds."""
+        """Return the result or raise the call's error. Raises `AssertionError` after `patience` seconds."""
         assert self.ended(patience), f"a call is still blocked after {patience} s"
         if self._error is not None:
             raise self._error
@@ -197,6 +196,6 @@ class Call:
 
 
 def within(patience: float, work: Callable[[], T]) -> T:
-    """What `work` returns; `AssertionError` when it is blocked for `patience` seconds."""
+    """Return the result of `work`. Raises `AssertionError` if it blocks for `patience` seconds."""
     value: T = Call(work).result(patience)
     return value

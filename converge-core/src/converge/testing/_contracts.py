@@ -40,7 +40,7 @@ _PAYLOADS: tuple[dict[str, Any], ...] = ({}, {"text": None}, {"data": b"\xff", "
 
 
 class PluginContract:
-    """What all these contracts share."""
+    """The base class of these contracts."""
 
     kind: ClassVar[Kind]
     patience: ClassVar[float] = 30.0

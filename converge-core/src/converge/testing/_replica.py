@@ -1,4 +1,4 @@
-"""A copy of what a store holds, kept by following its change feed."""
+"""A copy of a store's contents, kept up to date from its change feed."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ __all__ = ["Replica"]
 
 
 class Replica:
-    """Follows the feed of `store` from its first call of `follow` on; `held` is key → packed value.
+    """Mirrors `store` on each call of `follow`; `held` maps keys to packed values.
 
-    Besides copying it checks what every feed promises and raises `AssertionError` where one breaks it. Not safe
-    between threads: each follower has its own.
+    Raises `AssertionError` if the feed breaks one of its guarantees. Not thread-safe: each follower needs its own
+    replica.
     """
 
     def __init__(self, store: VersionedStore) -> None:
@@ -28,7 +28,7 @@ class Replica:
         self._told: dict[str, int] = {}
 
     def follow(self) -> None:
-        """Take in what has happened since the last call; after `CursorExpired` list anew."""
+        """Apply the changes since the last call. After `CursorExpired`, reload everything."""
         if self.cursor and not self.store.may_have_changed(self.cursor):
             return
         try:
@@ -51,7 +51,7 @@ class Replica:
         assert versions == sorted(set(versions)), f"the changes are not in the order of their versions: {versions}"
         assert len({change.key for change in changes}) == len(changes), "a key has two entries in one answer"
         for key, _, version in changes:
-            # A state may be told twice when it is newer than the cursor that came with it, and never an older one.
+            # A change may be reported twice if it is newer than the returned cursor, but versions never go back.
             assert version > self.cursor, f"{key}: version {version} is not after the cursor {self.cursor}"
-            assert version >= self._told.get(key, 0), f"{key}: version {version} was told after {self._told[key]}"
+            assert version >= self._told.get(key, 0), f"{key}: version {version} came after {self._told[key]}"
             self._told[key] = version

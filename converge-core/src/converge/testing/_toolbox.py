@@ -50,7 +50,7 @@ def key() -> str:
 
 
 def toolbox() -> ToolRegistry:
-    """All of them."""
+    """Return a registry with all these tools."""
     registry = ToolRegistry()
     for each in (add, add_async, raises, exits, sleeps, key):
         registry.register(each)

@@ -68,7 +68,7 @@ def http_options(command: Callable[..., None]) -> Callable[..., None]:
 
 @click.group()
 def mcp() -> None:
-    """Speak the Model Context Protocol."""
+    """Serve tasks and tools over the Model Context Protocol."""
 
 
 @mcp.command()
@@ -78,13 +78,13 @@ def mcp() -> None:
     envvar="CONVERGE_STORE",
     default="converge.toml",
     show_default=True,
-    help="As for `converge store`.",
+    help="The store, named as in `converge store`.",
 )
 @click.option("--pool", "pools", multiple=True, metavar="ID", help="Only these pools get tasks; repeat it for more.")
 @click.option(
     "--tool", "tools", multiple=True, metavar="NAME", help='Serve this plugin, or { use = "NAME", … }, too; repeat it.'
 )
-@click.option("--max-open", type=click.IntRange(1), default=100, show_default=True, help="Open tasks of each client.")
+@click.option("--max-open", type=click.IntRange(1), default=100, show_default=True, help="Max open tasks per client.")
 @click.option("--client", metavar="NAME", help="Keep the tasks of this client apart from those of other names.")
 @http_options
 def serve(
@@ -103,7 +103,7 @@ def serve(
     """Let MCP clients submit tasks to the agents of a `converge run` on the same store, and get the results.
 
     A --tool is a NAME, or a table with options: '{ use = "NAME", … }'. Serves one client over standard input and
-    output, until it closes them, or any number with --http. Everybody who can reach the server can submit tasks to its
+    output, until it closes them, or any number with --http. Anyone who can reach the server can submit tasks to its
     pools and call its tools. Exit codes: 0 stopped, 1 failed, 2 wrong usage.
     """
     if find_spec("fcntl") is None:
@@ -129,7 +129,7 @@ def serve(
 def check_http_options(
     http: str | None, token_env: tuple[str, ...], http_public: bool, cert: Path | None, key: Path | None, insecure: bool
 ) -> dict[str, str]:
-    """The tokens for `serve_http`; a usage error when the options do not go together."""
+    """Return the tokens for `serve_http`. Raises a usage error if the options conflict."""
     if http is None and (token_env or http_public or cert or key or insecure):
         raise _UsageError("--token-env, --http-public, --cert, --key and --insecure are for --http")
     if http_public and not (token_env and (cert or insecure)):
@@ -140,13 +140,13 @@ def check_http_options(
 
 
 def _read_tokens(variables: tuple[str, ...]) -> dict[str, str]:
-    """The tokens in these environment variables, by the names of their clients."""
+    """Return the tokens in these environment variables, by the names of their clients."""
     tokens: dict[str, str] = {}
     for variable in variables:
         if not (token := os.environ.get(variable)):
             raise _UsageError(f"the environment variable {variable} is not set, or empty; put the token into it")
         if token in tokens.values():
-            raise _UsageError(f"the token in {variable} is that of another client; give each client its own")
+            raise _UsageError(f"the token in {variable} is already used by another client; give each client its own")
         # Another server on the store may have a different token in a variable of the same name.
         digest = hashlib.scrypt(token.encode(), salt=variable.encode(), n=2**14, r=8, p=1, dklen=6)
         tokens[f"{variable}-{digest.hex()}"] = token

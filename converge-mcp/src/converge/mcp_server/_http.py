@@ -1,4 +1,4 @@
-"""Serving any MCP server over streamable HTTP, so that neither a stranger nor one client can lock the others out."""
+"""Serves any MCP server over streamable HTTP, so that no peer, authenticated or not, can lock others out."""
 
 from __future__ import annotations
 
@@ -61,10 +61,10 @@ async def serve_http(
 ) -> None:
     """Serve any number of clients at `address` until `stop` is set; `on_ready` is called with the URL.
 
-    `tokens` are the bearer tokens by the names of their clients; a handler finds the name in
-    `context.request.user.username`. Without any, everybody is let in. A `stateless` server keeps no sessions. With
-    `cert` (and `key`) it is https. Raises `AddressError` for an address that other machines reach, unless it is
-    `public` and there are tokens, and an `OSError` when it cannot be listened on.
+    `tokens` maps client names to bearer tokens; a handler finds the name in `context.request.user.username`. Without
+    tokens, anyone may connect. A `stateless` server keeps no sessions. With `cert` (and `key`) it serves HTTPS. Raises
+    `AddressError` for an address that other machines reach, unless it is `public` and there are tokens, and an
+    `OSError` when it cannot be listened on.
     """
     if not address.is_local and not (public and tokens):
         raise AddressError(
@@ -72,7 +72,7 @@ async def serve_http(
         )
     local = [f"{host}:*" for host in ("127.0.0.1", "localhost", "[::1]")]
     security = TransportSecuritySettings(
-        enable_dns_rebinding_protection=address.is_local,  # beyond, the token is what a stranger's page does not have
+        enable_dns_rebinding_protection=address.is_local,  # otherwise the token keeps foreign pages out
         allowed_hosts=local,
         allowed_origins=[f"http://{host}" for host in local],
     )
@@ -81,7 +81,7 @@ async def serve_http(
     config = uvicorn.Config(
         _Admission(app, tokens or {}, idle),
         log_config=None,
-        log_level="error",  # or each malformed request of a stranger is a line in the log
+        log_level="error",  # otherwise anyone could fill the log with malformed requests
         access_log=False,
         ws="none",
         lifespan="on",
@@ -89,7 +89,7 @@ async def serve_http(
         ssl_keyfile=key,
         timeout_graceful_shutdown=_SHUTDOWN_SEC,
     )
-    config.load()  # what is wrong with the certificate is said before anything listens
+    config.load()  # report certificate errors before listening
     listening = _listen(address)
     web = _WebServer(config, listening, idle)
     serving = asyncio.create_task(web.serve(sockets=[]))
@@ -123,13 +123,13 @@ def _listen(address: Address) -> socket.socket:
 
 
 class _IdleConnections:
-    """The connections on which no authenticated request is in progress: each has a deadline, and there are few."""
+    """Connections with no authenticated request in progress. Each has a deadline, and their number is limited."""
 
     def __init__(self) -> None:
         self._idle: dict[socket.socket, tuple[str, asyncio.TimerHandle]] = {}  # the oldest first
 
     def add(self, connection: socket.socket, owner: str, seconds: float) -> None:
-        """Close `connection` after `seconds`. Its `owner` is a client, or the network of a stranger."""
+        """Close `connection` after `seconds`. Its `owner` is a client, or the network of an unauthenticated peer."""
         self.discard(connection)
         if len(self._idle) >= MAX_IDLE:
             self.evict()
@@ -146,7 +146,7 @@ class _IdleConnections:
 
     def _close(self, connection: socket.socket) -> None:
         self.discard(connection)
-        with suppress(OSError):  # the peer was first
+        with suppress(OSError):  # the peer already closed it
             connection.shutdown(socket.SHUT_RDWR)  # its transport notices, also during a handshake, and closes it
 
 
@@ -200,7 +200,7 @@ class _Protocol(H11Protocol):
 
 
 def _network_of(host: str) -> str:
-    """What one stranger usually controls: an IPv4 address, or an IPv6 /64."""
+    """Return the network that one peer usually controls: an IPv4 address, or an IPv6 /64."""
     return str(ipaddress.ip_network((host, 64), strict=False)) if ":" in host else host
 
 
@@ -280,7 +280,7 @@ def _too_many(what: str) -> PlainTextResponse:
 
 
 def _replay(body: bytearray, receive: Receive) -> Receive:
-    """`receive` as it was before `body` was read from it."""
+    """Return `receive` as it was before `body` was read from it."""
     unread: list[Message] = [{"type": "http.request", "body": bytes(body)}]
 
     async def replayed() -> Message:

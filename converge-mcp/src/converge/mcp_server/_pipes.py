@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 @asynccontextmanager
 async def standard_streams(limit: int) -> AsyncGenerator[tuple[asyncio.StreamReader, asyncio.StreamWriter], None]:
-    """The standard streams as pipes of the event loop; `print` and other readers cannot interfere."""
+    """Yield the standard streams as asyncio streams; `print` and other readers cannot interfere."""
     for number in (0, 1):
         mode = os.fstat(number).st_mode
         if not (stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or os.isatty(number)):
@@ -50,4 +50,4 @@ async def _piped(
         finally:
             incoming.close()
             outgoing.close()
-            await asyncio.sleep(0)  # in which they release their files
+            await asyncio.sleep(0)  # let them release their files

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 __all__ = ["MAX_CALLS", "server_of"]
 
 MAX_CALLS: Final = 64
-"""The maximum of calls of one client at a time; further ones are refused, so that they cannot pile up."""
+"""The maximum number of concurrent calls per client. Further calls are refused so that they cannot pile up."""
 
 _INSTRUCTIONS = (
     "Tasks are done by agents in other processes. submit_task with wait_sec returns the result if it is there in time; "
@@ -35,7 +35,7 @@ _log = logging.getLogger(__name__)
 
 
 def server_of(registry: ToolRegistry, calls: ToolCalls, version: str = "") -> Server[dict[str, Any]]:
-    """An MCP server with the present tools of `registry`; `calls` runs them, with its limits and isolation."""
+    """Return an MCP server for the tools now in `registry`. `calls` runs them, with its limits and isolation."""
     offered = {name: _described(registry, name) for name in registry.list_names()}
     under_way = Counter[str | None]()
 
@@ -57,7 +57,7 @@ def server_of(registry: ToolRegistry, calls: ToolCalls, version: str = "") -> Se
             return _answer(await calls.invoke(InvokeTool(params.name, params.arguments or {})))
         except asyncio.CancelledError:
             raise
-        except Exception as error:  # noqa: BLE001  # a call that fails is an answer
+        except Exception as error:  # noqa: BLE001  # the failure is returned to the client
             if not isinstance(error, ConvergeError | ValueError | TimeoutError):
                 _log.warning("the tool %.80r failed", params.name, exc_info=True)
             return _failed(f"{type(error).__name__}: {error}")
@@ -81,7 +81,7 @@ def _described(registry: ToolRegistry, name: str) -> mcp_types.Tool:
 
 
 def _answer(value: object) -> mcp_types.CallToolResult:
-    """`value` as JSON, structured and as text. `TypeError` for data that is not plain."""
+    """Return `value` as both structured and text JSON. Raises `TypeError` if it is not plain data."""
     check(value)
     plain = to_json(value)
     structured = plain if isinstance(plain, dict) else {"result": plain}

@@ -37,7 +37,7 @@ MAX_TASK_BYTES: Final = 1024 * 1024
 _PREFIX: Final = "mcp-"
 _MAX_LISTED: Final = 100
 _RESERVATION_SEC: Final = 60.0
-"""How long a task counts as open before it is stored. After that, the server that was to store it has died."""
+"""How long a task counts as open before it is stored. After that, its server is presumed dead."""
 
 authenticated_client: ContextVar[str | None] = ContextVar("converge_mcp_client", default=None)
 """The name of the client whose token came with this call."""
@@ -59,8 +59,9 @@ class _Entry(NamedTuple):
 class TaskTools:
     """Tools that submit tasks and return their results. Each client sees only its own tasks.
 
-    Calls without a token are those of `client`. With `allowed` pools, tasks go to these only; without, to any pool or
-    none. A client has at most `max_open` open tasks, over all servers on the store. The managers are called in threads.
+    Calls without a token belong to `client`. With `allowed` pools, tasks go to these only; without, to any pool or
+    none. A client has at most `max_open` open tasks, across all servers on the store. The managers are called in
+    threads.
     """
 
     def __init__(
@@ -82,7 +83,7 @@ class TaskTools:
         return f"mcp:{authenticated_client.get() or self._client}"
 
     def tools(self) -> list[FunctionTool[..., Any]]:
-        """`submit_task`, `task_result`, `cancel_task` and `list_tasks`."""
+        """Return the tools `submit_task`, `task_result`, `cancel_task` and `list_tasks`."""
         timed = tool(isolation="inline", timeout_sec=MAX_WAIT_SEC + 30)
         return [timed(each) for each in (self.submit_task, self.task_result, self.cancel_task, self.list_tasks)]
 
@@ -236,7 +237,7 @@ class TaskTools:
             try:
                 return _shown(await self._tasks.wait_async(task_id, wait_sec))
             except TimeoutError:
-                pass  # its state says that it goes on
+                pass  # the returned state shows that it is still open
         return _shown(await self._mine(task_id))
 
 

@@ -32,8 +32,7 @@ _reason = click.option("--reason", metavar="TEXT", default=None, help="The reaso
 def approvals() -> None:
     """List, approve and deny decisions that need approval.
 
-    They wait in the store of the run. Everybody who can write to that store can answer; the name is recorded, not
-    verified.
+    They are kept in the run's store. Anyone who can write to that store can answer; the name is recorded, not verified.
     """
 
 
@@ -42,7 +41,7 @@ def approvals() -> None:
 @click.option("--all", "everything", is_flag=True, help="Include those that are answered or have expired.")
 @json_option
 def _list(store: str | None, everything: bool, as_json: bool) -> None:
-    """Print the decisions that wait for approval, each in full, the oldest first."""
+    """Print the decisions that are waiting for approval, in full, oldest first."""
     named = chosen_store(store)
     with _opened(named) as approvals:
         records = approvals.all() if everything else approvals.waiting()
@@ -112,7 +111,7 @@ def _answer(
 
 
 def _full_id(approvals: Approvals, start: str) -> str:
-    """The only id that begins with `start`; `start` itself when there is none."""
+    """Return the only id that begins with `start`, or `start` itself if there is none."""
     if not start:  # an unset shell variable must not approve the only decision
         raise click.ClickException("the approval id is empty; `converge approvals list` shows the ids")
     found = [record.id for record in approvals.all() if record.id.startswith(start)]
@@ -131,12 +130,12 @@ def _opened(named: NamedStore) -> Iterator[Approvals]:
 
 
 def _names(named: NamedStore) -> dict[str, str]:
-    """The names of agents by their ids, if the store was named by a config file."""
+    """Return the names of agents by their ids, if the store was named by a config file."""
     return {} if named.config is None else agent_names(named.config.state)
 
 
 def _line(record: ApprovalRecord, names: dict[str, str]) -> str:
-    record = record.expired(time.time())  # its agent, which would store that, may be away
+    record = record.expired(time.time())  # the agent that would record this may be offline
     state = record.state
     if record.standing is ApprovalState.EXPIRED:
         state += f" ({record.error})"

@@ -14,5 +14,5 @@ _SHELLS: dict[str, type[ShellComplete]] = {"bash": BashComplete, "zsh": ZshCompl
 @click.argument("shell", type=click.Choice([*_SHELLS]))
 @click.pass_context
 def completion(context: click.Context, shell: str) -> None:
-    """Print the script with which a shell completes commands, options and task ids."""
+    """Print the shell completion script for commands, options and task ids."""
     click.echo(_SHELLS[shell](context.find_root().command, {}, "converge", "_CONVERGE_COMPLETE").source())

@@ -90,7 +90,7 @@ def _config(file: Path, store: str | None) -> Iterator[_Finding]:
         return
     config = load_config(file, [named_store(store).setting] if store and store != str(file) else [])
     yield from _keys(config.state)
-    if config.agents:  # the file beside a program has none
+    if config.agents:  # a program's config file lists no agents
         check(config)
     yield _Finding("ok", "config", f"{file} is valid")
     if store and not same_data(named_store(store), named_store(str(file))):

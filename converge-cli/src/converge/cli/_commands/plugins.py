@@ -114,7 +114,7 @@ def _or_one_line(action: Callable[[], list[_T]]) -> list[_T]:
 
 
 def _check(kind: str | None, timeout: float, *, progress: bool) -> list[CheckResult]:
-    """The results in the order of the list, with a progress bar on a terminal's stderr meanwhile."""
+    """Return the results in listing order, showing a progress bar on stderr if it is a terminal."""
     from rich.progress import Progress
 
     manager = default_manager()

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 __all__ = ["run"]
 
 _CONFIG = "converge.toml"
-_STOP_TIMEOUT_SEC = 20.0  # a stop takes 10 s at most; processes that take 15 are killed before
+_STOP_TIMEOUT_SEC = 20.0  # a stop takes at most 10 s; child processes are killed after 15 s
 _LISTENING = "/health, /ready and /metrics at {}"
 _MAX_NAMES = 5
 _LEVELS = ("debug", "info", "warning", "error")
@@ -38,7 +38,7 @@ _LEVELS = ("debug", "info", "warning", "error")
 @click.option(
     "--store", envvar="CONVERGE_STORE", help="Use this store, such as sqlite:converge.db.  [env: CONVERGE_STORE]"
 )
-@click.option("--processes", type=click.IntRange(1, 256), help="Run the agents in so many processes.")
+@click.option("--processes", type=click.IntRange(1, 256), help="Run the agents in this many processes.")
 @click.option("--only", multiple=True, metavar="NAME", help="Run only these agents of FILE here; may be repeated.")
 @click.option("--set", "settings", multiple=True, metavar="TABLE.KEY=VALUE", help="Override a value of the config.")
 @click.option("--http", metavar="HOST:PORT", help="Serve /health, /ready and /metrics there; port 0 picks a free one.")
@@ -48,7 +48,7 @@ _LEVELS = ("debug", "info", "warning", "error")
 @click.option(
     "--log-level", type=click.Choice(_LEVELS), help="The lowest level to log.  [default: that of [log], or warning]"
 )
-@click.option("--debug", is_flag=True, help="Log at level debug, and show all of the traceback of an error.")
+@click.option("--debug", is_flag=True, help="Log at level debug, and show full tracebacks.")
 def run(
     file: Path,
     store: str | None,
@@ -151,7 +151,7 @@ async def _run(config: Config, settings: tuple[str, ...], progress: bool, debug:
     stop = asyncio.Event()
     request.set_on_stop(stop)
     start = partial(run_config, config, settings=settings, stop=stop, debug=debug)
-    if all(agent.name != config.run.until for agent in config.agents):  # it stays, perhaps without another word
+    if all(agent.name != config.run.until for agent in config.agents):  # it keeps running, possibly with no output
         start = partial(start, on_start=lambda: click.echo(_first_line(config), err=True))
     if not progress:
         return await start(on_listening=lambda url: click.echo(_LISTENING.format(url), err=True))
@@ -166,7 +166,7 @@ async def _run(config: Config, settings: tuple[str, ...], progress: bool, debug:
 
 
 def _first_line(config: Config) -> str:
-    """What runs where, and how to stop it."""
+    """Return what runs where, and how to stop it."""
     names = [*dict.fromkeys(agent.name for agent in config.agents)]
     more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
     processes = "" if config.run.processes == 1 else f" in {config.run.processes} processes"

@@ -84,7 +84,7 @@ def _transport(config: Config | None, store: Store, identity: Identity) -> Trans
 
 
 async def _send(message: Message, transport: Transport, identity: Identity, wait: float | None) -> Message:
-    """The message as it was sent or, with `wait`, the answer."""
+    """Return the message as sent or, with `wait`, the reply."""
     network = AgentNetwork(transport)
     network.register_agent(Agent(identity))
     transport.bind_identity(identity)

@@ -49,7 +49,7 @@ _UNSETTLED: Final[Sequence[Status]] = ("running", "waiting", "failed")
 @json_option
 @store_option
 def tasks(pool: str | None, limit: int, as_json: bool, store: str | None, **flags: bool) -> None:
-    """List the tasks that changed last, each with the reason for its state."""
+    """List the most recently changed tasks, each with the reason for its state."""
     wanted = [cast("Status", status) for status, is_set in flags.items() if is_set]
     with open_view(store, history=limit + 1 if pool is None else max(limit + 1, _HISTORY)) as view:
         statuses: Sequence[Status | None] = wanted or [None]
@@ -89,11 +89,11 @@ def _task_row(view: StoreView, record: TaskRecord) -> Sequence[str]:
 
 
 def _schedules(view: StoreView) -> str:
-    """When each scheduled function runs next."""
+    """Return when each scheduled function runs next."""
     due: list[tuple[float, str]] = []
     for key, (value, _) in view.store.get_many(view.store.list("schedule:")).items():
         match value:
-            case {"next": float(at)} if at > view.now:  # else no worker follows it
+            case {"next": float(at)} if at > view.now:  # otherwise no worker runs this schedule
                 due.append((at, key.removeprefix("schedule:")))
     return printable(_some([f"{name} in {duration(at - view.now)}" for at, name in sorted(due)]))
 
@@ -148,7 +148,7 @@ def task(task_id: str, as_json: bool, store: str | None) -> None:
 @json_option
 @store_option
 def why(task_id: str, as_json: bool, store: str | None) -> None:
-    """Say in one sentence why a task is where it is."""
+    """Explain the state of a task in one sentence."""
     with open_view(store) as view:
         record = _find(view, task_id)
         if as_json:
@@ -261,7 +261,7 @@ def top(once: bool, as_json: bool, store: str | None) -> None:
 
 
 def _watch(view: StoreView) -> None:
-    from rich.control import Control  # here: the other commands should not wait for rich
+    from rich.control import Control  # imported late, to keep the other commands fast
     from rich.text import Text
 
     terminal = console()
@@ -309,7 +309,7 @@ def _counts(view: StoreView) -> dict[str, int]:
 
 
 def _groups(view: StoreView) -> list[list[TaskRecord]]:
-    """The open and the recently failed tasks, grouped by what they require and by their reason."""
+    """Return the open and the recently failed tasks, grouped by what they require and by their reason."""
     groups: dict[object, list[TaskRecord]] = {}
     for record in view.tasks():
         if view.status(record) in _UNSETTLED:

@@ -63,12 +63,12 @@ def store() -> None:
     FILE.toml             [store] of a config, with what the environment
                           overrides, as `converge run` uses it
 
-    Without STORE it is that of CONVERGE_STORE, or of converge.toml in this folder. A value is read as TOML ("a,b" in
-    quotes, numbers, true), or else as text. Only copy creates a file or folder.
+    STORE defaults to CONVERGE_STORE, then to the store of converge.toml in this folder. A value is read as TOML ("a,b"
+    in quotes, numbers, true), or else as text. Only copy creates a file or folder.
     """  # noqa: D301  # click reads the control character as "leave these lines as they are"
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="backslashreplace")  # keys have letters that an output need not have
+            stream.reconfigure(errors="backslashreplace")  # the output encoding may not cover every key
 
 
 @store.command("ls")
@@ -77,7 +77,7 @@ def store() -> None:
 @click.option("--long", "-l", is_flag=True, help="Also show version, size in bytes as msgpack, and type.")
 @_as_json
 def _ls(name: str, prefix: str, long: bool, as_json: bool) -> None:
-    """Print the keys, sorted, one a line.
+    """Print the keys, sorted, one per line.
 
     With --long damaged records are marked, and the exit code is 1 if there are any. Stores without versions show a
     dash.
@@ -201,7 +201,7 @@ class _Entry:
 
 
 def _entries(opened: Store, keys: list[str]) -> Iterator[_Entry]:
-    """The entry of each key, except for keys deleted meanwhile."""
+    """Yield an entry for each key, skipping keys deleted in the meantime."""
     following = versioned(opened)
     for key in keys:
         try:
@@ -225,7 +225,7 @@ def _print_keys(keys: list[str], *, as_json: bool) -> int:
 
 
 def _print_long(opened: Store, keys: list[str], *, as_json: bool) -> int:
-    """Print the lines; returns the number of damaged records."""
+    """Print the entries and return the number of damaged records."""
     damaged = 0
     rows = []
     for entry in _entries(opened, keys):
@@ -261,7 +261,7 @@ def _bar(wanted: bool | None) -> Iterator[OnProgress | None]:
 
 
 def _print_copied(done: Copied, seconds: float) -> None:
-    """Print the result of a copy; a `StoreError` when damaged records were skipped."""
+    """Print the result of a copy. Raises `StoreError` if damaged records were skipped."""
     deleted = f"; deleted {_count(done.deleted, 'key')} that the source does not have" if done.deleted else ""
     click.echo(f"copied {_count(done.keys, 'key')}, {_count(done.size, 'byte')}, in {seconds:.1f} s{deleted}")
     for damaged in done.damaged:
@@ -271,7 +271,7 @@ def _print_copied(done: Copied, seconds: float) -> None:
 
 
 def _print_problems(problems: Iterable[StoreError], said: str, *, quiet: bool) -> list[StoreError]:
-    """Print each problem when it is found, unless `quiet`; returns all of them."""
+    """Print each problem as it is found, unless `quiet`, and return them all."""
     found = []
     for problem in problems:
         found.append(problem)

@@ -41,7 +41,7 @@ __all__ = ["cancel", "forget", "release", "retry", "submit"]
 
 _STARTING_SEC: Final = 5.0
 _LOOK_INTERVAL_SEC: Final = 0.1
-_UNITS: Final = {"s": 1, "min": 60, "h": 3_600, "d": 86_400, "w": 604_800}  # no "m": somebody would mean months
+_UNITS: Final = {"s": 1, "min": 60, "h": 3_600, "d": 86_400, "w": 604_800}  # no "m": it could mean months
 
 _task_ids = click.argument("task_ids", metavar="ID...", nargs=-1, required=True, shell_complete=complete_id)
 
@@ -51,12 +51,12 @@ _task_ids = click.argument("task_ids", metavar="ID...", nargs=-1, required=True,
 @click.argument("inputs", metavar="[INPUTS]", nargs=-1)
 @wait_option
 @click.option("--pool", help="Only for agents in this pool.")
-@click.option("--priority", type=int, default=0, help="Tasks with a higher one are taken first.  [default: 0]")
+@click.option("--priority", type=int, default=0, help="Higher priorities are claimed first.  [default: 0]")
 @click.option("--retries", type=int, help="How many times to retry it.  [default: the function's own]")
 @click.option(
     "--timeout", type=float, metavar="SECONDS", help="How long one attempt may take.  [default: the function's own]"
 )
-@click.option("--id", "task_id", help="Its id.  [default: a new one]")
+@click.option("--id", "task_id", help="The task id.  [default: a new one]")
 @click.option("--key", help="Submit it only once, however often this is called with this key.")
 @store_option
 def submit(
@@ -91,7 +91,7 @@ def submit(
         _wait_for_agents(manager.store, name, min(wait or 0.0, _STARTING_SEC))
         try:
             task = Task(
-                cast("str", task_id),  # None draws one
+                cast("str", task_id),  # None generates an id
                 name,
                 given,
                 pool_id=pool,
@@ -206,7 +206,7 @@ def _manager(store: str | None, *, create: bool = False) -> Iterator[TaskManager
 
 
 def _for_each(starts: tuple[str, ...], store: str | None, act: Callable[[TaskManager, str], None]) -> None:
-    """Act on each task. A wrong id stops all before the first; a task in the wrong state does not stop the others."""
+    """Act on each task. A bad id aborts before any change; a task in the wrong state does not stop the others."""
     has_failed = False
     with _manager(store) as manager:
         for task_id in dict.fromkeys(full_id(manager, start) for start in starts):
@@ -220,7 +220,7 @@ def _for_each(starts: tuple[str, ...], store: str | None, act: Callable[[TaskMan
 
 
 def _wait_for_agents(store: Store, capability: str, seconds: float) -> None:
-    """Give workers that are just starting some time to offer `capability`; warn when there are none then."""
+    """Give starting workers time to offer `capability`, and warn if none does."""
     directory, over_at = NodeDirectory(store), time.monotonic() + seconds
     while True:
         offered = {name for node in directory.nodes() for agent in node.agents for name in agent.capabilities}

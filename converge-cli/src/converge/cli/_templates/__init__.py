@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 
 
 def distribution_name(kind: Kind, name: str) -> str:
-    """The prefix keeps a plugin called `redis` from hiding the library that it imports."""
+    """Return the distribution name. Its prefix keeps a plugin called `redis` from shadowing that library."""
     return f"converge-{kind}-{name}".replace("_", "-")
 
 
 def render(kind: Kind, name: str) -> dict[str, str]:
-    """The text of each file, by path. `ValueError` for a name that cannot be used."""
+    """Return the text of each file, by path. Raises `ValueError` for an unusable name."""
     if not re.fullmatch(r"[a-z][a-z0-9]*([-_][a-z0-9]+)*", name) or len(name) > 40:
         raise ValueError(f"{name!r} is not valid; use up to 40 lowercase letters, digits and hyphens, as in my-plugin")
     template, distribution = _read(kind), distribution_name(kind, name)

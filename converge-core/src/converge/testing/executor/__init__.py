@@ -1,4 +1,4 @@
-"""The contract of executors as a test class. Inherit it, give one fixture, and every promise is tested.
+"""Contract tests for executors. Subclass `ExecutorContract` and override one fixture.
 
 class TestMyExecutor(ExecutorContract):
     @pytest.fixture

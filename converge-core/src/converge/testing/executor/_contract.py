@@ -1,5 +1,5 @@
-"""The contract of executors: what an author declares, and the tests."""
-# these are tests, shipped to authors: the name of a test is its sentence
+"""The executor contract: settings, fixtures and tests."""
+# These tests ship to plugin authors; their names serve as documentation.
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Shout(Decision):
 
 
 class Bench:
-    """An agent with a network, managers and an executor, and a peer that hears what it sends."""
+    """An agent with a network, managers and an executor, and a peer that receives its messages."""
 
     def __init__(self, make: MakeExecutor, patience: float) -> None:
         registry = LocalTransportRegistry()
@@ -62,16 +62,16 @@ class Bench:
         self._make, self._patience, self._made = make, patience, list[Executor]()
 
     def executor(self, **context: Any) -> Executor:
-        """A new executor of the agent, which is given `context` besides the network and the managers."""
+        """Return a new executor for the agent, passing `context` along with the network and the managers."""
         self._made.append(self._make(self.agent.id, self.network, self.tasks, self.pools, **context))
         return self._made[-1]
 
     async def outcomes(self, *decisions: object, **context: Any) -> list[Outcome]:
-        """What becomes of decisions, carried out by a new executor."""
+        """Execute decisions with a new executor and return the outcomes."""
         return await self.carried_out(self.executor(**context), *decisions)
 
     async def carried_out(self, executor: Executor, *decisions: Any) -> list[Outcome]:
-        """What becomes of decisions; there is an outcome for each, in order."""
+        """Execute decisions and return the outcomes, checking that there is one for each, in order."""
         async with asyncio.timeout(self._patience):
             outcomes = list(await executor.execute(list(decisions)) or ())
         assert [outcome.decision for outcome in outcomes] == list(decisions)
@@ -79,11 +79,11 @@ class Bench:
         return outcomes
 
     async def statuses(self, *decisions: object, **context: Any) -> Sequence[str]:
-        """How decisions end."""
+        """Execute decisions and return the status of each."""
         return [outcome.status for outcome in await self.outcomes(*decisions, **context)]
 
     async def close(self) -> None:
-        """Close what was made."""
+        """Close all executors."""
         async with asyncio.timeout(self._patience):
             for executor in self._made:
                 closed = close() if (close := getattr(executor, "close", None)) is not None else None
@@ -92,7 +92,7 @@ class Bench:
 
 
 class ExecutorFixtures:
-    """What the author of an executor gives and declares."""
+    """The settings and fixtures that an executor's author overrides."""
 
     takes_handlers: ClassVar[bool] = True
     """Whether it takes `custom_handlers`."""
@@ -101,18 +101,18 @@ class ExecutorFixtures:
     runs_tools: ClassVar[bool] = True
     """Whether it takes a `tool_registry`."""
     patience: ClassVar[float] = 30.0
-    """After how many seconds a call is taken for blocked."""
+    """Seconds to wait before a call is considered blocked."""
 
     @pytest.fixture
     def make(self) -> MakeExecutor:
-        """What makes an executor: `make(agent_id, network, task_manager, pool_manager, **context)`."""
+        """Return the executor factory: `make(agent_id, network, task_manager, pool_manager, **context)`."""
         raise NotImplementedError("override the fixture `make`")
 
 
 def on_a_bench(
     needs: str = "",
 ) -> Callable[[Callable[[Any, Bench], Awaitable[None]]], Callable[[Any, MakeExecutor], None]]:
-    """A test that runs in an event loop of its own, and needs no pytest plugin; skipped without what it `needs`."""
+    """Run an async test in its own event loop, without a pytest plugin. Skip it if the setting `needs` is false."""
 
     def decorate(test: Callable[[Any, Bench], Awaitable[None]]) -> Callable[[Any, MakeExecutor], None]:
         def run(self: ExecutorFixtures, make: MakeExecutor) -> None:
@@ -142,7 +142,7 @@ async def _open(bench: Bench) -> AsyncIterator[Bench]:
 
 
 class _Loud(Shout):
-    """A kind of it."""
+    """A subclass of a custom decision."""
 
 
 class _Raising(ActionPolicy):
@@ -154,7 +154,7 @@ _ADD = InvokeTool("add", {"a": 1, "b": 2})
 
 
 class ExecutorContract(ExecutorFixtures):
-    """Every promise of `converge.runtime.executor.Executor`, as tests. What an executor declares to lack is skipped."""
+    """Tests every guarantee of `converge.runtime.executor.Executor`, skipping features declared unsupported."""
 
     # There is an outcome for each decision, in order, and one that fails does not stop the rest.
 
@@ -165,7 +165,7 @@ class ExecutorContract(ExecutorFixtures):
         )
         assert (submitted.status, submitted.value) == ("done", "t")
         assert (claimed.status, reported.status) == ("done", "done")
-        assert claimed.value, "the outcome of a claim has the claim"
+        assert claimed.value, "the outcome of a claim must contain the claim"
         task = bench.tasks.get_task("t")
         assert task is not None
         assert (task.state, task.result) == (TaskState.COMPLETED, {"sum": 3})
@@ -264,7 +264,7 @@ class ExecutorContract(ExecutorFixtures):
             if inspect.isawaitable(closed):
                 await closed
 
-    # A policy that does not say yes says no, and a handler is as good as what is built in.
+    # Policies deny unless they explicitly allow, and custom handlers work like built-in ones.
 
     @on_a_bench("takes_policies")
     async def test_what_the_policy_does_not_allow_is_refused_and_not_done(self, bench: Bench) -> None:
@@ -326,7 +326,7 @@ class ExecutorContract(ExecutorFixtures):
             statuses = await bench.statuses(Shout(), SubmitTask(Task()), custom_handlers={Shout: shout})
             assert statuses == ["failed", "done"]
 
-    # What a tool returns or raises is its outcome, and it holds up nobody.
+    # A tool's result or error becomes its outcome, and a tool never blocks other work.
 
     @on_a_bench("runs_tools")
     async def test_what_a_tool_returns_is_the_value_of_its_outcome(self, bench: Bench) -> None:
@@ -377,7 +377,7 @@ class ExecutorContract(ExecutorFixtures):
             await asyncio.sleep(0.001)
             turns += 1
         assert (await call)[0].value == 0.3
-        assert turns > 10, "the loop has hardly turned while the tool slept"
+        assert turns > 10, "the event loop was blocked while the tool slept"
 
     @on_a_bench("runs_tools")
     async def test_calls_of_one_executor_at_the_same_time_get_each_its_own_outcome(self, bench: Bench) -> None:
@@ -392,7 +392,7 @@ class ExecutorContract(ExecutorFixtures):
         await asyncio.sleep(0.05)
         task.cancel()
         done, _ = await asyncio.wait({task}, timeout=self.patience)
-        assert done, "the execution goes on although it was cancelled"
+        assert done, "the execution kept running after it was cancelled"
         with pytest.raises(asyncio.CancelledError):
             await task
         assert (await bench.carried_out(executor, _ADD))[0].value == 3

@@ -1,4 +1,4 @@
-"""The contract of LLM providers as a test class. Inherit it, give the provider and its vendor, and get every test.
+"""Contract tests for LLM providers. Subclass `LLMProviderContract` and supply the provider and its vendor.
 
 class TestAcme(LLMProviderContract):
     @pytest.fixture
@@ -10,8 +10,8 @@ class TestAcme(LLMProviderContract):
     def subject(self, vendor):
         return AcmeProvider("a-key", base_url=vendor.url)
 
-A provider that has `chat` only needs the one or the other; what it lacks is skipped. Nothing of converge-llm is
-imported before a test needs it.
+For a provider that only has `chat`, `vendor` is optional; tests of missing features are skipped. converge-llm is not
+imported until a test needs it.
 """
 
 import pytest

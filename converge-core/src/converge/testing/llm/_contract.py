@@ -1,5 +1,5 @@
-"""The contract of LLM providers: what an author declares, and the tests."""
-# these are tests, shipped to authors: the name of a test is its sentence
+"""The LLM provider contract: settings, fixtures and tests."""
+# These tests ship to plugin authors; their names serve as documentation.
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _Result = TypeVar("_Result")
 Subject: TypeAlias = Any
 
 
-"""An `LLMProvider`, perhaps a `ChatProvider`: their module is not imported here."""
+"""An `LLMProvider` or a `ChatProvider`. Typed as `Any` because their module is not imported here."""
 
 
 FailureKind = Literal["rate_limited", "overloaded", "rejected", "no_key", "hang", "broken", "garbage"]
@@ -45,7 +45,7 @@ class FunctionCall:
 
 @frozen
 class Answer:
-    """What the vendor's model answers to one request."""
+    """The model's reply to one request."""
 
     text: str = "Paris."
     calls: tuple[FunctionCall, ...] = ()
@@ -56,10 +56,10 @@ class Answer:
 
 @frozen
 class Failure:
-    """How the vendor fails at one request.
+    """The way the vendor fails one request.
 
-    rate_limited: 429 with `retry_after` as its header; overloaded: 503; rejected: 400; no_key: 401, and the answer
-    quotes the key; hang: no answer; broken: the answer breaks off in the middle; garbage: 200 with what is no answer.
+    `rate_limited`: 429 with `retry_after` as its header; `overloaded`: 503; `rejected`: 400; `no_key`: 401 with a body
+    that quotes the key; `hang`: no response; `broken`: a truncated response; `garbage`: 200 with an invalid body.
     """
 
     kind: FailureKind
@@ -67,25 +67,25 @@ class Failure:
 
 
 class Vendor(Protocol):
-    """The other side: a server on loopback that speaks as the vendor does."""
+    """A server on loopback that imitates the vendor's API."""
 
     def will(self, *outcomes: Answer | Failure) -> None:
-        """Answer the next requests so, one each, streamed where a request asks for it."""
+        """Queue one outcome for each of the next requests, streamed if the request asks for it."""
         ...
 
 
 class ProviderFixtures:
-    """What the author of a provider gives and declares."""
+    """The settings and fixtures that a provider's author overrides."""
 
     key: ClassVar[str | None] = None
-    """The API key that the provider is made with: it must be in no text. None: it has none."""
+    """The provider's API key, which must never appear in any text. None if it has no key."""
     patience: ClassVar[float] = 60.0
-    """After how many seconds a call is taken for blocked."""
+    """Seconds to wait before a call is considered blocked."""
     at_once: ClassVar[int] = 4
-    """So many calls are made at the same time."""
+    """The number of concurrent calls."""
 
     finishes: ClassVar[frozenset[str]] = frozenset({"length", "refused"})
-    """Which ends of a reply, besides stop and tool_calls, the vendor tells apart."""
+    """The finish reasons that the vendor reports, besides stop and tool_calls."""
 
     @pytest.fixture
     def subject(self) -> Subject:
@@ -94,28 +94,28 @@ class ProviderFixtures:
 
     @pytest.fixture
     def vendor(self) -> Vendor | None:
-        """The other side of `subject`, told what to answer. None: what needs to know the answer is skipped."""
+        """Return the server that `subject` calls. With None, tests that need a known reply are skipped."""
         return None
 
     @pytest.fixture
     def impatient(self) -> Subject:
-        """A provider as `subject` whose time limit is less than a second. None: that test is skipped."""
+        """Return a provider like `subject` with a timeout under one second. With None, that test is skipped."""
         return None
 
     def told(self, vendor: Vendor | None, *outcomes: Answer | Failure) -> None:
-        """Have the vendor answer so, or skip the test."""
+        """Queue `outcomes` at the vendor, or skip the test if there is no vendor."""
         if vendor is None:
             pytest.skip("the test class gives no `vendor`")
         vendor.will(*outcomes)
 
     def completing(self, subject: Subject) -> Subject:
-        """`subject`, if it can `complete`; else the test is skipped."""
+        """Return `subject` if it has `complete`; otherwise skip the test."""
         if not callable(getattr(subject, "complete", None)):
             pytest.skip("the provider has `chat` only")
         return subject
 
     def run(self, subject: Subject, use: Callable[[Any], Awaitable[_Result]]) -> _Result:
-        """What `use(subject)` gives on an event loop of its own, at whose end the provider is closed."""
+        """Run `use(subject)` in a new event loop, close the provider, and return the result."""
 
         async def used() -> _Result:
             try:
@@ -157,7 +157,7 @@ def _tools() -> Sequence[ToolSpec]:
 
 
 async def whole(subject: Subject, *, streamed: bool, **options: Any) -> Reply:
-    """The reply to `question()`, asked for at once or as a stream."""
+    """Return the complete reply to `question()`, streamed or not."""
     messages = options.pop("messages", None) or question()
     if not streamed:
         reply: Reply = await subject.complete(messages, **options)
@@ -184,9 +184,9 @@ _streamed = pytest.mark.parametrize("streamed", [False, True], ids=["whole", "st
 
 
 class LLMProviderContract(ProviderFixtures):
-    """Every promise of `LLMProvider`, and of `ChatProvider` for one that can `complete`. What it lacks is skipped."""
+    """Tests every guarantee of `LLMProvider`, and of `ChatProvider` if it has `complete`. Skips missing features."""
 
-    # A provider that is asked, and answers.
+    # Successful calls: chat, which every provider has
 
     # chat, which every provider has
 
@@ -337,7 +337,7 @@ class LLMProviderContract(ProviderFixtures):
 
         assert self.run(provider, left) == "after"
 
-    # A provider whose vendor fails.
+    # Vendor failures.
 
     @_streamed
     @pytest.mark.parametrize("kind", _KINDS)
@@ -450,7 +450,7 @@ class LLMProviderContract(ProviderFixtures):
         assert self.key not in repr(vars(subject))
 
     async def _until_asked(self, vendor: Vendor | None) -> None:
-        """Until the vendor has the request in hand, where it can say so."""
+        """Wait until the vendor has received the request, if it can report that."""
         asked = getattr(vendor, "asked", None)
         if asked is None:
             await asyncio.sleep(0.2)

@@ -55,7 +55,7 @@ class _Selector(selectors.DefaultSelector):
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         events = super().select(0)
-        if len(events) > 1:  # notices of a store: in the order of registration, not in that of the kernel
+        if len(events) > 1:  # store notifications: use registration order, not the kernel's
             order = list(self.get_map())
             events.sort(key=lambda event: order.index(event[0].fd))
         elif not events:
@@ -161,7 +161,7 @@ def _call_or_drop(callback: Callable[..., object], args: tuple[Any, ...]) -> Non
 
 @contextmanager
 def virtual_loop(seed: int) -> Iterator[VirtualLoop]:
-    """A new loop. Within the block, this thread takes its time from that loop and its random numbers from `seed`."""
+    """Create a loop. Within the block, this thread takes its time from that loop and its random numbers from `seed`."""
     if asyncio._get_running_loop() is not None:
         raise RuntimeError(
             "a simulation has its own event loop and cannot run inside another; "
@@ -173,7 +173,7 @@ def virtual_loop(seed: int) -> Iterator[VirtualLoop]:
         stack.callback(_in_use.release)
         stack.callback(random.setstate, random.getstate())
         random.seed(seed)
-        message._random_digits.clear()  # ids that were drawn ahead must neither enter nor leave the simulation
+        message._random_digits.clear()  # pre-generated ids must not enter or leave the simulation
         stack.callback(message._random_digits.clear)
         loop = VirtualLoop()
         replacements: list[tuple[object, str, Callable[..., object]]] = [
@@ -208,7 +208,7 @@ def _replaced(module: object, name: str, virtual: Callable[..., object]) -> Iter
 
 
 def run_in_virtual_time(work: Coroutine[Any, Any, _T], *, seed: int = 0) -> _T:
-    """The result of `work`, as from `asyncio.run`, but its sleeps and timeouts take no real time.
+    """Run `work` like `asyncio.run` and return its result. Sleeps and timeouts take no real time.
 
     Clocks, threads and random numbers behave as in a `Simulation`. Raises `RuntimeError` on a deadlock.
     """

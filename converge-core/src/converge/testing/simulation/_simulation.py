@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Simulation"]
 
-_CHECK_SEC = 0.1  # between two looks at a condition
+_CHECK_SEC = 0.1  # the polling interval for a condition
 _RESTART_SEC = 1.0  # before a process that failed without its store is started again
 _SHOWN_FAULTS = 10
 _NOT_RUNNING = "the simulation is not running; use it inside `with Simulation(...) as simulation:`"
@@ -198,10 +198,10 @@ class Simulation:
     # -- letting time pass
 
     def run(self, seconds: float) -> None:
-        """Let so many virtual seconds pass. Raises the error of a process that fails, such as `AgentFailed`."""
+        """Advance virtual time by `seconds`. Raises the error of a process that fails, such as `AgentFailed`."""
         self._check_running()
         if not 0 <= seconds < math.inf:
-            raise ValueError(f"seconds is a finite number from 0 up, not {seconds!r}")
+            raise ValueError(f"seconds must be finite and at least 0, not {seconds!r}")
         loop = self._world.loop
         timer = loop.call_later(seconds, loop.stop)
         try:
@@ -323,7 +323,7 @@ class Simulation:
         return self._world.digest.hexdigest()
 
     def table(self, *attributes: str) -> Table:
-        """A row for each agent: its name, its process, and these attributes (None where an agent lacks one).
+        """Return a row for each agent: its name, its process, and these attributes (None where an agent lacks one).
 
         With a simulated network, also how many messages it `sent` and `received`, and how many of its own were `lost`.
         """

@@ -21,7 +21,7 @@ class Table:
     rows: list[dict[str, Any]]
 
     def __getitem__(self, column: str) -> list[Any]:
-        """The values of a column."""
+        """Return the values of a column."""
         if column not in self.columns:
             raise KeyError(f"no column {column!r}; the columns are {', '.join(self.columns)}")
         return [row[column] for row in self.rows]
@@ -35,7 +35,7 @@ class Table:
         return "\n".join(lines)
 
     def write_csv(self, path: str | Path) -> None:
-        """Write all rows to a file, below a line with the names of the columns."""
+        """Write all rows to a CSV file, with a header line."""
         with Path(path).open("w", newline="", encoding="utf-8") as file:
             writer = csv.DictWriter(file, self.columns)
             writer.writeheader()

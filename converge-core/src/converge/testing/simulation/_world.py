@@ -33,7 +33,7 @@ class Faults:
     """What goes wrong at random in a simulation; 0 turns a fault off.
 
     Each message is lost with the probability `message_loss`, or else is up to `message_delay_sec` late, so messages
-    overtake each other. Calls of the store are up to `store_delay_sec` late. On average, some process crashes every
+    overtake each other. Store calls are up to `store_delay_sec` late. On average, some process crashes every
     `crash_every_sec`, and some are cut off every `partition_every_sec`. Both last for up to `outage_sec`.
     """
 
@@ -46,7 +46,7 @@ class Faults:
 
 
 class Event(NamedTuple):
-    """Something that happened `at` so many seconds into a simulation.
+    """An event that happened `at` seconds into a simulation.
 
     `kind` is one of start, crash, partition, heal, received, lost, write and delete.
     """
@@ -60,7 +60,7 @@ class Event(NamedTuple):
 
 
 class World:
-    """What the processes of a simulation share. `names` are those of the agents, by id."""
+    """The state that simulated processes share. `names` maps agent ids to names."""
 
     def __init__(self, loop: VirtualLoop, seed: int, faults: Faults, names: dict[str, str]) -> None:
         self.loop, self.faults, self.names = loop, faults, names
@@ -75,7 +75,7 @@ class World:
         loop.executor_delay = lambda: self._random.uniform(0, self.faults.store_delay_sec)
 
     def record(self, kind: str, text: str, content: bytes = b"") -> None:
-        """Add an event; `content` counts for the digest and is not kept."""
+        """Add an event. `content` goes into the digest but is not kept."""
         if self.is_recording:
             self.events.append(event := Event(self.loop.time(), kind, text))
             self.digest.update(f"{event.at:.6f} {kind} {text}".encode() + content)
@@ -84,7 +84,7 @@ class World:
         return not process.has_crashed and process.number not in self.cut_off
 
     def send(self, sender: SimulatedTransport, message: Message) -> None:
-        """Put a copy of `message` on its way to each agent that it is for."""
+        """Schedule delivery of a copy of `message` to each recipient."""
         frame = frame_of(message)
         if sender.process.has_crashed:
             return
@@ -110,7 +110,7 @@ class World:
         return [message.recipient]
 
     def _obstacle(self, sender: SimulatedTransport, agent_id: str) -> str | None:
-        """Why a message cannot pass now; None when it can."""
+        """Return why a message cannot pass now; None when it can."""
         other = self.transports.get(agent_id)
         if other is None or other.process.has_crashed:
             return "recipient is down"
@@ -156,7 +156,7 @@ class SimulatedTransport(Transport):
         self._world.send(self, message)
 
     def deliver(self, frame: bytes, sender: str) -> str | None:
-        """Take a message from the network; None, or why it is lost."""
+        """Accept a message from the network. Return None, or the reason it was lost."""
         return "recipient is down" if self._mailbox is None else self._mailbox.put(frame, sender)
 
     async def receive(self, timeout: float | None = None) -> Message:
@@ -183,7 +183,7 @@ class SimulatedStore(MemoryStore):
         self.blocking = world.faults.store_delay_sec > 0  # then calls go through the store thread, which delays them
 
     def close(self) -> None:
-        """The content stays, for the other processes."""
+        """Keep the contents, which other processes still use."""
 
     def _require_open(self) -> None:
         if not self._world.reaches_store(self._process):

@@ -1,11 +1,11 @@
-"""The contract of stores as a test class. Inherit it, give one fixture, and every promise is tested.
+"""Contract tests for stores. Subclass `StoreContract` and override one fixture.
 
 class TestMyStore(StoreContract):
     @pytest.fixture
     def opener(self, tmp_path):
         return functools.partial(MyStore, tmp_path / "s")
 
-A store whose content ends with the object gives `store` instead and declares `durable = False`.
+For a store that does not persist its data, override `store` instead and set `durable = False`.
 """
 
 import pytest

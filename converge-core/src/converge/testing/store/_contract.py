@@ -1,5 +1,5 @@
-"""The contract of stores: what an author declares, and the tests."""
-# these are tests, shipped to authors: the name of a test is its sentence
+"""The store contract: settings, fixtures and tests."""
+# These tests ship to plugin authors; their names serve as documentation.
 
 from __future__ import annotations
 
@@ -32,38 +32,41 @@ __all__ = ["StoreContract"]
 
 
 class StoreFixtures:
-    """What the author of a store gives and declares."""
+    """The settings and fixtures that a store's author overrides."""
 
     versioned: ClassVar[bool] = True
     """False for a store with the four methods of `Store` only."""
     durable: ClassVar[bool] = True
-    """False for a store whose content ends with the object."""
+    """False for a store whose data does not outlive the object."""
     shared: ClassVar[bool | None] = None
     """False for a durable store that one process uses at a time, True for one that is shared without being durable.
-    Where nothing is said, a store is shared if it is durable."""
+
+    By default, a store is shared if it is durable.
+    """
     closes: ClassVar[bool] = True
-    """False for a store that goes on working after `close()`."""
+    """False for a store that keeps working after `close()`."""
     random_histories: ClassVar[int] = 30
     """How many random histories of 30 operations are compared with a dict."""
     processes: ClassVar[int] = 4
-    """How many processes race. 0 leaves out every test with processes: for a variant of a store that another class
-    tests in full."""
+    """How many processes race. 0 skips all multi-process tests, which suits a variant of a store that another class
+    tests in full.
+    """
     kills: ClassVar[int] = 12
     """How many writers are killed."""
     patience: ClassVar[float] = 30.0
-    """After how many seconds a call, or a process, is taken for blocked."""
+    """Seconds to wait before a call or a process is considered blocked."""
 
     @pytest.fixture
     def opener(self) -> Callable[[], Store] | None:
-        """A callable without arguments that opens the same data at each call; yours, if they are durable or shared.
+        """Return a no-argument callable that opens the same data each time. Override it for durable or shared stores.
 
-        Other processes call it too, so it can be pickled: `functools.partial(MyStore, tmp_path / "s")`.
+        Other processes call it too, so it must be picklable: `functools.partial(MyStore, tmp_path / "s")`.
         """
         return None
 
     @pytest.fixture
     def store(self, opener: Callable[[], Store] | None) -> Iterator[Store]:
-        """An empty store; yours, if you give no `opener`."""
+        """Return an empty store. Override it if you provide no `opener`."""
         if opener is None:
             raise NotImplementedError("override the fixture `opener`, or `store` for a store of one process")
         with opener() as store:
@@ -71,7 +74,7 @@ class StoreFixtures:
 
     @pytest.fixture
     def reopen(self, opener: Callable[[], Store] | None) -> Iterator[Callable[[Store], Store] | None]:
-        """A function that closes a store and opens its data again; None if the store is not durable."""
+        """Return a function that closes a store and opens its data again; None if the store is not durable."""
         if not self.durable:
             yield None
             return
@@ -87,7 +90,7 @@ class StoreFixtures:
 
     @pytest.fixture
     def feed(self, store: Store) -> VersionedStore:
-        """`store` as a versioned one; skips the test when it is none."""
+        """Return `store` as a `VersionedStore`, or skip the test if it is not versioned."""
         if not self.versioned:
             pytest.skip("the store declares versioned = False")
         assert isinstance(store, VersionedStore), "not a VersionedStore: derive from it, or declare versioned = False"
@@ -95,7 +98,9 @@ class StoreFixtures:
 
     @pytest.fixture
     def together(self, store: Store, opener: Callable[[], Store] | None) -> Iterator[list[Store]]:
-        """Four references to the data: `store` twice, and two other objects; skips when the store is not shared."""
+        """Return four references to the data: `store` twice, and two other objects; skips when the store is not
+        shared.
+        """
         opener = self._opener_of_shared(opener)
         with opener() as third, opener() as fourth:
             yield [store, store, third, fourth]
@@ -110,7 +115,7 @@ class StoreFixtures:
             yield children
 
     def is_shared(self) -> bool:
-        """What the class declares, or what follows from `durable`."""
+        """Return the `shared` setting, which defaults to `durable`."""
         return self.durable if self.shared is None else self.shared
 
     def _opener_of_shared(self, opener: Callable[[], Store] | None) -> Callable[[], Store]:
@@ -118,19 +123,19 @@ class StoreFixtures:
             declared = "durable = False, and not shared = True" if self.shared is None else "shared = False"
             pytest.skip(f"the store declares {declared}")
         if opener is None:
-            raise NotImplementedError("a shared store gives the fixture `opener`; or declare `shared = False`")
+            raise NotImplementedError("a shared store needs the fixture `opener`; or declare `shared = False`")
         return opener
 
 
 def version_of(store: VersionedStore, key: str) -> int:
-    """The version of `key`, which is there."""
+    """Return the version of `key`, which must exist."""
     found = store.get_versioned(key)
     assert found is not None
     return found[1]
 
 
 def in_threads(work: Callable[[int], None], patience: float = 120.0) -> None:
-    """Run `work(0)` to `work(3)` from one instant on, and raise what one of them raised."""
+    """Run `work(0)` to `work(3)` in threads that start together, and re-raise any error."""
     barrier = threading.Barrier(4)
 
     def run(number: int) -> None:
@@ -138,7 +143,7 @@ def in_threads(work: Callable[[int], None], patience: float = 120.0) -> None:
         work(number)
 
     with switching_often():
-        calls = [Call(lambda number=number: run(number)) for number in range(4)]  # type: ignore[misc]  # a default that binds
+        calls = [Call(lambda number=number: run(number)) for number in range(4)]  # type: ignore[misc]  # the default binds the loop variable
         for call in calls:
             call.ended(patience)
     for call in calls:
@@ -147,7 +152,7 @@ def in_threads(work: Callable[[int], None], patience: float = 120.0) -> None:
 
 @contextmanager
 def switching_often() -> Iterator[None]:
-    """Let threads of this process alternate many times a millisecond, so that a race that is there is met."""
+    """Switch threads many times per millisecond, to expose races."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(min(before, 1e-5))
     try:
@@ -195,13 +200,13 @@ def _mix(stores: list[VersionedStore]) -> None:
             _step(stores[number], chance, [number, turn])
             replicas[number].follow()
             told = replicas[number].held.get(own)
-            assert told == (None if turn % 2 else pack(turn)), "an accepted write was not told by the feed"
+            assert told == (None if turn % 2 else pack(turn)), "an accepted write is missing from the feed"
 
     in_threads(work)
     held = {key: pack(stores[0].get(key)) for key in stores[0].list()}
     for replica in replicas:
         replica.follow()
-        assert replica.held == held, "who follows the feed does not end with what the store holds"
+        assert replica.held == held, "a replica built from the feed differs from the store"
     versions = {key: stores[0].get_versioned(key) for key in held}
     for store in stores:
         assert {key: store.get_versioned(key) for key in store.list()} == versions
@@ -210,7 +215,7 @@ def _mix(stores: list[VersionedStore]) -> None:
 
 
 def _step(store: VersionedStore, chance: random.Random, value: Plain) -> None:
-    """One operation of a random kind on a few keys."""
+    """Apply one random operation to a few keys."""
     keys = ["a", "b", "c", "d"]
     key = chance.choice(keys)
     kind = chance.randrange(7)
@@ -231,7 +236,7 @@ def _step(store: VersionedStore, chance: random.Random, value: Plain) -> None:
 
 
 def _swap(store: VersionedStore, key: str, value: Plain) -> None:
-    """A read and a conditional write; that somebody was faster is no failure."""
+    """Read a key and write it conditionally. Losing the race is fine."""
     found = store.get_versioned(key)
     expected = found[1] if found else 0
     try:
@@ -242,7 +247,7 @@ def _swap(store: VersionedStore, key: str, value: Plain) -> None:
 
 
 def _live_a_little(store: Store) -> dict[str, object]:
-    """Write, overwrite and delete enough that there is something to give back; what the store holds then."""
+    """Write, overwrite and delete enough to leave space to reclaim, and return the store's contents."""
     for number in range(60):
         store.put(f"k{number:02}", "x" * 4000)
     for number in range(0, 60, 3):
@@ -253,7 +258,7 @@ def _live_a_little(store: Store) -> dict[str, object]:
 
 
 def _changes_or_expired(feed: VersionedStore, cursor: int) -> tuple[int, list[Change] | None]:
-    """What `changes` gives; None for the changes when the store remembers too few deletions."""
+    """Return the result of `changes`, with None for the changes if the cursor has expired."""
     try:
         return feed.changes(cursor)
     except CursorExpired:
@@ -266,19 +271,19 @@ _KEYS = 400
 _INCREMENTS = 80
 
 
-_SLOT = 0.005  # seconds a step: all processes meet at each of them, also when the system has paused one
+_SLOT = 0.005  # seconds per step: the processes line up at each step, even after one was paused
 
 
 _VALUES_TO_SEE = 30
 
 
 def _whole(key: str, value: object) -> int:
-    assert value is not None, f"{key} is always there, and was not"
+    assert value is not None, f"{key}: an existing key was not found"
     assert isinstance(value, list)
     number, filling, again = value
     assert isinstance(number, int)
     whole = number == again and filling == "x" * (number * 7919 % 50_000)
-    assert whole, f"{key}: a value was read that nobody has written"
+    assert whole, f"{key}: read a value that was never written"
     return number
 
 
@@ -288,7 +293,7 @@ def _end(child: Child) -> None:
 
 
 class _Told:
-    """What killed writers have told, and what the store has to hold for it."""
+    """Tracks what killed writers reported, and what the store must therefore contain."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
@@ -299,7 +304,7 @@ class _Told:
         self._seen: dict[int, object] = {}  # version → the mark that was read with it
 
     def hear(self, line: list[Any]) -> None:
-        """Take one line of a writer: what it begins, or that it is done and the newest version."""
+        """Handle one line from a writer: the write it is starting, or its completion with the newest version."""
         self._watch()
         kind, about = line
         if kind == "begin":
@@ -308,22 +313,22 @@ class _Told:
         self._apply()
         self.accepted += 1
         if isinstance(self.store, VersionedStore):
-            assert about > self._newest or not self._changes_something, "a version was given twice"
+            assert about > self._newest or not self._changes_something, "a version was assigned twice"
             self._newest = about
 
     def settle(self) -> None:
-        """After a kill: the write that had begun is there as a whole, or nothing of it; the rest is exact."""
+        """Check, after a kill, that the pending write is complete or absent, and that all other keys match."""
         held = {key: _mark_of(self.store.get(key)) for key in self.store.list()}
         before = {key: self.expected.get(key) for key in self._pending}
         found = {key: held.get(key) for key in self._pending}
-        assert found in (before, self._pending), "a write that was under way is there in part"
+        assert found in (before, self._pending), "an interrupted write was partly applied"
         if found == self._pending:
             self._apply()
-        assert held == self.expected, "what a killed writer was told to be accepted is not what the store holds"
+        assert held == self.expected, "the store does not match the accepted writes of a killed writer"
         self._watch()
 
     def mark(self, seed: int) -> None:
-        """Write as the next one; its version is above all that there were."""
+        """Write a key as the next writer would, and check that its version is higher than all earlier ones."""
         key = f"mark-{seed}"
         mark = [seed, -1]
         if isinstance(self.store, VersionedStore):
@@ -342,7 +347,7 @@ class _Told:
         self.expected, self._pending = after, {}
 
     def _watch(self) -> None:
-        """Look at a key that is written all the time: one version never stands for two values."""
+        """Check on a frequently written key that no version is used for two values."""
         if isinstance(self.store, VersionedStore) and (found := self.store.get_versioned("hot")):
             value, version = found
             mark = _mark_of(value)
@@ -350,16 +355,16 @@ class _Told:
 
 
 def _mark_of(value: object) -> object:
-    """The mark in a value; the value itself when it is none that a writer makes."""
+    """Return the mark in a writer's value. Any other value is returned unchanged."""
     if isinstance(value, list) and len(value) == 3 and set(str(value[2])) <= {"x"}:
         return value[:2]
     return value
 
 
 class StoreContract(StoreFixtures):
-    """Every promise of `converge.core.store`, as tests. Declare what your store lacks; it shows as skipped."""
+    """Tests every guarantee of `converge.core.store`. Tests of features declared unsupported are skipped."""
 
-    # A declaration that leaves tests out must be true.
+    # A setting that skips tests must match the store.
 
     def test_what_is_declared_is_what_the_store_says_of_itself(self, store: Store) -> None:
         assert isinstance(store, VersionedStore) is self.versioned, (
@@ -367,23 +372,23 @@ class StoreContract(StoreFixtures):
         )
         assert store.shared is self.is_shared(), (
             f"the test class says shared = {self.is_shared()}, {type(store).__name__}.shared is {store.shared!r}; "
-            "make both tell the truth: whether several processes may open the same data at once"
+            "both must say whether several processes may open the same data at once"
         )
         assert isinstance(store.blocking, bool)
 
-    # Keys, values, listing, and the one winner.
+    # Keys, values, listing, and put_if_absent.
 
     def test_every_plain_value_comes_back_equal(self, store: Store) -> None:
         @settings(max_examples=60, deadline=None, database=None)
         @given(KEYS, VALUES)
         def comes_back(key: str, value: Plain) -> None:
             store.put(key, value)
-            assert pack(store.get(key)) == pack(value), "of the same types, too: True is not 1"
+            assert pack(store.get(key)) == pack(value), "types must match too: True is not 1"
 
         comes_back()
 
     def test_a_tuple_comes_back_as_a_list(self, store: Store) -> None:
-        store.put("k", (1, ("a",)))  # type: ignore[arg-type]  # taken, though not of the declared type
+        store.put("k", (1, ("a",)))  # type: ignore[arg-type]  # accepted, though not the declared type
         assert store.get("k") == [1, ["a"]]
 
     @pytest.mark.parametrize("value", _REFUSED_VALUES, ids=lambda value: type(value).__name__)
@@ -449,7 +454,7 @@ class StoreContract(StoreFixtures):
             wins.extend(key for number in range(100) if store.put_if_absent(key := f"k{number}", name))
 
         in_threads(take)
-        assert sorted(wins) == store.list(), "each key has one winner"
+        assert sorted(wins) == store.list(), "each key must have exactly one winner"
 
     # A version is never used twice, and one writer wins it.
 
@@ -550,7 +555,7 @@ class StoreContract(StoreFixtures):
         feed.delete_many([])
         assert feed.list() == ["k299"]
 
-    # Whoever follows the feed ends up with what the store holds.
+    # Following the feed reproduces the store's contents.
 
     def test_the_present_cursor_has_no_changes(self, feed: VersionedStore) -> None:
         feed.put("k", 1)
@@ -592,7 +597,7 @@ class StoreContract(StoreFixtures):
         feed.delete("a_1")
         assert [change[:2] for change in feed.changes(cursor, "a_")[1]] == [("a_1", DELETED)]
         assert [change[:2] for change in feed.changes(0, "ab")[1]] == [("ab1", 2)]
-        assert feed.changes(cursor, "a_")[0] == feed.changes(cursor)[0], "the cursor is past what the prefix left out"
+        assert feed.changes(cursor, "a_")[0] == feed.changes(cursor)[0], "the cursor must move past filtered changes"
 
     def test_what_changed_nothing_is_no_change(self, feed: VersionedStore) -> None:
         feed.put("k", 1)
@@ -640,7 +645,7 @@ class StoreContract(StoreFixtures):
         cursor_after(lambda: feed.put_many({"a": 1}))
         cursor_after(lambda: feed.delete_many(["a", "k"]))
 
-    # What lasts beyond the object, and what does not.
+    # Durability and closing.
 
     def test_what_was_accepted_is_there_after_opening_again(
         self, store: Store, reopen: Callable[[Store], Store] | None
@@ -671,7 +676,7 @@ class StoreContract(StoreFixtures):
     def test_closing_twice_is_fine_and_using_a_closed_store_is_not(self, store: Store) -> None:
         if not self.closes:
             store.close()
-            store.put("k", 1)  # that it goes on is what it declares
+            store.put("k", 1)  # it claims to keep working
             pytest.skip("the store declares closes = False")
         with store:
             store.put("k", 1)
@@ -682,7 +687,7 @@ class StoreContract(StoreFixtures):
         ]  # fmt: skip
         if isinstance(store, VersionedStore):
             uses += [store.changes, lambda: store.changes(0)]
-            if type(store).may_have_changed is not VersionedStore.may_have_changed:  # the default looks at nothing
+            if type(store).may_have_changed is not VersionedStore.may_have_changed:  # the default does no I/O
                 uses += [lambda: store.may_have_changed(0)]
         for use in uses:
             with pytest.raises(StoreError, match="closed"):
@@ -691,7 +696,7 @@ class StoreContract(StoreFixtures):
     def test_random_histories_agree_with_a_dict(self, store: Store, reopen: Callable[[Store], Store] | None) -> None:
         run_random_histories(store, reopen, examples=self.random_histories, steps=30)
 
-    # Whatever threads do, the feed tells what the store holds, and nobody reads what was never written.
+    # With concurrent threads, the feed matches the store, and reads return only values that were written.
 
     def test_threads_on_one_object_end_in_what_the_feed_tells(self, feed: VersionedStore) -> None:
         _mix([feed] * 4)
@@ -708,7 +713,7 @@ class StoreContract(StoreFixtures):
             wins.extend(key for turn in range(100) if together[number].put_if_absent(key := f"k{turn}", number))
 
         in_threads(take)
-        assert sorted(wins) == together[0].list(), "each key has one winner"
+        assert sorted(wins) == together[0].list(), "each key must have exactly one winner"
 
     def test_threads_on_several_objects_lose_no_increment(self, feed: VersionedStore, together: list[Store]) -> None:
         feed.put("counter", 0)
@@ -740,13 +745,13 @@ class StoreContract(StoreFixtures):
         def read() -> None:
             while len(ended) < 2:
                 value = store.get("k")
-                assert isinstance(value, list), "a key that is always there was not"
-                assert value[0] == value[1], "a value was read that nobody has written"
-                assert store.list() == ["k"], "a key that is always there was not listed"
+                assert isinstance(value, list), "an existing key was not found"
+                assert value[0] == value[1], "read a value that was never written"
+                assert store.list() == ["k"], "an existing key was not listed"
 
         in_threads(lambda number: write(number) if number < 2 else read())
 
-    # Looking after a sound store finds nothing and loses nothing.
+    # Maintenance of a healthy store reports no problems and loses no data.
 
     def test_a_sound_store_has_nothing_to_report(self, store: Store) -> None:
         assert [*store.check()] == []
@@ -766,7 +771,7 @@ class StoreContract(StoreFixtures):
             freed = store.compact()
             assert isinstance(freed, int)
             assert freed >= 0
-            assert {key: store.get(key) for key in store.list()} == held, "compact() has lost something"
+            assert {key: store.get(key) for key in store.list()} == held, "compact() lost data"
         if reopen is not None:
             again = reopen(store)
             assert {key: again.get(key) for key in again.list()} == held
@@ -806,7 +811,7 @@ class StoreContract(StoreFixtures):
         in_threads(work)
         held = {key: store.get(key) for key in store.list()}
         expected = {f"t{number}-{turn}": turn for number in (1, 2, 3) for turn in range(40)}
-        assert held == expected, "what was written while the store was compacted is lost"
+        assert held == expected, "writes made during compaction were lost"
 
     def test_repairing_a_sound_store_changes_nothing_or_is_refused(self, store: Store) -> None:
         held = _live_a_little(store)
@@ -820,7 +825,7 @@ class StoreContract(StoreFixtures):
         store.put("later", 1)
         assert store.get("later") == 1
 
-    # One winner, nothing lost, and everybody sees what has been accepted.
+    # Across processes: one winner, no lost writes, and accepted writes are visible to all.
 
     def test_put_if_absent_has_one_winner_among_processes(self, store: Store, children: Children) -> None:
         racing = [children.start("take", name, _KEYS, _SLOT) for name in range(self.processes)]
@@ -844,7 +849,7 @@ class StoreContract(StoreFixtures):
         assert feed.get("counter") == _INCREMENTS * self.processes
         assert [value for value, _ in written] == [*range(1, _INCREMENTS * self.processes + 1)]
         versions = [version for _, version in written]
-        assert versions == sorted(set(versions)), "a later value has a later version"
+        assert versions == sorted(set(versions)), "a later value must have a higher version"
         assert versions[-1] == version_of(feed, "counter")
 
     @pytest.mark.parametrize("attempt", range(3))
@@ -869,7 +874,7 @@ class StoreContract(StoreFixtures):
             feed.may_have_changed(cursor)
             other.say(call)
             assert other.hear() == "done"
-            assert feed.may_have_changed(cursor), "a false no"
+            assert feed.may_have_changed(cursor), "may_have_changed() missed a change"
             after, changes = feed.changes(cursor)
             assert [change[:2] for change in changes] == keys_and_values
             assert all(cursor < change.version <= after for change in changes)
@@ -896,11 +901,11 @@ class StoreContract(StoreFixtures):
                 cursor, _ = feed.changes()
                 notices.clear()
                 other.say(["put", "k", number])
-                assert select([notices], [], [], self.patience)[0], f"write {number} was told to nobody"
+                assert select([notices], [], [], self.patience)[0], f"write {number} produced no notice"
                 assert other.hear() == "done"
                 assert feed.may_have_changed(cursor)
             notices.clear()
-            assert not select([notices], [], [], 0)[0], "what was cleared is told again"
+            assert not select([notices], [], [], 0)[0], "a notice is still pending after clear()"
             other.finish()
         notices.close()
 
@@ -917,10 +922,10 @@ class StoreContract(StoreFixtures):
         replica.follow()
         held = {key: feed.get(key) for key in feed.list()}
         followed = {key: unpack(packed) for key, packed in replica.held.items()}
-        assert followed == held, "who follows the feed does not end with what the store holds"
+        assert followed == held, "a replica built from the feed differs from the store"
         for child in writing:
             child.say("all have written")
-            assert child.hear() == held, "who follows the feed does not end with what the store holds"
+            assert child.hear() == held, "a replica built from the feed differs from the store"
 
     def test_a_reader_sees_only_accepted_values_while_processes_write(self, store: Store, children: Children) -> None:
         ways = ["put", "compare_and_set", "put_many"] if self.versioned else ["put"]
@@ -934,7 +939,7 @@ class StoreContract(StoreFixtures):
         limit = time.monotonic() + self.patience
         while min(seen.values()) < _VALUES_TO_SEE:
             assert time.monotonic() < limit, f"after {self.patience} s the writers have shown no more than {seen}"
-            assert store.list() == sorted(ways), "a key that is always there was not listed"
+            assert store.list() == sorted(ways), "an existing key was not listed"
             for key in ways:
                 number = _whole(key, store.get(key))
                 assert number >= newest[key], f"{key}: {number} was read after {newest[key]}"
@@ -958,19 +963,19 @@ class StoreContract(StoreFixtures):
         expected = {f"c{number}": number for number in range(times)}
         expected |= {f"own-{number}": number for number in range(turns)}
         held = {key: store.get(key) for key in store.list()}
-        assert held == expected, "what was written while the store was compacted is lost"
+        assert held == expected, "writes made during compaction were lost"
 
     def test_a_store_cannot_be_used_in_a_forked_child_and_its_parent_goes_on(self, children: Children) -> None:
         if not hasattr(os, "fork"):
             pytest.skip("this system has no fork")
         child = children.start("use_after_fork")
         answers = child.hear()
-        assert [use for use, text in answers.items() if text is None] == [], "these were done in the forked child"
-        assert all("fork" in text for text in answers.values()), f"say why: {json.dumps(answers, indent=1)}"
+        assert [use for use, text in answers.items() if text is None] == [], "these worked in the forked child"
+        assert all("fork" in text for text in answers.values()), f"name the fork: {json.dumps(answers, indent=1)}"
         assert child.hear() == ["after", "before", "child"]
         child.finish()
 
-    # What was accepted outlives its writer, and nobody waits for a dead one.
+    # Accepted writes survive a killed writer, and a dead writer blocks nobody.
 
     def test_what_was_accepted_survives_kills_and_no_version_is_used_again(
         self, store: Store, opener: Callable[[], Store], children: Children
@@ -987,7 +992,7 @@ class StoreContract(StoreFixtures):
             for line in child.rest():
                 told.hear(line)
             within(self.patience, told.settle)
-            within(self.patience, lambda seed=seed: told.mark(seed))  # type: ignore[misc]  # a default that binds
+            within(self.patience, lambda seed=seed: told.mark(seed))  # type: ignore[misc]  # binds the loop variable
         assert told.accepted > self.kills
         with within(self.patience, opener) as opened:
             assert opened.list() == sorted(told.expected)
@@ -1002,10 +1007,10 @@ class StoreContract(StoreFixtures):
             child = children.start("write_much")
             assert child.hear() == "ready"
             time.sleep(chance.uniform(0, 0.03))
-            child.pause()  # a writer that waits for it from now on has found it holding the store
-            waiting = Call(lambda attempt=attempt: store.put("after", attempt))  # type: ignore[misc]  # a default that binds
+            child.pause()  # if a writer blocks from here on, the child holds the lock
+            waiting = Call(lambda attempt=attempt: store.put("after", attempt))  # type: ignore[misc]  # binds the loop variable
             waiting.ended(0.1)
-            child.kill()  # a child of it lives on, with whatever it has inherited
+            child.kill()  # its own child lives on with the inherited descriptors
             waiting.result(self.patience)
             assert within(self.patience, lambda: store.get("after")) == attempt
             _end(child)

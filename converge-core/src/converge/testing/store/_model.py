@@ -68,7 +68,7 @@ def _machine(holder: list[Store], reopen: Callable[[Store], Store] | None) -> Ru
 
 
 class _Machine(RuleBasedStateMachine):
-    """What every store can do."""
+    """The operations of every store."""
 
     def __init__(self, holder: list[Store], reopen: Callable[[Store], Store] | None) -> None:
         super().__init__()
@@ -113,7 +113,7 @@ class _Machine(RuleBasedStateMachine):
 
 
 class _VersionedMachine(_Machine):
-    """What a versioned store can do beyond; a replica that follows the feed must become the model."""
+    """The extra operations of a versioned store. A replica that follows the feed must match the model."""
 
     def __init__(self, holder: list[Store], reopen: Callable[[Store], Store] | None) -> None:
         super().__init__(holder, reopen)
@@ -133,7 +133,7 @@ class _VersionedMachine(_Machine):
     @rule(key=_FEW, value=VALUES)
     def compare_and_set(self, key: str, value: Plain) -> None:
         version = self.versions.compare_and_set(key, value, self.version_of(key))
-        assert version > self.newest, "a new version is above all earlier ones"
+        assert version > self.newest, "a new version must be higher than all earlier ones"
         assert self.version_of(key) == version
         self.newest, self.model[key] = version, pack(value)
 
@@ -170,13 +170,13 @@ class _VersionedMachine(_Machine):
     @rule()
     def follow(self) -> None:
         if not self.versions.may_have_changed(self.cursor):
-            assert self.replica == self.model, "a false no"
+            assert self.replica == self.model, "may_have_changed() missed a change"
         try:
             self.cursor, changes = self.versions.changes(self.cursor)
         except CursorExpired:
             self.cursor, changes = self.versions.changes(0)
             self.replica.clear()
-        assert len({change.key for change in changes}) == len(changes), "one entry a key"
+        assert len({change.key for change in changes}) == len(changes), "a key has several entries"
         assert [change.version for change in changes] == sorted(change.version for change in changes), "oldest first"
         for key, value, _ in changes:
             if value is DELETED:

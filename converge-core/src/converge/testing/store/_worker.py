@@ -1,6 +1,6 @@
-"""What the contract runs in processes of its own: `worker.py TASK ARGUMENTS`, the first line of input is the opener.
+"""The child process of the store contract: `_worker.py TASK ARGUMENTS`. The first line of input is the opener.
 
-It is run by its path, so that a process starts without pytest. It writes one JSON value a line.
+It is run by its path, so that a process starts without pytest. It writes one JSON value per line.
 """
 # run by tests, shipped to authors
 
@@ -43,7 +43,7 @@ __all__ = [
 
 
 def _report(value: object) -> None:
-    # One write, so that a process that dies leaves no half line.
+    # A single write, so that a killed process leaves no partial line.
     line = json.dumps(value).encode() + b"\n"
     while line:
         line = line[os.write(1, line) :]
@@ -54,7 +54,7 @@ def _hear() -> str:
 
 
 def _go() -> float:
-    """Say that this process is ready; the instant at which all of them begin, once it has come."""
+    """Report that this process is ready, wait for the common start time, and return it."""
     _report("ready")
     instant = float(_hear())
     _wait_until(instant)
@@ -104,7 +104,7 @@ def increment(opener: Callable[[], Store], times: int, slot: float) -> None:
 
 
 def open_first(opener: Callable[[], Store], name: str) -> None:
-    """Open what nobody has opened yet, and put a key."""
+    """Open a store that does not exist yet, and put a key."""
     _go()
     with opener() as store:
         store.put(name, name)
@@ -122,7 +122,7 @@ def serve(opener: Callable[[], Store]) -> None:
 
 
 def write_and_follow(opener: Callable[[], Store], name: str, times: int) -> None:
-    """Write own keys and one that all write, and follow the feed; report the replica when everybody has written."""
+    """Write private keys and a shared one while following the feed. Report the replica once all writers finish."""
     with _versioned(opener) as store:
         replica = Replica(store)
         _go()
@@ -157,7 +157,7 @@ def overwrite(opener: Callable[[], Store], key: str, how: str) -> None:
 
 
 def write_until_killed(opener: Callable[[], Store], seed: int) -> None:
-    """Write in every way there is; report each effect before it begins and, with the newest version, once accepted."""
+    """Write with every method; report each effect before it begins and, with the newest version, once accepted."""
     store, chance = opener(), random.Random(seed)
     ways = [_put, _put_if_absent, _delete]
     if isinstance(store, VersionedStore):
@@ -174,7 +174,7 @@ _Step = tuple[dict[str, "list[int] | None"], "Callable[[], object]"]
 
 
 def _key_of(mark: list[int], before: int = 0) -> str:
-    """The key that the step `before` this one has for itself."""
+    """Return the key of the step that came `before` steps earlier."""
     return f"{mark[0]}-{mark[1] - before}"
 
 
@@ -219,7 +219,7 @@ def _delete_many(store: Store, mark: list[int], filling: str) -> _Step:
 
 
 def write_and_delete(opener: Callable[[], Store], times: int) -> None:
-    """Write keys that stay, and between them one that is made and deleted each time; report the end."""
+    """Write lasting keys, creating and deleting a temporary one after each. Report when done."""
     with opener() as store:
         _go()
         for number in range(times):
@@ -246,7 +246,7 @@ def write_much(opener: Callable[[], Store]) -> None:
 
 
 def use_after_fork(opener: Callable[[], Store]) -> None:
-    """Report what a child that uses its parent's store is told, then whether the parent's goes on."""
+    """Report the errors that a forked child gets from its parent's store, then whether the parent's still works."""
     store = opener()
     store.put("before", 1)
     child = os.fork()
@@ -263,7 +263,7 @@ def use_after_fork(opener: Callable[[], Store]) -> None:
 
 
 def _refusals(store: Store) -> dict[str, str | None]:
-    """Operation → the text of the `StoreError`, or None when it was done."""
+    """Return the `StoreError` text of each operation, or None if it succeeded."""
     uses: dict[str, Callable[[], object]] = {
         "get": lambda: store.get("before"),
         "list": store.list,
@@ -273,7 +273,7 @@ def _refusals(store: Store) -> dict[str, str | None]:
     }
     if isinstance(store, VersionedStore):
         uses["changes"] = store.changes
-        if type(store).may_have_changed is not VersionedStore.may_have_changed:  # the default looks at nothing
+        if type(store).may_have_changed is not VersionedStore.may_have_changed:  # the default does no I/O
             uses["may_have_changed"] = lambda: store.may_have_changed(0)
     answers: dict[str, str | None] = {}
     for name, use in uses.items():
@@ -293,7 +293,7 @@ TASKS: dict[str, Callable[..., None]] = {
         write_until_killed,
     )
 }  # fmt: skip
-"""What can be run, by name. Each takes the opener and what JSON carries."""
+"""The tasks by name. Each takes the opener and JSON arguments."""
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""The contract of tools as a test class. Inherit it, give the tool and an example, and every promise is tested.
+"""Contract tests for tools. Subclass `ToolContract` and supply the tool and an example.
 
 class TestWordCount(ToolContract):
     examples = (Example({"text": "a b a"}, {"a": 2, "b": 1}),)

@@ -1,5 +1,5 @@
-"""The contract of tools: what an author declares, and the tests."""
-# these are tests, shipped to authors: the name of a test is its sentence
+"""The tool contract: settings, fixtures and tests."""
+# These tests ship to plugin authors; their names serve as documentation.
 
 from __future__ import annotations
 
@@ -35,30 +35,30 @@ __all__ = ["Example", "ToolContract"]
 ANY: Final = object()
 
 
-"""The result of an example that is another one each time."""
+"""Matches any result, for examples whose result varies."""
 
 
 @frozen
 class Example:
-    """Params that fit, and what the tool returns for them; without a result, only that it returns one is tested."""
+    """Valid params and the expected result. Without a result, the call only has to succeed."""
 
     params: Mapping[str, Any]
     result: object = ANY
 
 
 class ToolFixtures:
-    """What the author of a tool gives and declares."""
+    """The settings and fixtures that a tool's author overrides."""
 
     examples: ClassVar[Sequence[Example]] = ()
-    """One at least. The tool is called with them many times, so take what harms nobody."""
+    """At least one is required. Each is called many times, so choose harmless ones."""
     refused: ClassVar[Sequence[Mapping[str, Any]]] = ()
-    """Params that do not fit: the call fails, and says why. Without any, that test is skipped."""
+    """Invalid params, for which the call must fail with a reason. If empty, those tests are skipped."""
     importable: ClassVar[bool] = True
     """Whether the tool can run in a process; see "Where a tool runs" in the page on tools."""
     at_once: ClassVar[int] = 8
-    """So many calls are made at the same time."""
+    """The number of concurrent calls."""
     patience: ClassVar[float] = 30.0
-    """After how many seconds a call is taken for blocked."""
+    """Seconds to wait before a call is considered blocked."""
 
     @pytest.fixture
     def subject(self) -> Tool:
@@ -67,7 +67,7 @@ class ToolFixtures:
 
 
 def places(tool: Tool, *, importable: bool) -> list[Isolation]:
-    """Where `tool` may run: where it says, or wherever it can when it says nothing."""
+    """Return the isolation modes to test: the one that `tool` declares, or else all that it supports."""
     said: Isolation = getattr(tool, "isolation", "auto")
     if said != "auto":
         return [said]
@@ -82,14 +82,14 @@ class Caller:
         self._executor, self._name = executor, name
 
     async def __call__(self, params: Mapping[str, Any]) -> Outcome:
-        """What becomes of a call."""
+        """Call the tool and return the outcome."""
         (outcome,) = await self._executor.execute([InvokeTool(self._name, copy.deepcopy(dict(params)))])
         return outcome
 
 
 @asynccontextmanager
 async def calling(tool: Tool, isolation: Isolation, patience: float) -> AsyncIterator[Caller]:
-    """A caller of `tool` where `isolation` says. What takes longer than `patience` seconds is a `TimeoutError`."""
+    """Yield a caller that runs `tool` with `isolation`. Calls time out after `patience` seconds."""
     registry = ToolRegistry()
     registry.register(tool)
     (name,) = registry.list_names()
@@ -107,9 +107,9 @@ def _check(example: Example, outcome: Outcome) -> None:
 
 
 class ToolContract(ToolFixtures):
-    """Every promise of `converge.core.tools.Tool`, as tests. What a tool declares to lack is skipped."""
+    """Tests every guarantee of `converge.core.tools.Tool`, skipping features declared unsupported."""
 
-    # Every promise of `converge.core.tools.Tool`, as tests. What a tool declares to lack is skipped.
+    # Metadata
 
     # what it says of itself
 
@@ -127,8 +127,8 @@ class ToolContract(ToolFixtures):
     def test_its_parameters_are_a_schema_that_the_examples_fit(self, subject: Tool) -> None:
         schema = getattr(subject, "parameters", None)
         if schema is None:
-            pytest.skip("the tool has no `parameters`, which a language model would be told")
-        assert isinstance(getattr(subject, "description", None), str), "a tool with parameters has a description too"
+            pytest.skip("the tool has no `parameters` to show to a language model")
+        assert isinstance(getattr(subject, "description", None), str), "a tool with parameters needs a description"
         assert json.loads(json.dumps(schema)) == schema
         assert schema.get("type") == "object"
         known, closed = set(schema.get("properties", {})), schema.get("additionalProperties") is False
@@ -140,11 +140,11 @@ class ToolContract(ToolFixtures):
         if self.importable:
             assert ToolReference.of(subject).resolve().name == subject.name
         else:
-            assert getattr(subject, "isolation", "auto") != "process", "it says that it runs in a process"
+            assert getattr(subject, "isolation", "auto") != "process", "a process tool must be importable"
             with pytest.raises(ToolNotImportable):
                 ToolReference.of(subject)
 
-    # what it does
+    # Behaviour
 
     def test_each_example_gives_its_result_wherever_it_may_run(self, subject: Tool) -> None:
         for place in places(subject, importable=self.importable):
@@ -212,7 +212,7 @@ class ToolContract(ToolFixtures):
         self._called(subject, places(subject, importable=self.importable)[0], self._params())
         assert subject.name == before
 
-    # what the tests share
+    # Helpers
 
     def _given(self) -> Sequence[Example]:
         assert self.examples, "give at least one example: examples = (Example({…}, result),)"
@@ -222,7 +222,7 @@ class ToolContract(ToolFixtures):
         return [example.params for example in self._given()]
 
     def _called(self, tool: Tool, place: Isolation, calls: Sequence[Mapping[str, Any]]) -> list[Outcome]:
-        """What becomes of calls, one after the other."""
+        """Make the calls in order and return their outcomes."""
 
         async def one_by_one() -> list[Outcome]:
             async with calling(tool, place, self.patience) as call:

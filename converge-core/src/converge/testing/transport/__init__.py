@@ -1,4 +1,4 @@
-"""The contract of transports as a test class. Inherit it, give one fixture, and every promise is tested.
+"""Contract tests for transports. Subclass `TransportContract` and override one fixture.
 
 class TestMyTransport(TransportContract):
     @pytest.fixture

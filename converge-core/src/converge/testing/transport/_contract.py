@@ -1,5 +1,5 @@
-"""The contract of transports: what an author declares, and the tests."""
-# these are tests, shipped to authors: the name of a test is its sentence
+"""The transport contract: settings, fixtures and tests."""
+# These tests ship to plugin authors; their names serve as documentation.
 
 from __future__ import annotations
 
@@ -31,23 +31,25 @@ _T = TypeVar("_T")
 
 @frozen
 class Medium:
-    """What transports of one test share, and what can be done to it."""
+    """The server or broker that a test's transports share, with hooks for injecting faults."""
 
     connect: Callable[[Identity], Transport]
-    """A transport, not started, of the agent with this identity. Where `crosses_processes`, other processes call it
-    too, so it can be pickled."""
+    """Returns an unstarted transport for the agent with this identity.
+
+    With `crosses_processes`, other processes call it too, so it must be picklable.
+    """
     misdeliver: Callable[[str, Message], Awaitable[None]] | None = None
-    """Puts a message before the agent with this id, whoever it is for; None if your medium cannot be made to."""
+    """Delivers a message to the agent with this id, regardless of its recipient. None if unsupported."""
     inject: Callable[[str, bytes], Awaitable[None]] | None = None
-    """Puts bytes before the agent with this id as if they were a message; None if your medium cannot be made to."""
+    """Delivers raw bytes to the agent with this id as if they were a message. None if unsupported."""
 
 
 OpenMedium: TypeAlias = Callable[[], AbstractAsyncContextManager[Medium]]
-"""Opens what the transports of one test connect through."""
+"""Opens the medium for one test."""
 
 
 class Party:
-    """One agent of a test and its transport. What takes longer than `patience` seconds is a `TimeoutError`."""
+    """A test agent and its transport. Calls raise `TimeoutError` after `patience` seconds."""
 
     def __init__(self, identity: Identity, transport: Transport, patience: float) -> None:
         self.identity, self.transport, self._patience = identity, transport, patience
@@ -60,7 +62,7 @@ class Party:
     def message(
         self, number: int, to: Party | None = None, topics: Iterable[Topic] = (), padding_bytes: int = 0
     ) -> Message:
-        """A signed message with `number` as its content."""
+        """Return a signed message with `number` as its content."""
         recipient = None if to is None else to.id
         payload = {"n": number, "padding": bytes(padding_bytes)} if padding_bytes else {"n": number}
         return Message(recipient=recipient, topics=[*topics], payload=payload).sign(self.identity)
@@ -90,31 +92,31 @@ class Party:
         await self.within(self.transport.send(message))
 
     async def take(self) -> Message:
-        """The next message, acknowledged."""
+        """Receive, acknowledge and return the next message."""
         message = await self.within(self.transport.receive())
         await self.within(self.transport.acknowledge([message]))
         return message
 
     async def numbers(self, count: int) -> list[int]:
-        """What is in the next so many messages."""
+        """Return the numbers in the next `count` messages."""
         return [(await self.take()).payload["n"] for _ in range(count)]
 
     async def until(self, last: int) -> list[int]:
-        """What is in the next messages, up to the one with `last`, without it."""
+        """Return the numbers in the next messages, up to but excluding `last`."""
         numbers: list[int] = []
         while (number := (await self.take()).payload["n"]) != last:
             numbers.append(number)
         return numbers
 
     async def checked(self, registry: Any = None) -> Message | None:  # noqa: ANN401  # an IdentityRegistry or None
-        """What `receive_verified` gives, acknowledged."""
+        """Return the result of `receive_verified`, acknowledging the message if there is one."""
         message = await self.within(self.transport.receive_verified(registry))
         if message is not None:
             await self.within(self.transport.acknowledge([message]))
         return message
 
     async def checked_until(self, last: int, registry: Any = None) -> list[int]:  # noqa: ANN401  # as above
-        """What passes `receive_verified`, up to the message with `last`, without it."""
+        """Return the numbers in the messages that pass `receive_verified`, up to but excluding `last`."""
         numbers: list[int] = []
         while True:
             message = await self.checked(registry)
@@ -130,20 +132,20 @@ class Party:
 
 
 class Agents:
-    """Makes the agents of one test, and stops them after it."""
+    """Creates the agents of one test, which are stopped afterwards."""
 
     def __init__(self, medium: Medium, patience: float) -> None:
         self.medium, self.patience = medium, patience
         self.all: list[Party] = []
 
     def make(self, identity: Identity | None = None) -> Party:
-        """An agent whose transport is not started."""
+        """Return an agent whose transport is not started."""
         identity = Identity.generate() if identity is None else identity
         self.all.append(Party(identity, self.medium.connect(identity), self.patience))
         return self.all[-1]
 
     async def start(self, count: int) -> list[Party]:
-        """So many agents, all of them reachable."""
+        """Start and return `count` agents."""
         parties = [self.make() for _ in range(count)]
         for party in parties:
             await party.start()
@@ -151,51 +153,55 @@ class Agents:
 
 
 class TransportFixtures:
-    """What the author of a transport gives and declares."""
+    """The settings and fixtures that a transport's author overrides."""
 
     delivery: ClassVar[Literal["at most once", "at least once"]] = "at most once"
-    """What becomes of a message that was received and not acknowledged when its receiver ends: it is gone, or comes
-    again. With "at least once", what is sent to an agent that is away waits for it too."""
+    """Whether a received but unacknowledged message is lost or redelivered when its receiver stops.
+
+    With "at least once", messages to an offline agent are also kept for it.
+    """
     crosses_processes: ClassVar[bool] = False
     """Whether agents of several processes reach each other."""
     carries_unsigned: ClassVar[bool] = True
-    """Whether a message without a signature can travel; that `receive_verified` refuses it holds in any case."""
+    """Whether unsigned messages are delivered. `receive_verified` must reject them either way."""
     max_message_bytes: ClassVar[int] = DEFAULT_FRAME_BYTES
-    """The size of the largest message that travels, as the frame that `Message.to_bytes` gives."""
+    """The maximum message size in bytes, measured on the frame from `Message.to_bytes`."""
     waiting_messages: ClassVar[int] = 1100
-    """So many messages are more than can wait for an agent that reads nothing. Make the bound of your transports small
-    in `medium`, but not below 100, and give a smaller number here, and the tests are quick."""
+    """A number of messages that overflows the queue of an agent that does not read.
+
+    For faster tests, give your transports a small limit in `medium` (at least 100) and lower this number.
+    """
     padding_bytes: ClassVar[int] = 0
-    """What each of them carries besides, where the buffers of an operating system hold too many small ones."""
+    """Extra bytes in each of those messages, in case operating system buffers hold too many small ones."""
     patience: ClassVar[float] = 10.0
-    """After how many seconds a call is taken for blocked."""
+    """Seconds to wait before a call is considered blocked."""
     blocked_sec: ClassVar[float] = 0.5
-    """After how many seconds a `send` to an agent that reads nothing is taken to wait for it to read."""
+    """Seconds after which a `send` to an agent that does not read is assumed to be under backpressure."""
 
     @pytest.fixture
     def medium(self) -> OpenMedium:
-        """A callable that opens what transports share, empty, as an async context manager which gives a `Medium`."""
+        """Return a callable that gives an async context manager, which yields a new, empty `Medium`."""
         raise NotImplementedError("override the fixture `medium`")
 
     async def comes_true(self, what: Callable[[], bool]) -> None:
-        """Wait until `what` holds: a server may take a moment to see that somebody has gone."""
+        """Wait until `what()` is true: a server may take a moment to notice a disconnect."""
         async with asyncio.timeout(self.patience):
-            while not what():  # noqa: ASYNC110  # there is no event of it
+            while not what():  # noqa: ASYNC110  # there is no event to wait for
                 await asyncio.sleep(0.01)
 
     def lost(self, parties: Iterable[Party]) -> int:
-        """How many messages the transports of `parties` have counted as lost. Override it if a server counts, too."""
+        """Return how many messages the transports of `parties` counted as lost. Override it if a server counts too."""
         counted = [item for party in parties for item in party.transport.counters.items()]
         return sum(count for name, count in counted if name.startswith("dropped_") or name == "messages_lost")
 
     def refusals(self, party: Party) -> dict[str, int]:
-        """What `receive_verified` of `party` has refused, by reason."""
+        """Return how many messages `receive_verified` has rejected for `party`, by reason."""
         counters = party.transport.counters
         return {name.removeprefix("refused_"): n for name, n in counters.items() if name.startswith("refused_") and n}
 
 
 def with_agents(test: Callable[[Any, Agents], Awaitable[None]]) -> Callable[[Any, OpenMedium], None]:
-    """A test that runs in an event loop of its own, on a new medium, and needs no pytest plugin for it."""
+    """Run an async test in its own event loop on a new medium, without a pytest plugin."""
 
     def run(self: TransportFixtures, medium: OpenMedium) -> None:
         async def alone() -> None:
@@ -227,20 +233,20 @@ _END = -1
 
 
 async def _heard(sender: Party, *parties: Party) -> list[list[int]]:
-    """What each of `parties` has been sent so far by `sender`, whose messages arrive in order."""
+    """Return the numbers that `sender` has sent to each of `parties` so far. Relies on ordered delivery."""
     for party in parties:
         await sender.send(_END, party)
     return [await party.until(_END) for party in parties]
 
 
 async def _try(party: Party, message: Message) -> None:
-    """Send what a transport may refuse to carry."""
+    """Send a message that the transport is allowed to reject."""
     with suppress(Undeliverable, ValueError):
         await party.post(message)
 
 
 class _Flood:
-    """Messages to one agent, as fast as they are taken, and then an end, which is repeated if it is lost."""
+    """Sends messages to one agent as fast as they are accepted, then an end marker, repeated if it is lost."""
 
     def __init__(self, sender: Party, recipient: Party, padding_bytes: int = 0) -> None:
         self._sender, self._recipient, self._padding_bytes = sender, recipient, padding_bytes
@@ -249,11 +255,11 @@ class _Flood:
 
     @property
     def lost_ends(self) -> int:
-        """How many of the ends did not arrive: a transport has counted them, too."""
+        """The number of lost end markers, which the transport's counters include."""
         return self._ends - self._ends_received
 
     async def send(self, count: int) -> None:
-        """So many, one after the other, and the end until it is read."""
+        """Send `count` messages in order, then end markers until one is read."""
         for number in range(count):
             try:
                 message = self._sender.message(number, self._recipient, padding_bytes=self._padding_bytes)
@@ -272,7 +278,7 @@ class _Flood:
                     await self._over.wait()
 
     async def read(self) -> list[int]:
-        """What arrives, up to the last end: as messages arrive in order, no other one is on its way then."""
+        """Return the numbers received up to the last end marker. Delivery is ordered, so none is in flight then."""
         numbers: list[int] = []
         while not self._over.is_set():
             number = (await self._recipient.take()).payload["n"]
@@ -286,14 +292,14 @@ class _Flood:
 
 
 def _of_size(sender: Party, size: int, recipient: Party | None, topics: list[Topic]) -> Message:
-    """A signed message whose frame has exactly so many bytes."""
+    """Return a signed message whose frame has exactly `size` bytes."""
 
     def message(length: int) -> Message:
         to = None if recipient is None else recipient.id
         return Message(recipient=to, topics=topics, payload={"n": b"x" * length}).sign(sender.identity)
 
     length = size
-    for _ in range(8):  # what says how long something is may be shorter in a shorter message
+    for _ in range(8):  # length prefixes may shrink with the message
         made = message(length)
         if (missing := size - len(made.to_bytes())) == 0:
             return made
@@ -302,7 +308,7 @@ def _of_size(sender: Party, size: int, recipient: Party | None, topics: list[Top
 
 
 async def _verified(party: Party) -> Message:
-    """The next message that passes, not acknowledged."""
+    """Return the next verified message without acknowledging it."""
     message = await party.within(party.transport.receive_verified())
     assert message is not None
     return message
@@ -317,15 +323,15 @@ def _start(children: Children, task: str, identity: Identity | None = None, *arg
     return children.start(task, identity.public_key.hex(), identity.private_key.hex(), *arguments)
 
 
-async def _out(call: Callable[[], _T]) -> Any:  # noqa: ANN401  # what a child says
-    """What `call` returns, while the event loop goes on."""
+async def _out(call: Callable[[], _T]) -> Any:  # noqa: ANN401  # any value from a child
+    """Run `call` in a thread and return its result."""
     return await asyncio.get_running_loop().run_in_executor(None, call)
 
 
 class TransportContract(TransportFixtures):
-    """Every promise of `converge.network.transport.base`, as tests. What a transport declares to lack is skipped."""
+    """Tests every guarantee of `converge.network.transport.base`, skipping features declared unsupported."""
 
-    # A transport can be started and stopped again and again, and says so when it is used in between.
+    # A transport can be restarted repeatedly, and raises if it is used while stopped.
 
     @with_agents
     async def test_starting_and_stopping_twice_is_no_error(self, agents: Agents) -> None:
@@ -418,7 +424,7 @@ class TransportContract(TransportFixtures):
         await bob.stop()
         await self.comes_true(lambda: not asyncio.all_tasks() - before)
 
-    # A message reaches all it is for, each once, and nobody else.
+    # A message reaches each of its recipients once, and nobody else.
 
     @with_agents
     async def test_a_direct_message_reaches_its_recipient_only(self, agents: Agents) -> None:
@@ -587,7 +593,7 @@ class TransportContract(TransportFixtures):
         received = await bob.take()
         assert (received.payload, received.id, received.is_signed) == ({"n": [1]}, sent.id, False)
 
-    # Whoever waits for a message gets it once, and who gives up takes none along.
+    # Each message is received once, and a receive that times out or is cancelled loses none.
 
     @with_agents
     async def test_receive_gives_up_after_its_timeout(self, agents: Agents) -> None:
@@ -701,7 +707,7 @@ class TransportContract(TransportFixtures):
         first, second = await asyncio.gather(talk(alice, bob), talk(bob, alice))
         assert first == second == [*range(50)]
 
-    # Only what was signed by its sender, is new, and is for this agent; all else is counted and hurts nothing.
+    # Only fresh messages for this agent, signed by their sender, pass. Others are counted and ignored.
 
     @with_agents
     async def test_a_signed_message_passes_with_nothing_configured(self, agents: Agents) -> None:
@@ -823,7 +829,7 @@ class TransportContract(TransportFixtures):
 
     @with_agents
     async def test_a_forged_message_that_came_by_itself_is_refused(self, agents: Agents) -> None:
-        """Not even the medium is to be trusted."""
+        """Even the medium is untrusted."""
         if agents.medium.inject is None:
             pytest.skip("the medium gives no `inject`")
         alice, bob = await agents.start(2)
@@ -846,7 +852,7 @@ class TransportContract(TransportFixtures):
         await alice.send(_END, bob)
         assert await bob.checked_until(_END) == []
 
-    # Everything has a bound; what is beyond is refused to the sender, or counted.
+    # Everything is bounded. Excess messages are rejected or counted as lost.
 
     @with_agents
     async def test_the_largest_message_travels_and_one_byte_more_is_undeliverable(self, agents: Agents) -> None:
@@ -876,7 +882,7 @@ class TransportContract(TransportFixtures):
         assert await bob.numbers(1) == [1]
 
     async def _lost(self, agents: Agents, flood: _Flood, missing: int) -> int:
-        """How many messages were counted as lost. A server may tell the sender of the last of `missing` ones late."""
+        """Return the number of messages counted as lost, waiting for `missing`: a server may report them late."""
         with suppress(TimeoutError):
             await self.comes_true(lambda: self.lost(agents.all) - flood.lost_ends >= missing)
         return self.lost(agents.all) - flood.lost_ends
@@ -891,7 +897,7 @@ class TransportContract(TransportFixtures):
         received = await flood.read()
         await sending
         lost = await self._lost(agents, flood, self.waiting_messages - len(received) - flood.refused)
-        assert received == sorted({*received}), "twice, or not in order"
+        assert received == sorted({*received}), "duplicated or out of order"
         assert len(received) + flood.refused + lost == self.waiting_messages, "messages were lost and not counted"
         assert unread < self.waiting_messages or lost, f"{unread} messages wait for an agent that reads nothing"
 
@@ -908,7 +914,7 @@ class TransportContract(TransportFixtures):
         received = await flood.read()
         await ending
         lost = await self._lost(agents, flood, self.waiting_messages - len(received))
-        assert received == sorted({*received}), "twice, or not in order"
+        assert received == sorted({*received}), "duplicated or out of order"
         assert len(received) + lost == self.waiting_messages, "messages were lost and not counted"
         assert lost, f"{self.waiting_messages} messages wait for an agent that reads nothing"
 
@@ -927,7 +933,7 @@ class TransportContract(TransportFixtures):
         assert await bob.numbers(1) == [5]
         assert self.lost(agents.all) == 3
 
-    # What was not acknowledged comes again, and what was does not.
+    # Only unacknowledged messages are redelivered.
 
     def _needs_at_least_once(self) -> None:
         if self.delivery != "at least once":
@@ -949,7 +955,7 @@ class TransportContract(TransportFixtures):
     async def test_what_was_not_acknowledged_comes_again_and_the_rest_does_not(self, agents: Agents) -> None:
         self._needs_at_least_once()
         alice, bob = await agents.start(2)
-        assert bob.transport.redelivers, "a runtime has to know, or what it holds at a stop is handled twice"
+        assert bob.transport.redelivers, "set `redelivers`, or messages held at a stop are handled twice"
         for number in range(6):
             await alice.send(number, bob)
         held = [await _verified(bob) for _ in range(4)]
@@ -968,7 +974,7 @@ class TransportContract(TransportFixtures):
 
     @with_agents
     async def test_another_receiver_of_the_same_agent_gets_what_was_not_acknowledged(self, agents: Agents) -> None:
-        """As after a crash: nothing of the old one is known but what is in the medium."""
+        """As after a crash, the new transport has only the state in the medium."""
         self._needs_at_least_once()
         alice, bob = await agents.start(2)
         for number in range(4):
@@ -1009,7 +1015,7 @@ class TransportContract(TransportFixtures):
         await alice.send(_END, bob)
         assert await bob.checked_until(_END) == [1, 2, 3]
 
-    # What holds between two transports holds between two processes.
+    # The same guarantees hold across processes.
 
     @asynccontextmanager
     async def _children(self, agents: Agents) -> AsyncIterator[Children]:
@@ -1044,7 +1050,7 @@ class TransportContract(TransportFixtures):
         async with self._children(agents) as children:
             (alice,) = await agents.start(1)
             bob = Identity.generate()
-            possible = {0}  # with which message the next life may begin
+            possible = {0}  # the messages that the next process may start with
             for life in range(3):
                 child = _start(children, "hold", bob)
                 recipient = await _out(child.hear)
@@ -1056,7 +1062,7 @@ class TransportContract(TransportFixtures):
                 received = [number for what, number in said if what == "received"]
                 acknowledged = [number for what, number in said if what == "acknowledged"]
                 assert received[0] in possible, "lost, or delivered again after it was acknowledged"
-                assert received == [*range(received[0], received[0] + len(received))], "lost, twice, or not in order"
+                assert received == [*range(received[0], received[0] + len(received))], "lost, duplicated or reordered"
                 possible = {acknowledged[-1] + 1, received[-1] + 1}
             again = agents.make(bob)
             await again.start()
@@ -1077,6 +1083,6 @@ class TransportContract(TransportFixtures):
             numbers = [message.payload["n"] for message in received if message is not None]
             assert numbers == sent == [*range(len(sent))]
             await carol.send(_END, bob)
-            assert await bob.checked_until(_END) in ([], [len(sent)]), "at most one more, whose sender was not told"
+            assert await bob.checked_until(_END) in ([], [len(sent)]), "at most one unconfirmed send may arrive"
             await bob.send(_END, carol)
-            assert await carol.checked_until(_END) == [], "it has come to another agent"
+            assert await carol.checked_until(_END) == [], "a message reached the wrong agent"

@@ -1,4 +1,4 @@
-"""What the contract of transports runs in a process of its own: `worker.py TASK ARGUMENTS`; not to be imported."""
+"""The child process of the transport contract: `_worker.py TASK ARGUMENTS`. Do not import it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def told_to_stop() -> None:
 
 
 async def echo(transport: Transport, identity: Identity) -> None:
-    """Answer each message with what it says, until told to stop."""
+    """Echo each message until told to stop."""
     await transport.subscribe(Topic("news"))
     say(identity.fingerprint)
 
@@ -52,7 +52,7 @@ async def echo(transport: Transport, identity: Identity) -> None:
 
 
 async def hold(transport: Transport, identity: Identity) -> None:
-    """Tell of each message, acknowledge it, and tell of that."""
+    """Report each message, acknowledge it, and report the acknowledgement."""
     say(identity.fingerprint)
     while True:
         message = await transport.receive_verified()
@@ -63,7 +63,7 @@ async def hold(transport: Transport, identity: Identity) -> None:
 
 
 async def send(transport: Transport, identity: Identity, recipient: str) -> None:
-    """Send without end, and tell of each message that is sent."""
+    """Keep sending, and report each message once it is sent."""
     for number in range(100_000):
         await transport.send(Message(recipient=recipient, payload={"n": number}).sign(identity))
         say(number)

@@ -1,6 +1,6 @@
 """Agents that let a language model decide, and the providers that call the models.
 
-A vendor's library is imported when its provider is made.
+A vendor's library is imported when its provider is created.
 """
 
 from converge.extensions.llm._agent.agent import LLMAgent, LLMAgentOptions

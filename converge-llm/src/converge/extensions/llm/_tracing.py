@@ -20,7 +20,7 @@ _OPERATION: Final = "gen_ai.operation.name"
 def request_attributes(
     vendor: str, model: str, max_output_tokens: int | None, temperature: float | None
 ) -> dict[str, AttributeValue]:
-    """The attributes of a span that are known before the call."""
+    """Return the attributes of a span that are known before the call."""
     attributes: dict[str, AttributeValue] = {
         _OPERATION: "chat",
         "gen_ai.provider.name": vendor,
@@ -67,7 +67,7 @@ class ChatSpan:
         return self
 
     def add_reply(self, reply: Reply) -> None:
-        """Add what the reply says about itself."""
+        """Add the reply's metadata to the span."""
         if self._span is not None:
             add_reply(self._span, reply)
 

@@ -1,4 +1,4 @@
-"""What agents and providers exchange, and the interfaces of a provider."""
+"""The messages that agents and providers exchange, and the provider interfaces."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class ToolCall:
 
 @frozen
 class Usage:
-    """The tokens of a call as the vendor reports them, 0 if it does not. Input includes tokens read from its cache."""
+    """Token counts of a call as reported by the vendor, or 0 if unreported. Input includes cached tokens."""
 
     input_tokens: int = 0
     output_tokens: int = 0
@@ -44,8 +44,8 @@ class Reply:
     """The reply of a model.
 
     `model` is the model that replied; its name may be more exact than the requested one. `finish` is "stop", "length"
-    (a limit was reached), "tool_calls" or "refused". `extra` is what the vendor attached and wants back, such as the
-    signature of a thought. It means nothing to others: pass it on in the `ChatMessage`, or use `to_message`.
+    (a limit was reached), "tool_calls" or "refused". `extra` is vendor data that must be sent back, such as a reasoning
+    signature. Treat it as opaque: pass it on in the `ChatMessage`, or use `to_message`.
     """
 
     text: str
@@ -65,7 +65,7 @@ class ChatMessage:
     """One message of a conversation.
 
     `tool_calls` belong to an assistant message. A message with the role "tool" is the result of the call
-    `tool_call_id`. Several system messages are joined for vendors that take only one. `extra` is that of the `Reply`;
+    `tool_call_id`. Several system messages are joined for vendors that take only one. `extra` comes from the `Reply`;
     it is sent only to the server that it came from.
     """
 
@@ -78,7 +78,7 @@ class ChatMessage:
 
 @runtime_checkable
 class LLMProvider(Protocol):
-    """The smallest provider: one blocking method.
+    """The minimal provider interface: one blocking method.
 
     An agent calls `chat` in a new thread and with a time limit, so it may block. Calls may overlap. An exception is a
     failed call; raise the classes of `converge.extensions.llm.errors` to say whether a retry can help. A method
@@ -96,8 +96,8 @@ class ChatProvider(Protocol):
     Both methods raise `ProviderError`, have a time limit of their own, stop at once when they are cancelled, and work
     on several event loops. A provider that keeps connections also has `aclose()`.
 
-    One that supports structured output has `takes_schema = True`, and a keyword argument `schema` of both
-    methods: a JSON schema of an object, which the text of the reply then follows unless the model calls a tool. Others
+    A provider with structured output sets `takes_schema = True` and accepts a keyword argument `schema` in both
+    methods: the JSON schema of an object, which the reply's text follows unless the model calls a tool. Other providers
     are never passed `schema`.
     """
 
@@ -125,5 +125,5 @@ class ChatProvider(Protocol):
         max_output_tokens: int | None = None,
         temperature: float | None = None,
     ) -> AsyncIterator[str | Reply]:
-        """Yield the text in pieces, none of them empty, and then the whole `Reply`, always."""
+        """Yield the text in non-empty pieces, always followed by the complete `Reply`."""
         ...

@@ -1,4 +1,4 @@
-"""The tools of MCP servers as tools of Converge agents. The SDK is imported when a server is asked, not before."""
+"""Lets Converge agents use the tools of MCP servers. The SDK is imported on the first connection."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 MAX_BACKOFF_SEC = 30.0
 _FIRST_BACKOFF_SEC = 0.5
 _CLOSE_SEC = 8.0
-"""How long a server may take to end: longer than the timeouts of `_transports` together."""
+"""How long a server may take to exit; longer than all timeouts in `_transports` combined."""
 
 _LAST_WORDS_SEC = 1.0
 _SESSION_LOST = "Session terminated"
@@ -49,7 +49,7 @@ class _Session:
 
 
 class Connection:
-    """Calls to one server. For one event loop; calls may overlap, and cancelling one tells the server.
+    """Calls to one server. Use it from one event loop. Calls may overlap; cancelling one notifies the server.
 
     After a loss the next call restarts the server: at once the first time, then, until a call succeeds, after pauses
     that double up to 30 s. Calls during a pause fail at once.
@@ -62,7 +62,7 @@ class Connection:
         self._failures, self._not_before, self._closed = 0, 0.0, False
 
     async def ask(self, request: Callable[[Client], Awaitable[Any]], timeout: float) -> Any:  # noqa: ANN401  # the SDK's answer
-        """The result of `request` with the open client.
+        """Return the result of `request` with the open client.
 
         Raises `TimeoutError`, `MCPServerUnavailable`, and `MCPToolError` for an error that the server answers with.
         """
@@ -92,11 +92,11 @@ class Connection:
         return answer
 
     async def call(self, name: str, arguments: dict[str, Plain]) -> mcp_types.CallToolResult:
-        """The server's answer to a call of its tool `name`. Raises as `ask` does."""
+        """Return the server's answer to a call of its tool `name`. Raises as `ask` does."""
         return await self.ask(lambda client: client.call_tool(name, arguments), self._options.timeout_sec)  # type: ignore[no-any-return]  # `ask` returns what the request does
 
     async def close(self) -> None:
-        """End the server, within some seconds. Running and later calls fail."""
+        """Stop the server within a few seconds. Running and later calls fail."""
         self._closed = True
         tasks = set(self._tasks)
         if self._run is not None:
@@ -108,11 +108,11 @@ class Connection:
             for task in late:
                 task.cancel()
             if late:
-                _log.warning("%s does not end; cancelling its connection", self._options.label)
+                _log.warning("%s did not stop; cancelling its connection", self._options.label)
                 await asyncio.wait(late, timeout=1.0)
 
     def _current(self) -> _Session:
-        """The open session, or a new one."""
+        """Return the open session, or a new one."""
         if self._closed:
             raise MCPServerUnavailable(f"{self._options.label} is closed: its agents have stopped")
         run = self._run

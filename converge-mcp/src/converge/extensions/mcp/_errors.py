@@ -1,4 +1,4 @@
-"""What can go wrong with an MCP server and its tools."""
+"""The errors of MCP servers and their tools."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ async def read_messages(
 ) -> None:
     """Forward the messages of `reader`, until it ends, sends a line above its limit, or only invalid lines.
 
-    Single invalid lines are logged and skipped, because programs print. Closes `into` at the end.
+    Single invalid lines are logged and skipped, because servers may print other output. Closes `into` at the end.
     """
     garbage = 0
     async with into:
@@ -74,7 +74,7 @@ async def write_messages(writer: asyncio.StreamWriter, out: MemoryObjectReceiveS
 
 
 def printable(line: bytes, limit: int = 500) -> str:
-    """`line` for a log: shortened, with control characters escaped."""
+    """Return `line` for a log: shortened, with control characters escaped."""
     text = line[:limit].decode(errors="replace").rstrip()
     shown = "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in text)
     return f"{shown}… ({len(line)} bytes)" if len(line) > limit else shown
@@ -84,7 +84,7 @@ MAX_ERROR_LETTERS = 4_000
 
 
 def value_of(result: mcp_types.CallToolResult) -> Plain:
-    """The result of a call: structured data if there is any, a single text, or else a list of blocks.
+    """Return the result of a call: structured data if there is any, a single text, or else a list of blocks.
 
     A block is a str, or a dict with `type` and, for an image, audio or a resource, `mime_type` and `data` as bytes.
     Structured data beside blocks other than text is `{"structured": …, "content": […]}`. Raises `MCPToolError` when the

@@ -36,7 +36,7 @@ def _check_url(options: MCPToolsOptions, _: Attribute[str | None], url: str | No
     except ValueError as error:
         raise ValueError(f"is not a URL: {error}") from None
     if parts.scheme not in ("http", "https") or not parts.hostname or port == 0:
-        raise ValueError(f"is an http or https URL with a host, such as https://tools.example/mcp, not {url!r:.100}")
+        raise ValueError(f"must be an http(s) URL with a host, such as https://tools.example/mcp, not {url!r:.100}")
     if parts.username is not None or parts.password is not None:
         raise ValueError('has a user name or password; write headers = { Authorization = { env = "NAME" } } instead')
     if parts.scheme == "http" and not Address(parts.hostname, 0).is_local and not options.insecure:
@@ -47,12 +47,12 @@ def _check_url(options: MCPToolsOptions, _: Attribute[str | None], url: str | No
 class MCPToolsOptions:
     """One MCP server: either `command`, a program that speaks MCP on its standard streams, or `url` (streamable HTTP).
 
-    `command` runs with `args`, in `cwd`, with `env` and of this process's environment only what a program needs (PATH,
-    HOME, USER, SHELL, TERM, LOGNAME). `headers` are sent with every request to `url`. Both accept secrets:
-    `{ env = "NAME" }`. `insecure` allows plain http to another machine. `prefix` is added to the names of the tools.
-    `allow`, `deny` and `descriptions` use the server's names; `descriptions` replace those of the server. `timeout_sec`
-    is for one call, `open_timeout_sec` for starting the server and listing its tools. `max_message_bytes` limits each
-    message of the server.
+    `command` runs with `args`, in `cwd`, with `env` plus a few variables of this process (PATH, HOME, USER, SHELL,
+    TERM, LOGNAME). `headers` are sent with every request to `url`. Both accept secrets: `{ env = "NAME" }`. `insecure`
+    allows plain http to another machine. `prefix` is added to the names of the tools. `allow`, `deny` and
+    `descriptions` use the server's names; `descriptions` replace those of the server. `timeout_sec` is for one call,
+    `open_timeout_sec` for starting the server and listing its tools. `max_message_bytes` limits each message of the
+    server.
     """
 
     command: str | None = field(default=None, validator=validators.optional(validators.min_len(1)))
@@ -98,7 +98,7 @@ _log = logging.getLogger(__name__)
 
 @frozen(eq=False)
 class MCPTool:
-    """A tool of an MCP server, as it was when the server was first asked.
+    """A tool of an MCP server, as listed when the connection was first opened.
 
     `description` and `parameters` (the JSON schema) come from the server: show them to a model as data, and trust them
     as much as the server. `run` raises `MCPToolError` when the server reports a failure, `MCPServerUnavailable` when
@@ -115,7 +115,7 @@ class MCPTool:
     isolation: Isolation = "inline"
 
     async def run(self, params: dict[str, Any]) -> Plain:
-        """The result, as plain data. Cancelling tells the server."""
+        """Call the tool and return its result as plain data. Cancelling notifies the server."""
         from converge.extensions.mcp._messages import value_of
 
         try:
@@ -128,8 +128,8 @@ class MCPTool:
 class MCPTools:
     """The tools of one MCP server: `use = "mcp"` among the tools of an agent, or in code, as a context manager.
 
-    `async with MCPTools(command="mcp-server-time") as tools:` yields a list of `MCPTool`, and ends the server
-    afterwards. Options are those of `MCPToolsOptions`. For one event loop; can be opened once.
+    `async with MCPTools(command="mcp-server-time") as tools:` yields a list of `MCPTool`, and stops the server
+    afterwards. Options are those of `MCPToolsOptions`. Use it from one event loop; it can be opened only once.
     """
 
     converge_options = MCPToolsOptions
@@ -157,7 +157,7 @@ class MCPTools:
         return self._chosen(offered)
 
     async def close(self) -> None:
-        """End the server and its process group, within some seconds."""
+        """Stop the server and its process group within a few seconds."""
         await self._connection.close()
 
     async def __aenter__(self) -> list[MCPTool]:
@@ -186,12 +186,12 @@ class MCPTools:
         return list(chosen.values())
 
     def _tool(self, tool: mcp_types.Tool) -> MCPTool | None:
-        """The tool; None, with a warning in the log, for one that cannot be used."""
+        """Return the wrapped tool, or log a warning and return None if it is unusable."""
         name, schema = self._options.prefix + tool.name, tool.input_schema
         if not tool.name or len(name) > MAX_NAME_LETTERS or not name.isprintable():
-            problem = f"its name takes 1 to {MAX_NAME_LETTERS} printable letters"
+            problem = f"its name must have 1 to {MAX_NAME_LETTERS} printable characters"
         elif len(json.dumps(schema)) > MAX_SCHEMA_BYTES:
-            problem = f"its schema takes more than {MAX_SCHEMA_BYTES} bytes"
+            problem = f"its schema is larger than {MAX_SCHEMA_BYTES} bytes"
         else:
             described = self._options.descriptions.get(tool.name, tool.description or "")[:MAX_DESCRIPTION_LETTERS]
             return MCPTool(

@@ -52,10 +52,10 @@ async def program(
     last_words: LastWords,
     on_end: Callable[[], object],
 ) -> AsyncGenerator[TransportStreams, None]:
-    """Run a program, and yield the streams of messages from and to it. `OSError` when it cannot be started.
+    """Run a program and yield its incoming and outgoing message streams. Raises `OSError` if it cannot start.
 
-    At the end of the block its standard input is closed, then its process group ended with SIGTERM and SIGKILL, within
-    some seconds; a cancellation skips the waiting, not the SIGKILL. `on_end` is called when its output ends.
+    At the end of the block its standard input is closed, then its process group gets SIGTERM and SIGKILL, all within a
+    few seconds; a cancellation skips the waiting, not the SIGKILL. `on_end` is called when its output ends.
     """
     if not hasattr(os, "killpg"):
         raise OSError("starting an MCP server needs Linux or macOS; on Windows, start it yourself and give its url")
@@ -97,7 +97,7 @@ async def program(
 
 
 async def _end(process: asyncio.subprocess.Process) -> int | None:
-    """End the program; its exit code, unless that took a signal."""
+    """Stop the program. Return its exit code, or None if it had to be signalled."""
     assert process.stdin is not None
     process.stdin.close()
     try:
@@ -132,7 +132,7 @@ def _close_pipes(process: asyncio.subprocess.Process) -> None:
 
 
 async def _log_lines(reader: asyncio.StreamReader, label: str, last_words: LastWords) -> None:
-    """Log the standard error of the server; lines above 64 KiB in parts."""
+    """Log the server's standard error, splitting lines longer than 64 KiB."""
     while chunk := await reader.read(65_536):
         while not chunk.endswith(b"\n") and len(chunk) < 65_536 and (more := await reader.read(65_536 - len(chunk))):
             chunk += more
@@ -185,7 +185,7 @@ class _LimitedTransport(httpx2.AsyncBaseTransport):
 
 
 async def _with_status(response: httpx2.Response, last_words: LastWords) -> httpx2.Response:
-    """An error response as a JSON-RPC error that names its status and its text, which the SDK would drop."""
+    """Convert an error response to a JSON-RPC error with its status and text, which the SDK would drop."""
     status, body = response.status_code, b""
     try:
         with suppress(httpx2.HTTPError, TimeoutError):  # the status is worth reporting without a body

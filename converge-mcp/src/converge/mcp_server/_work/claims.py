@@ -33,7 +33,7 @@ class ClaimName(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """The claim that `text` names; `ValueError` when it names none."""
+        """Return the claim that `text` names. Raises `ValueError` if it is malformed."""
         task_id, _, epoch = text.rpartition("#")
         if not task_id or not epoch.isdecimal():
             raise ValueError(f"{text!r:.100} is not a claim; give what next_task returned, such as 't3#1'")
@@ -41,7 +41,7 @@ class ClaimName(NamedTuple):
 
 
 def why_lost(tasks: TaskManager, claim: ClaimName) -> str | None:
-    """Why the claim is not held; None while it is."""
+    """Return why the claim is not held; None while it is."""
     tasks.release_expired_claims()  # there may be no worker left to do it
     task = tasks.get_task(claim.task_id)
     if task is None:
@@ -78,7 +78,7 @@ def claim_next(tasks: TaskManager, agent_id: str, candidates: Callable[[], list[
                 continue
             if not paths or not find_overlap(task, as_of_now(_held)(tasks)):
                 return task
-            pause = random.uniform(0.01, 0.1)  # noqa: S311  # both workers may back off, and must not meet again
+            pause = random.uniform(0.01, 0.1)  # noqa: S311  # both workers may back off; avoid a second collision
             tasks.release_task(agent_id, task.id, after_sec=pause, claim=claim)
     return None
 

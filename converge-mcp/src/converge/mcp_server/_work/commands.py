@@ -59,7 +59,7 @@ _token_env = click.option("--token-env", metavar="NAME", help="The variable with
     default=3600,
     show_default=True,
     metavar="SECONDS",
-    help="A client that makes no call for so long loses its tasks.",
+    help="A client that makes no call for this long loses its tasks.",
 )
 @http_options
 @click.pass_context
@@ -210,7 +210,7 @@ def _ask_server(url: str, token_env: str | None, claim: ClaimName) -> Iterator[C
 
 @contextmanager
 def _user_errors() -> Iterator[None]:
-    """Show a wrong value as one line, as `converge` itself does with its own errors."""
+    """Show a `ValueError` as one line, as `converge` itself does with its own errors."""
     if find_spec("fcntl") is None:
         raise click.UsageError("this command needs Linux or macOS; on Windows, use WSL")
     try:
@@ -239,13 +239,13 @@ def _pool_id(named: NamedStore, wanted: str | None) -> str:
 
 
 def _program() -> list[str]:
-    """How to start this installation of `converge`, whatever the PATH of a client is."""
+    """Return the command for this installation of `converge`, independent of the client's PATH."""
     script = Path(sys.executable).with_name("converge")
     return [str(script)] if script.exists() else [sys.executable, "-P", "-m", "converge.cli"]
 
 
 def _store_option(named: NamedStore) -> list[str]:
-    """`--store` as it works in any folder; nothing when it would show a password."""
+    """Return a `--store` option that works from any folder, or nothing if it would reveal a password."""
     if named.config is not None:
         return ["--store", str(named.config.file.absolute())]
     options = {key: value for key, value in named.table.items() if key != "use"}

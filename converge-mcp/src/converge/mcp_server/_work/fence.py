@@ -25,7 +25,7 @@ _UNCONFIRMED_SEC: Final = 5
 
 
 def run_fenced(claim: ClaimName, why_lost: Callable[[], str | None], command: Sequence[str]) -> int:
-    """The exit code of `command`, as a shell gives it. Nothing that it starts outlives it. For the main thread.
+    """Run `command` and return its shell-style exit code. Its children do not outlive it. Main thread only.
 
     Raises `ClaimLost` when `why_lost` returns a reason, or fails or hangs for five seconds.
     """
@@ -71,7 +71,7 @@ def run_fenced(claim: ClaimName, why_lost: Callable[[], str | None], command: Se
 
 
 def _send_heartbeat(lifeline: socket.socket) -> None:
-    """Without these the reaper ends the command, so that SIGSTOP for this process does not leave it unguarded."""
+    """Send a heartbeat. Without them the reaper kills the command, so SIGSTOP cannot leave it unguarded."""
     with suppress(OSError):  # the reaper has ended, or is not reading
         lifeline.send(bytes([_UNCONFIRMED_SEC]), socket.MSG_DONTWAIT)
 

@@ -1,4 +1,4 @@
-"""The settings with which each client finds `converge work`."""
+"""The settings that connect each client to `converge work`."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ _WAIT_FOR_US: Final = {"claude": {"alwaysLoad": True}, "codex": {"required": Tru
 
 
 def local_entry(client: str, command: list[str]) -> dict[str, Any]:
-    """The entry for a server that the client starts."""
+    """Return the entry for a server that the client starts."""
     if client == "opencode":
         return {"type": "local", "command": command}
     return {"command": command[0], "args": command[1:], **_WAIT_FOR_US.get(client, {})}
 
 
 def remote_entry(client: str, url: str, token_env: str | None) -> dict[str, Any]:
-    """The entry for `converge work --http`. It names the variable with the token, never the token."""
+    """Return the entry for `converge work --http`. It names the variable with the token, never the token."""
     if client == "codex":
         return {"url": url, **_WAIT_FOR_US["codex"], **({"bearer_token_env_var": token_env} if token_env else {})}
     entry = {
@@ -44,7 +44,7 @@ def remote_entry(client: str, url: str, token_env: str | None) -> dict[str, Any]
 
 
 def settings_with(client: str, entry: dict[str, Any], existing: str = "") -> str:
-    """The text of a settings file with `entry` as the server `converge`. All else in `existing` is kept."""
+    """Return the settings text with `entry` as the server `converge`, keeping everything else in `existing`."""
     import tomlkit  # only this command needs it
 
     is_toml, section = FILES[client].suffix == ".toml", _SECTIONS[client]
@@ -73,7 +73,7 @@ def _add_entry(settings: dict[str, Any], section: str, entry: dict[str, Any]) ->
 
 
 def write_settings(client: str, entry: dict[str, Any]) -> None:
-    """Add `entry` to the client's file in this folder, atomically. `ValueError` when that cannot be parsed."""
+    """Add `entry` to the client's file in this folder, atomically. Raises `ValueError` if it cannot be parsed."""
     file = FILES[client].resolve()
     try:
         text = settings_with(client, entry, file.read_text("utf-8") if file.exists() else "")

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from converge.mcp_server._work.worker import Team
 
 MAX_SESSIONS: Final = 32
-"""For each token."""
+"""The limit per token."""
 
 _SESSION_ID: Final = "mcp-session-id"
 _PING_SEC: Final = 15.0  # keeps proxies from closing the stream, and lets TCP notice a machine that is gone

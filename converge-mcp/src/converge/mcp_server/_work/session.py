@@ -1,7 +1,7 @@
 """The MCP session of one worker, and serving it on the standard streams.
 
-This speaks JSON-RPC itself: importing the SDK takes over a second, and clients begin without a server that is late.
-It offers the protocol versions that have a handshake, because a worker is a session. Newer clients fall back to them.
+This speaks JSON-RPC itself: importing the SDK takes over a second, and clients do not wait for a slow server. It offers
+the protocol versions that have a handshake, because a worker is a session. Newer clients fall back to them.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Session:
         self._calls: dict[str | int, asyncio.Task[dict[str, Any]]] = {}
 
     async def handle(self, data: bytes) -> bytes | None:
-        """The reply to one message; None for a notification, and for a request that the client has cancelled."""
+        """Return the reply to one message; None for a notification, and for a request that the client has cancelled."""
         try:
             message = json.loads(data)
         except (ValueError, RecursionError) as error:
@@ -131,7 +131,10 @@ def _reply(call_id: str | int | None, body: dict[str, Any]) -> bytes:
 
 
 async def serve_stdio(team: Team, stop: asyncio.Event) -> None:
-    """Serve one client until it closes standard input or `stop` is set. `ValueError` for a request that is too long."""
+    """Serve one client until it closes standard input or `stop` is set.
+
+    Raises `ValueError` for an oversized request.
+    """
     async with standard_streams(MAX_REQUEST_BYTES) as (reader, writer), aclosing(Session(team)) as session:
         replies: set[asyncio.Task[None]] = set()
 

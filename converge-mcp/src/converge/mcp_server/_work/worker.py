@@ -1,4 +1,4 @@
-"""The agent that stands for one MCP client, and the tools that the client's model calls."""
+"""The agent that represents one MCP client, and the tools that the client's model calls."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ class Team:
 
     @asynccontextmanager
     async def join(self, client: str) -> AsyncIterator[Worker]:
-        """A running worker for a client of this name. Raises `Refused` when the pool does not admit it."""
+        """Yield a running worker for the named client. Raises `Refused` if the pool does not admit it."""
         store = self.pools.store
         async with AsyncExitStack() as stack:
             worker = await stack.enter_async_context(in_thread(lambda: self._member(client)))
@@ -109,7 +109,7 @@ class Team:
 
     @contextmanager
     def _free_name(self, kind: str) -> Iterator[tuple[str, Identity]]:
-        """The first name that no process here is using and that does not belong to a key on another machine."""
+        """Reserve the first name that no local process uses and no key on another machine owns."""
         store = self.pools.store
         make_key_folder(self.state / "keys")
         (self.state / ".gitignore").write_text("*\n")  # coding agents run `git add -A`
@@ -193,7 +193,7 @@ class Worker(Agent):
     # -- called by the client
 
     async def call(self, name: str, arguments: dict[str, Any]) -> dict[str, Any]:
-        """The answer of a tool, with `error` if it failed, and with any news."""
+        """Return the answer of a tool, with `error` if it failed, and with any news."""
         self._heard_at = time.monotonic()
         try:
             if name not in self.offered:
@@ -312,7 +312,7 @@ class Worker(Agent):
     # -- tasks
 
     def _candidates(self) -> list[Task]:
-        """First what the agent holds and this client has not seen: awards, and the work of an earlier session."""
+        """Return held tasks that this client has not seen (awards, earlier sessions), then pending ones."""
         pools = self._team.pools
         joined = {self._team.pool_id}.intersection(pools.get_pools_for_agent(self.id))
         held = self.tasks.list_held_tasks(self.id)
@@ -361,13 +361,13 @@ class Worker(Agent):
         return {"you": self.name, "team": sorted(team.values())[:_MAX_LISTED]} | {k: v for k, v in news.items() if v}
 
     def _colleagues(self) -> dict[str, str]:
-        """The names of the other members that are running, by id."""
+        """Return the names of the other members that are running, by id."""
         pool = self._team.pools.get_pool(self._team.pool_id)
         others = pool.agents - {self.id} if pool else set()
         return {agent.id: agent.name for node in self._nodes.nodes() for agent in node.agents if agent.id in others}
 
     def _senders(self, messages: list[Message], team: dict[str, str]) -> dict[Message, str]:
-        """The name of each sender. The signature decides, not what the payload says."""
+        """Return the name of each sender, based on the signature rather than the payload."""
         names, store = team, self._team.pools.store
         if any(message.sender not in team for message in messages):  # it may have left since
             owners = store.get_many(store.list(_NAME))
@@ -415,7 +415,7 @@ class _Wait:
         self.news, self._deadline = asyncio.Event(), time.monotonic() + seconds
 
     async def for_news(self) -> bool:
-        """Wait until it is worth looking again; False when the time is up."""
+        """Wait until something may have changed. Return False if the time is up."""
         left = self._deadline - time.monotonic()
         if left > 0:
             with suppress(TimeoutError):

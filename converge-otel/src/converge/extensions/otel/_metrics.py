@@ -26,14 +26,14 @@ if TYPE_CHECKING:
     from converge.observability.metrics import MetricsCollector
 
 
-_NAME = re.compile(r"[A-Za-z][A-Za-z0-9_.\-/]{0,254}", re.ASCII)  # of an instrument, by the specification
+_NAME = re.compile(r"[A-Za-z][A-Za-z0-9_.\-/]{0,254}", re.ASCII)  # valid instrument names, per the specification
 _INTERVAL_MS = 60_000  # the specification's default
 _SHUTDOWN_MS = 200
 _log = logging.getLogger(__name__)
 
 
 def instrument_name(name: str, kind: Literal["counter", "gauge"]) -> str | None:
-    """The OpenTelemetry name for a metric with a Prometheus name, without `_total`; None when there is no valid one."""
+    """Return the OpenTelemetry name for a Prometheus metric name, without `_total`, or None if it is invalid."""
     if kind == "counter":
         name = name.removesuffix("_total")
     name = name.replace(":", ".").lstrip("_.")
@@ -70,7 +70,7 @@ class MetricPipeline:
         self._thread.start()
 
     def shutdown(self, timeout_sec: float) -> None:
-        """Push a last time and end the thread, within about `timeout_sec` if the collector is unreachable."""
+        """Push one last time and stop the thread, within about `timeout_sec` if the collector is unreachable."""
         self._stopped.set()
         self._thread.join(timeout_sec)
         self._provider.shutdown(_SHUTDOWN_MS)  # wakes a request that waits for its next attempt
@@ -87,7 +87,7 @@ class MetricPipeline:
                 _log.warning("pushing the metrics failed", exc_info=True)
 
     def _update(self) -> None:
-        """Read the present values, and create missing instruments."""
+        """Read the current values, and create missing instruments."""
         values: dict[str, list[Observation]] = {}
         for name, kind, labels, value in self._metrics.series():
             if name not in self._names:

@@ -50,8 +50,9 @@ class OpenTelemetryOptions:
     each process. `headers`: sent with each request, such as `{ authorization = { env = "OTLP_TOKEN" } }`.
 
     `traces`, `metrics`: whether to push them. `metrics_interval_sec`: how often (`OTEL_METRIC_EXPORT_INTERVAL`, 60 s).
-    `queue_size`: the maximum of waiting spans (`OTEL_BSP_MAX_QUEUE_SIZE`, 2,048); further ones are dropped and counted.
-    `flush_timeout_sec`: how long the last agent's stop may wait for the collector to take the rest.
+    `queue_size`: the maximum number of queued spans (`OTEL_BSP_MAX_QUEUE_SIZE`, 2,048); further ones are dropped and
+    counted. `flush_timeout_sec`: how long the last agent's stop may wait for the collector to accept the remaining
+    data.
     """
 
     endpoint: str | None = field(default=None, validator=_check_endpoint)
@@ -78,14 +79,14 @@ class Counts:
         self._counts: Counter[str] = Counter()
 
     def add(self, result: SpanResult, spans: int) -> None:
-        """Count `spans` more."""
+        """Add `spans` to the count for `result`."""
         with self._lock:
             self._counts[f"spans_{result}"] += spans
         if self._metrics is not None:
             self._metrics.inc(f"converge_otel_spans_{result}_total", spans)
 
     def snapshot(self) -> Counter[str]:
-        """The counts now."""
+        """Return the current counts."""
         with self._lock:
             return Counter(self._counts)
 
@@ -158,7 +159,7 @@ class OpenTelemetry:
             self._open()
 
     def stop(self) -> None:
-        """Push what is queued and end the SDK's threads, within `flush_timeout_sec`. Can be called again.
+        """Flush queued data and stop the SDK's threads, within `flush_timeout_sec`. Safe to call twice.
 
         A request that the collector does not answer may continue in a daemon thread, for `OTEL_EXPORTER_OTLP_TIMEOUT`
         (10 s).
@@ -170,7 +171,7 @@ class OpenTelemetry:
         _close(spans, metrics, self._options.flush_timeout_sec)
 
     async def stop_async(self) -> None:
-        """`stop` in a thread, for the event loop. Cancelling ends the waiting, not the stop."""
+        """Run `stop` in a thread, without blocking the event loop. If cancelled, the stop still completes."""
         loop = asyncio.get_running_loop()
         done = asyncio.Event()
 
@@ -226,7 +227,7 @@ class OpenTelemetry:
 
 
 def _close(spans: SpanPipeline | None, metrics: MetricPipeline | None, timeout_sec: float) -> None:
-    """Flush both at once; what takes too long is lost."""
+    """Flush both concurrently. Data not sent in time is lost."""
     until = time.monotonic() + timeout_sec
     patience = timeout_sec - min(_ABORT_SEC, timeout_sec / 2)
     closing = []

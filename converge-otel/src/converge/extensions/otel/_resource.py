@@ -19,7 +19,7 @@ _log = logging.getLogger(__name__)
 
 
 def positive_number(name: str, default: int) -> int:
-    """The number in the variable `name`; anything but a whole number above 0 is ignored, with a warning."""
+    """Return the number in the variable `name`; anything but a whole number above 0 is ignored, with a warning."""
     text = os.environ.get(name, "").strip()
     if not text:
         return default
@@ -33,7 +33,7 @@ _DEFAULT_SERVICE = "converge"
 
 
 def resource_of(options: OpenTelemetryOptions) -> Resource:
-    """The resource. Options override `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES`, which override defaults."""
+    """Build the resource from the options, then `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES`, then defaults."""
     given = {"service.name": options.service_name, "service.instance.id": options.instance_id}
     named = {name: value for name, value in given.items() if value is not None}
     resource = Resource.create({"process.pid": os.getpid(), **named})
@@ -46,5 +46,5 @@ def resource_of(options: OpenTelemetryOptions) -> Resource:
 
 
 def scope_of_converge() -> InstrumentationScope:
-    """The instrumentation scope of all spans, those of user code that calls `trace` included."""
+    """Return the instrumentation scope of all spans, those of user code that calls `trace` included."""
     return InstrumentationScope("converge", version("converge-core"))

@@ -41,10 +41,10 @@ _INT64 = 2**63
 
 
 def clean(attributes: Mapping[str, object], most: int | None, longest: int | None) -> dict[str, Value]:
-    """`attributes` as OTLP accepts them, else it would reject the whole batch: the last `most`, with strings cut to
-    `longest` characters.
+    """Return the last `most` attributes in a form that OTLP accepts, with strings cut to `longest` characters.
 
-    An integer of more than 64 bits becomes text, and a value of another type the name of its type.
+    An integer of more than 64 bits becomes text, and an unsupported value its type name. Otherwise OTLP would reject
+    the whole batch.
     """
     items = list(attributes.items())
     if most is not None and len(items) > most:
@@ -53,7 +53,7 @@ def clean(attributes: Mapping[str, object], most: int | None, longest: int | Non
 
 
 def text(value: str, longest: int | None = None) -> str:
-    """`value` as valid UTF-8; lone surrogates are escaped."""
+    """Return `value` as valid UTF-8; lone surrogates are escaped."""
     if longest is not None:
         value = value[:longest]
     return value if value.isascii() else value.encode(errors="backslashreplace").decode()
@@ -100,7 +100,7 @@ class Conversion:
         self._limits = SpanLimits()
 
     def __call__(self, span: Span) -> ReadableSpan:
-        """The SDK's span for `span`, which has ended."""
+        """Return the SDK's span for `span`, which has ended."""
         limits = self._limits
         attributes = clean(span.attributes, limits.max_span_attributes, limits.max_span_attribute_length)
         status = _UNSET
@@ -123,7 +123,7 @@ class Conversion:
 
 
 def parent_of(span: Span) -> SpanContext | None:
-    """The context of the span's parent."""
+    """Return the context of the span's parent."""
     if span.parent_id is None:
         return None
     flags = _SAMPLED if span.sampled else _NOT_SAMPLED

@@ -1,4 +1,4 @@
-"""Models of Anthropic, and the format of its Messages API."""
+"""The Anthropic provider and the Messages API format."""
 
 from __future__ import annotations
 
@@ -49,9 +49,9 @@ class AnthropicOptions(VendorOptions):
 
 
 class AnthropicProvider(VendorProvider):
-    """A model of Anthropic. The key is `api_key`, or `ANTHROPIC_API_KEY`.
+    """Calls an Anthropic model. The key is `api_key`, or `ANTHROPIC_API_KEY`.
 
-    The other arguments are those of every vendor: `base_url`, or `ANTHROPIC_BASE_URL`, `timeout_sec` (60),
+    The other arguments are common to all vendors: `base_url` (or `ANTHROPIC_BASE_URL`), `timeout_sec` (60),
     `max_output_tokens` (4096, because the API requires a limit), `max_concurrent` and `context_tokens`.
     """
 
@@ -80,14 +80,14 @@ class AnthropicProvider(VendorProvider):
     def _arguments(self, request: Request, *, stream: bool) -> dict[str, Any]:
         arguments = _request_arguments(request, self.model)
         if request.schema is not None:
-            with suppress(ValueError):  # a part that may be anything, which the API cannot guarantee
-                # the library turns what the API does not know, such as bounds, into text for the model
+            with suppress(ValueError):  # the API cannot enforce a schema with an untyped part
+                # the library turns unsupported keywords, such as bounds, into text for the model
                 form = {"type": "json_schema", "schema": self._library.transform_schema(request.schema)}
                 arguments["output_config"] = {"format": form}
         return arguments
 
     def _call(self, client: AsyncAnthropic, arguments: dict[str, Any], *, stream: bool) -> Awaitable[Any]:
-        create: Any = client.messages.create  # typed for literals, and these are data
+        create: Any = client.messages.create  # its overloads expect literals
         call: Awaitable[Any] = create(**arguments, stream=True) if stream else create(**arguments)
         return call
 
@@ -130,7 +130,7 @@ def _request_arguments(request: Request, model: str) -> dict[str, Any]:
 
 
 def _system_and_turns(messages: Sequence[ChatMessage]) -> tuple[str, list[dict[str, Any]]]:
-    """The system prompt and the turns. Consecutive messages of one role are joined, as the API requires."""
+    """Return the system prompt and the turns. Consecutive messages of one role are joined, as the API requires."""
     system = "\n\n".join(message.content for message in messages if message.role == "system" and message.content)
     turns: list[dict[str, Any]] = []
     for message in messages:
@@ -195,7 +195,7 @@ class _MessageStream:
         return ""
 
     def reply(self) -> Reply:
-        """The whole reply, at the end of the stream; `BadReply` if the stream ended too early."""
+        """Return the complete reply. Raises `BadReply` if the stream ended early."""
         if not self._stopped:
             raise BadReply(f"{self._asked}: the reply broke off after {self._length} characters")
         blocks = self._blocks.values()
@@ -248,7 +248,7 @@ class _MessageStream:
 
 
 def _extra(thoughts: list[dict[str, Any]]) -> dict[str, Any] | None:
-    """The thoughts of a reply, which the API wants back unchanged, with their signatures."""
+    """Return the reply's thinking blocks, which must be sent back unchanged with their signatures."""
     kept = [{name: value for name, value in block.items() if value is not None} for block in thoughts]
     return {"thoughts": kept} if kept else None
 

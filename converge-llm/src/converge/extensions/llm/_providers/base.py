@@ -34,12 +34,12 @@ class Request:
     schema: dict[str, Any] | None = None
 
     async def send(self, provider: ChatProvider) -> Reply:
-        """The reply of `provider`."""
+        """Return the reply of `provider`."""
         return await provider.complete(self.messages, **self._options(provider))
 
     @asynccontextmanager
     async def stream(self, provider: ChatProvider) -> AsyncIterator[AsyncIterator[str | Reply]]:
-        """The streamed reply of `provider`, closed at the end of the block."""
+        """Open the streamed reply of `provider`, and close it when the block exits."""
         pieces = provider.stream(self.messages, **self._options(provider))
         try:
             yield pieces
@@ -61,7 +61,7 @@ def takes_schema(provider: object) -> bool:
 
 
 class Provider(BlockingChat, ABC):
-    """A provider that replies to a `Request`, at once and as a stream."""
+    """A provider that answers a `Request`, with or without streaming."""
 
     async def complete(
         self,
@@ -90,17 +90,17 @@ class Provider(BlockingChat, ABC):
     ) -> AsyncGenerator[str | Reply, None]:
         """Yield the text as it arrives, and then the whole `Reply`. To leave early, `aclose()` the stream.
 
-        A reply that breaks off raises `BadReply` after the pieces that arrived.
+        A truncated reply raises `BadReply` after the pieces that arrived.
         """
         return self._stream(Request(tuple(messages), tuple(tools), max_output_tokens, temperature, schema))
 
     @abstractmethod
     async def _reply(self, request: Request) -> Reply:
-        """The reply to `request`."""
+        """Return the reply to `request`."""
 
     @abstractmethod
     def _stream(self, request: Request) -> AsyncGenerator[str | Reply, None]:
-        """The reply to `request` in pieces, and then as a whole."""
+        """Yield the reply to `request` in pieces, then the complete `Reply`."""
 
 
 def as_chat_provider(provider: object) -> ChatProvider:
@@ -141,7 +141,7 @@ class _Threaded(Provider):
 
 
 async def _in_thread(call: Callable[[], object]) -> object:
-    """The result of `call`, run in a new daemon thread: one that hangs blocks neither other calls nor the exit."""
+    """Run `call` in a new daemon thread, so that a hang blocks neither other calls nor interpreter exit."""
     result: concurrent.futures.Future[object] = concurrent.futures.Future()
     result.set_running_or_notify_cancel()  # from now on, cancelling the wait does not change `result`
 

@@ -50,7 +50,7 @@ async def close(resource: object) -> None:
 
 
 def blocking_loop(*, start: bool = True) -> asyncio.AbstractEventLoop | None:
-    """The event loop for blocking calls in this process; None if there is none and `start` is false."""
+    """Return the event loop for blocking calls in this process; None if there is none and `start` is false."""
     global _loop  # one thread for the process
     with _lock:
         if _loop is None and start:
@@ -60,7 +60,7 @@ def blocking_loop(*, start: bool = True) -> asyncio.AbstractEventLoop | None:
 
 
 def wait_for(work: Coroutine[object, object, _Result]) -> _Result:
-    """The result of `work`. Blocks the calling thread; an interrupted wait cancels `work`."""
+    """Return the result of `work`. Blocks the calling thread; an interrupted wait cancels `work`."""
     loop = blocking_loop()
     assert loop is not None
     if _is_running(loop):

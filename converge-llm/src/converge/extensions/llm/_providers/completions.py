@@ -52,7 +52,7 @@ _STRICT_KEYWORDS: Final = frozenset(
     | {"title", "description", "pattern", "format", "minItems", "maxItems", "multipleOf"}
     | {"minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"}
 )
-"""What may be in a schema that OpenAI guarantees (its guide to structured outputs)."""
+"""The schema keywords that OpenAI's strict mode supports (see its guide to structured outputs)."""
 _MESSAGE_FIELDS: Final = frozenset(
     {"role", "content", "tool_calls", "function_call", "refusal", "annotations", "audio", "prefix"}
 )
@@ -64,7 +64,7 @@ _ROLES: Final = ("system", "user", "assistant", "tool")
 
 
 def tool_call(call_id: object, name: object, raw: object) -> ToolCall:
-    """A call as the vendor sent it; `raw` is JSON text, or the decoded object."""
+    """Build a `ToolCall` from the vendor's fields. `raw` is JSON text or the decoded object."""
     if isinstance(raw, dict):
         return ToolCall(str(call_id or ""), str(name or ""), raw, arguments_json(raw))
     text = "" if raw is None else str(raw)
@@ -72,12 +72,12 @@ def tool_call(call_id: object, name: object, raw: object) -> ToolCall:
 
 
 def arguments_json(arguments: dict[str, Any] | None) -> str:
-    """`arguments` as JSON, None as an empty object: vendors reject anything else."""
+    """Return `arguments` as JSON, None as an empty object: vendors reject anything else."""
     return msgspec.json.encode(arguments or {}).decode()
 
 
 def portable_id(call_id: str, allowed: re.Pattern[str], length: int) -> str:
-    """`call_id` if the vendor accepts it, else a hash of it: the call may come from another vendor."""
+    """Return `call_id` if the vendor accepts it, else a hash of it: the call may come from another vendor."""
     if allowed.fullmatch(call_id):
         return call_id
     return hashlib.sha256(call_id.encode(errors="replace")).hexdigest()[:length]
@@ -104,7 +104,7 @@ def request_arguments(
     ids: re.Pattern[str] = _OPENAI_ID,
     id_length: int = 40,
 ) -> dict[str, Any]:
-    """The arguments of a call. `ids` matches the ids of tool calls that the vendor accepts."""
+    """Return the arguments of a call. `ids` matches the ids of tool calls that the vendor accepts."""
 
     def call_id(given: str) -> str:
         return portable_id(given, ids, id_length)
@@ -121,7 +121,7 @@ def request_arguments(
 
 
 def _with_extra(made: dict[str, Any], message: ChatMessage) -> dict[str, Any]:
-    """`made` from `message`, with what the server attached to the message and to its tool calls."""
+    """Add the server's extra fields from `message` and its tool calls to the dict `made`."""
     if message.extra is None:
         return made
     made |= message.extra.get("message", {})
@@ -139,7 +139,7 @@ def _response_format(schema: dict[str, Any]) -> dict[str, Any]:
 
 
 def _can_be_strict(schema: object) -> bool:
-    """Whether OpenAI can guarantee that a reply follows `schema`; it rejects others that ask for it."""
+    """Return whether `schema` qualifies for strict mode. OpenAI rejects strict requests with other schemas."""
     if not isinstance(schema, dict) or not schema.keys() <= _STRICT_KEYWORDS:
         return False
     properties: dict[str, Any] = schema.get("properties", {})
@@ -159,7 +159,7 @@ def _tool_dict(tool: ToolSpec) -> dict[str, Any]:
 
 
 def message_dicts(messages: Iterable[ChatMessage]) -> list[dict[str, Any]]:
-    """`messages` as the plain dicts that `chat` takes."""
+    """Return `messages` as the plain dicts that `chat` takes."""
     return [_message_dict(message, str, _written_json) for message in messages]
 
 
@@ -186,7 +186,7 @@ def _written_json(call: ToolCall) -> str:
 
 
 def parse_messages(messages: Iterable[dict[str, Any]]) -> list[ChatMessage]:
-    """The opposite of `message_dicts`; `ValueError` names the message that is invalid."""
+    """Convert the output of `message_dicts` back to messages. Raises `ValueError` naming an invalid one."""
     return [_message(place, message) for place, message in enumerate(messages)]
 
 
@@ -212,7 +212,7 @@ def _message(place: int, message: object) -> ChatMessage:
 
 
 def completion_reply(body: Mapping[str, Any], *, asked: str) -> Reply:
-    """The reply in a whole response; `BadReply` if there is none."""
+    """Parse a non-streamed response. Raises `BadReply` if it contains no reply."""
     choice = _first_choice(body)
     _raise_error_in(choice, asked)
     message = None if choice is None else choice.get("message")
@@ -231,7 +231,7 @@ def completion_reply(body: Mapping[str, Any], *, asked: str) -> Reply:
 
 
 class _Extra:
-    """What a server attaches to a message and its tool calls beyond the API, such as reasoning and signatures."""
+    """Non-standard fields that a server adds to a message and its tool calls, such as reasoning and signatures."""
 
     def __init__(self) -> None:
         self._message: _Pieces = {}
@@ -239,7 +239,7 @@ class _Extra:
         self._calls: dict[str, _Pieces] = {}
 
     def add_message(self, message: Mapping[str, Any]) -> int:
-        """Add a message, or a piece of one; return about how many characters that were."""
+        """Add a message, or a piece of one; return its approximate length in characters."""
         self._parts += [part for part in _dicts(message.get("content")) if part.get("type") != "text"]
         return _collect(self._message, message, _MESSAGE_FIELDS)
 
@@ -248,7 +248,7 @@ class _Extra:
         return _collect(self._calls.setdefault(call_id, {}), call, _CALL_FIELDS)
 
     def to_dict(self) -> dict[str, Any] | None:
-        """All of it; None if there is nothing."""
+        """Return the collected fields, or None if there are none."""
         calls = {call_id: _joined(pieces) for call_id, pieces in self._calls.items() if pieces}
         found = {"message": _joined(self._message), "parts": self._parts, "calls": calls}
         return {name: value for name, value in found.items() if value} or None
@@ -265,7 +265,7 @@ def _collect(pieces: _Pieces, message: Mapping[str, Any], known: frozenset[str])
 
 
 def _joined(pieces: _Pieces) -> dict[str, Any]:
-    """The fields with their texts and lists joined; of anything else, the last value."""
+    """Merge the pieces of each field: concatenate strings and lists, otherwise keep the last value."""
     joined: dict[str, Any] = {}
     for name, values in pieces.items():
         if all(isinstance(value, str) for value in values):
@@ -306,7 +306,7 @@ class CompletionStream:
         return piece
 
     def reply(self) -> Reply:
-        """The whole reply, at the end of the stream; `BadReply` if the stream ended too early."""
+        """Return the complete reply. Raises `BadReply` if the stream ended early."""
         if self._finish is None:
             raise BadReply(f"{self._asked}: the reply broke off after {self._length} characters")
         calls = tuple(tool_call(call["id"], call["name"], call["arguments"]) for call in self._calls.values())
@@ -336,7 +336,7 @@ class CompletionStream:
         call["arguments"] += written
 
     def _index(self, part: dict[str, Any]) -> object:
-        """Which call `part` belongs to. Some servers leave the index at 0, and only the ids differ."""
+        """Return which call `part` belongs to. Some servers leave the index at 0, and only the ids differ."""
         index = part.get("index")
         known = self._calls.get(index)
         if known is not None and _id(part) not in ("", known["id"]):

@@ -21,12 +21,12 @@ _SHORTEST: Final = 200
 
 
 def size_of(messages: Sequence[ChatMessage]) -> int:
-    """The bytes of all texts and arguments in `messages`."""
+    """Return the size in bytes of all texts and arguments in `messages`."""
     return sum(map(_size, messages))
 
 
 def fit_messages(messages: Sequence[ChatMessage], max_bytes: int) -> tuple[ChatMessage, ...]:
-    """Return `messages` in at most about `max_bytes`.
+    """Return `messages`, shortened to about `max_bytes` or less.
 
     The system messages, the first request and the end of the conversation stay. Between them, the oldest turns are left
     out, each with the results of its tool calls. If that is not enough, the longest texts lose their middle.
@@ -48,9 +48,9 @@ def fit_messages(messages: Sequence[ChatMessage], max_bytes: int) -> tuple[ChatM
 
 
 def _turns(messages: Sequence[ChatMessage]) -> list[list[ChatMessage]]:
-    """`messages` in groups that can only be left out together: a reply, the results of its calls, and what follows.
+    """Group `messages` into turns that must be dropped together: a reply, its tool results, and what follows.
 
-    The result of a call is invalid without the call, and many models take users and replies only in turn.
+    The result of a call is invalid without the call, and many models require user and assistant to alternate.
     """
     turns: list[list[ChatMessage]] = []
     for message in messages:
@@ -62,7 +62,7 @@ def _turns(messages: Sequence[ChatMessage]) -> list[list[ChatMessage]]:
 
 
 def _without_middle(text: str, excess: int) -> str:
-    """`text` without about `excess` bytes of its middle, but at least half of it: another one may be as long."""
+    """Cut about `excess` bytes from the middle of `text`, but keep at least half: another text may be as long."""
     keep = max(len(text) // 2, len(text) - excess - len(_LEFT_OUT), _SHORTEST // 2)
     start = keep * 2 // 3
     return f"{text[:start]}{_LEFT_OUT.format(len(text) - keep)}{text[len(text) - (keep - start) :]}"

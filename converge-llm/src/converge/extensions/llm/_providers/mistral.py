@@ -1,4 +1,4 @@
-"""Models of Mistral."""
+"""The Mistral provider."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 __all__ = ["MistralOptions", "MistralProvider"]
 
 _MODEL: Final = "mistral-small-latest"
-_CALL_ID: Final = re.compile(r"[a-zA-Z0-9]{9}")  # Mistral accepts no other ids of tool calls
+_CALL_ID: Final = re.compile(r"[a-zA-Z0-9]{9}")  # the only format of tool call ids that Mistral accepts
 
 
 @frozen
@@ -41,9 +41,9 @@ class MistralOptions(VendorOptions):
 
 
 class MistralProvider(VendorProvider):
-    """A model of Mistral. The key is `api_key`, or `MISTRAL_API_KEY`.
+    """Calls a Mistral model. The key is `api_key`, or `MISTRAL_API_KEY`.
 
-    The other arguments are those of every vendor: `base_url`, `timeout_sec` (60), `max_output_tokens`, `max_concurrent`
+    The other arguments are common to all vendors: `base_url`, `timeout_sec` (60), `max_output_tokens`, `max_concurrent`
     and `context_tokens`.
     """
 

@@ -1,4 +1,4 @@
-"""Models of OpenAI, and of all servers that have its chat completions API."""
+"""The provider for OpenAI and for any server with its chat completions API."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ class OpenAIOptions(VendorOptions):
 
 
 class OpenAIProvider(VendorProvider):
-    """A model of OpenAI, or with `base_url` of any server with its chat completions API: vLLM, Ollama, a gateway.
+    """Calls an OpenAI model or, with `base_url`, any server with the chat completions API: vLLM, Ollama, a gateway.
 
     The key is `api_key`, or `OPENAI_API_KEY`; a server at `base_url`, or `OPENAI_BASE_URL`, may need none. The other
-    arguments are those of every vendor: `base_url`, `timeout_sec` (60), `max_output_tokens`, `max_concurrent` and
+    arguments are common to all vendors: `base_url`, `timeout_sec` (60), `max_output_tokens`, `max_concurrent` and
     `context_tokens`.
     """
 
@@ -70,13 +70,13 @@ class OpenAIProvider(VendorProvider):
         return arguments | {"stream": True, "stream_options": {"include_usage": True}} if stream else arguments
 
     def _call(self, client: AsyncOpenAI, arguments: dict[str, Any], *, stream: bool) -> Awaitable[Any]:
-        create: Any = client.chat.completions.create  # typed for literals, and these are data
+        create: Any = client.chat.completions.create  # its overloads expect literals
         call: Awaitable[Any] = create(**arguments)
         return call
 
     @property
     def _stops_only_streams(self) -> bool:
-        """As llama.cpp. A server without TLS is likely to be one's own; it may ignore that a stream was requested."""
+        """True without TLS, which suggests a self-hosted server like llama.cpp. It may ignore the stream request."""
         return (self.base_url or "").startswith("http://")
 
     def _parse(self, body: Mapping[str, Any]) -> Reply:

@@ -60,11 +60,11 @@ class RecordingOptions:
 class RecordingProvider(Provider):
     """Records the requests and replies of `provider` in the file at `path`, or replays them without the vendor.
 
-    A `ProviderError` is recorded and raised again; a cancelled call is not recorded. A stream that was left early
-    replays the text up to there. A replay is strict: the same requests in the same order, with the same options, else
-    `ReplayMismatch` shows the difference. The file has the conversation but no key, and only its owner can read it. To
-    record again, delete it or set `mode="record"`, which replaces it at the first call. Use one file for each agent,
-    because the calls are recorded in their order.
+    A `ProviderError` is recorded and raised again; a cancelled call is not recorded. A stream that was closed early
+    replays the text up to that point. A replay is strict: the same requests in the same order, with the same options,
+    else `ReplayMismatch` shows the difference. The file has the conversation but no key, and only its owner can read
+    it. To record again, delete it or set `mode="record"`, which replaces it at the first call. Use one file for each
+    agent, because the calls are recorded in their order.
     """
 
     converge_options: ClassVar[type] = RecordingOptions
@@ -77,7 +77,7 @@ class RecordingProvider(Provider):
         mode: RecordingMode = "auto",
     ) -> None:
         if mode not in get_args(RecordingMode):
-            raise ValueError(f"mode is one of {', '.join(get_args(RecordingMode))}, not {mode!r}")
+            raise ValueError(f"mode must be one of {', '.join(get_args(RecordingMode))}, not {mode!r}")
         self.path = Path(path)
         self.provider = None if provider is None else as_chat_provider(provider)
         self.mode: RecordingMode = mode
@@ -111,7 +111,7 @@ class RecordingProvider(Provider):
             check_ready(self.provider)
 
     def to_options(self) -> dict[str, object]:
-        """The options that make an equal provider."""
+        """Return the options that recreate this provider."""
         return {"path": str(self.path), "provider": self.provider, "mode": self.mode}
 
     def assert_consumed(self) -> None:
@@ -163,7 +163,7 @@ class RecordingProvider(Provider):
 
     @property
     def _real(self) -> ChatProvider:
-        assert self.provider is not None, "a provider that records has another one"
+        assert self.provider is not None, "recording needs a provider"
         return self.provider
 
     def _replay(self, request: Request) -> Reply:
@@ -238,7 +238,7 @@ def _line(value: dict[str, Any]) -> bytes:
 
 
 def _load(path: Path) -> tuple[dict[str, Any], list[_Entry]]:
-    """The header and the entries of a recording; `ValueError` names the line that is damaged."""
+    """Return the header and entries of a recording. Raises `ValueError` naming a damaged line."""
     try:
         if path.stat().st_size > _MAX_FILE_BYTES:
             raise ValueError(f"{path} has more than {_MAX_FILE_BYTES} bytes, too many for a recording")
@@ -295,11 +295,11 @@ def _error(value: dict[str, Any]) -> ProviderError:
 
 
 def _difference(recorded: dict[str, Any], made: dict[str, Any]) -> str:
-    """A unified diff of two requests, cut after sixty lines."""
+    """Return a unified diff of two requests, cut after sixty lines."""
     before, after = (
         json.dumps(one, indent=1, ensure_ascii=False, sort_keys=True).splitlines() for one in (recorded, made)
     )
     lines = list(difflib.unified_diff(before, after, "recorded", "asked now", lineterm="", n=2))
     if len(lines) > _MAX_DIFFERENCE_LINES:
-        lines = [*lines[:_MAX_DIFFERENCE_LINES], f"… and {len(lines) - _MAX_DIFFERENCE_LINES} lines more"]
+        lines = [*lines[:_MAX_DIFFERENCE_LINES], f"… and {len(lines) - _MAX_DIFFERENCE_LINES} more lines"]
     return "\n".join(line if len(line) <= 300 else f"{line[:300]}…" for line in lines)

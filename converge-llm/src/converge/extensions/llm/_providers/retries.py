@@ -110,7 +110,7 @@ class RetryingProvider(Provider):
         check_ready(self.provider)
 
     def to_options(self) -> dict[str, object]:
-        """The options that make an equal provider."""
+        """Return the options that recreate this provider."""
         return {"provider": self.provider, "attempts": self.attempts, "most_wait_sec": self.most_wait_sec}
 
     async def aclose(self) -> None:
@@ -156,7 +156,7 @@ class _Pauses:
         self._failures = 0
 
     def after(self, error: ProviderError) -> float | None:
-        """Seconds to wait before the next attempt; None if there is none."""
+        """Return the seconds to wait before the next attempt, or None to give up."""
         self._failures += 1
         if self._failures >= self._attempts:
             return None
@@ -184,8 +184,8 @@ class FallbackProvider(Provider):
 
     It moves on after `RateLimited`, `Overloaded`, `ProviderTimeout`, `ContextFull` and `KeyMissing`. Other errors are
     raised at once, because the next provider would get the same faulty request. A provider that asked to wait is
-    skipped until then, unless all did. A stream moves on only before its first piece. If all fail, the error is one
-    that a retry can help against, if there was one, with the shortest `retry_after`. `clock` returns seconds.
+    skipped until then, unless all did. A stream moves on only before its first piece. If all fail, it raises a
+    retryable error if any failure was retryable, with the shortest `retry_after`. `clock` returns seconds.
     """
 
     converge_options: ClassVar[type] = FallbackOptions
@@ -196,7 +196,7 @@ class FallbackProvider(Provider):
     ) -> None:
         if not providers:
             raise ValueError(
-                "providers is a list of at least one provider; in a configuration, each is a table with `use`"
+                "providers must list at least one provider; in a configuration, each is a table with `use`"
             )
         self.providers = [as_chat_provider(provider) for provider in providers]
         self.passed_over: Counter[int] = Counter()
@@ -206,7 +206,7 @@ class FallbackProvider(Provider):
 
     @classmethod
     def from_options(cls, options: FallbackOptions) -> Self:
-        """The provider that a configuration describes."""
+        """Create the provider from configuration options."""
         return cls(options.providers)  # type: ignore[arg-type]  # as_chat_provider checks them
 
     @property
@@ -223,7 +223,7 @@ class FallbackProvider(Provider):
         return f"FallbackProvider({self.providers!r})"
 
     def check_ready(self) -> None:
-        """Raise what is missing if no provider is ready."""
+        """Raise the first provider's error if no provider is ready."""
         missing: list[ProviderError] = []
         for provider in self.providers:
             try:
@@ -234,11 +234,11 @@ class FallbackProvider(Provider):
             raise missing[0]
 
     def to_options(self) -> dict[str, object]:
-        """The options that make an equal provider."""
+        """Return the options that recreate this provider."""
         return {"providers": list(self.providers)}
 
     async def aclose(self) -> None:
-        """Close all providers, and then raise the first error of those that failed to close."""
+        """Close all providers, then raise the first error, if any."""
         closed = await asyncio.gather(*map(close, self.providers), return_exceptions=True)
         for error in filter(None, closed):
             raise error

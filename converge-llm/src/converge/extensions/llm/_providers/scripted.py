@@ -73,7 +73,7 @@ class ScriptedProvider(Provider):
         model: str = "scripted",
     ) -> None:
         if isinstance(replies, str):
-            raise TypeError("replies is a list of replies, or a function; for one reply write [reply]")
+            raise TypeError("replies must be a list of replies, or a function; for one reply write [reply]")
         self.model = model
         self.asked: list[Request] = []
         self._function = replies if callable(replies) else None
@@ -86,7 +86,7 @@ class ScriptedProvider(Provider):
 
     @classmethod
     def from_options(cls, options: ScriptedOptions) -> Self:
-        """The provider that a configuration describes."""
+        """Create the provider from configuration options."""
         return cls([_line(index, reply) for index, reply in enumerate(options.replies)], model=options.model)
 
     def __repr__(self) -> str:

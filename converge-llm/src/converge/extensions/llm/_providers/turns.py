@@ -34,7 +34,7 @@ class CallClock:
 
     @property
     def seconds(self) -> float:
-        """The seconds since the start, without waiting."""
+        """The seconds since the start, excluding time in the queue."""
         since = self._waiting_since
         return (self._clock() if since is None else since) - self._started - self._waited
 
@@ -50,7 +50,7 @@ class CallClock:
 
 @contextmanager
 def call_clock() -> Iterator[CallClock]:
-    """A clock for the calls of providers in the block, and in the tasks that start there."""
+    """Yield a clock that times provider calls in the block and in tasks started there."""
     clock = CallClock()
     token = _clock.set(clock)
     try:
@@ -60,7 +60,7 @@ def call_clock() -> Iterator[CallClock]:
 
 
 class Turns:
-    """At most `limit` calls at once to `server`, in the order in which they came, from any thread and event loop."""
+    """Limits `server` to `limit` concurrent calls, first come, first served, across threads and event loops."""
 
     def __init__(self, server: str, limit: int) -> None:
         self._server, self._limit, self._free = server, limit, limit
@@ -98,7 +98,7 @@ class Turns:
         try:
             await asyncio.wrap_future(turn)
         except BaseException:
-            if not turn.cancel():  # it came at the same time
+            if not turn.cancel():  # the turn was granted at the same moment
                 self._give_back()
             raise
         finally:
@@ -122,6 +122,6 @@ _servers_lock: Final = threading.Lock()
 
 
 def turns_at(address: str, limit: int) -> Turns:
-    """The turns at the server `address`, shared by its providers: each agent of a configuration has one of its own."""
+    """Return the limiter shared by all providers of `address`; each configured agent has its own provider."""
     with _servers_lock:
         return _servers.setdefault((address, limit), Turns(address, limit))

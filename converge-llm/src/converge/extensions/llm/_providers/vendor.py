@@ -59,7 +59,7 @@ MAX_RESPONSE_BYTES = 64 * 1024 * 1024
 """A larger response is a `BadReply`. A stream of 128,000 tokens, each in an event of its own, has about 36 MB."""
 
 _Result = TypeVar("_Result")
-_AT_ONCE_ON_LOOPBACK: Final = 2  # one that the model works on, and one that is there when it has finished
+_AT_ONCE_ON_LOOPBACK: Final = 2  # one in progress and one queued behind it
 _END: Final = object()
 _log = logging.getLogger(__name__)
 
@@ -93,17 +93,17 @@ class StreamParser(Protocol):
         """Add an event; return the text in it, which is often empty."""
 
     def reply(self) -> Reply:
-        """The whole reply, at the end of the stream; `BadReply` if the stream ended too early."""
+        """Return the complete reply. Raises `BadReply` if the stream ended early."""
 
 
 class VendorProvider(Provider):
-    """A model of a vendor, called through the vendor's own library.
+    """Calls a model through its vendor's own library.
 
     `base_url` is another server with the same API. `timeout_sec` is the limit for a whole call, streamed or not,
     without the time that the reader of a stream takes. `max_output_tokens` is the limit for calls that do not set one.
     `max_concurrent` is how many calls the server gets at once; the others wait, and their time limit starts with their
-    turn. Without it, a server on this machine gets two, and any other as many as there are. All providers of the
-    process that name the same server share its turns. `context_tokens` is the size of the model's context: longer
+    turn. Without it, a server on this machine gets two, and other servers are unlimited. All providers of the process
+    that name the same server share this limit. `context_tokens` is the size of the model's context: longer
     conversations are shortened to fit. The library does not retry; use `retrying`. Every failure is a `ProviderError`,
     and a cancelled call closes its connection. Works in several threads and event loops; each loop has its own client,
     which `aclose` closes.
@@ -135,15 +135,15 @@ class VendorProvider(Provider):
         context_tokens: int | None = None,
     ) -> None:
         if not model:
-            raise ValueError(f"model is the name of a model, not {model!r}")
+            raise ValueError(f"model must be the name of a model, not {model!r}")
         if not 0 < timeout_sec < math.inf:
-            raise ValueError(f"timeout_sec is a number of seconds above 0, not {timeout_sec!r}")
+            raise ValueError(f"timeout_sec must be a number of seconds above 0, not {timeout_sec!r}")
         if max_output_tokens is not None and max_output_tokens < 1:
-            raise ValueError(f"max_output_tokens is a number above 0, or None; not {max_output_tokens!r}")
+            raise ValueError(f"max_output_tokens must be a number above 0, or None; not {max_output_tokens!r}")
         if max_concurrent is not None and max_concurrent < 1:
-            raise ValueError(f"max_concurrent is a number above 0, or None; not {max_concurrent!r}")
+            raise ValueError(f"max_concurrent must be a number above 0, or None; not {max_concurrent!r}")
         if context_tokens is not None and context_tokens < 256:
-            raise ValueError(f"context_tokens is a number of at least 256, or None; not {context_tokens!r}")
+            raise ValueError(f"context_tokens must be a number of at least 256, or None; not {context_tokens!r}")
         if base_url is None and self._url_variable is not None:
             base_url = os.environ.get(self._url_variable) or None
         if base_url is not None:
@@ -165,11 +165,11 @@ class VendorProvider(Provider):
 
     @classmethod
     def from_options(cls, options: VendorOptions) -> Self:
-        """The provider that a configuration describes."""
+        """Create the provider from configuration options."""
         return cls(**asdict(options, recurse=False))
 
     def to_options(self) -> dict[str, object]:
-        """The options that make an equal provider."""
+        """Return the options that recreate this provider."""
         return {
             "api_key": self._given_key,
             "model": self.model,
@@ -210,7 +210,7 @@ class VendorProvider(Provider):
 
     @abstractmethod
     def _arguments(self, request: Request, *, stream: bool) -> dict[str, Any]:
-        """The arguments of the library's method for `request`."""
+        """Return the arguments of the library's method for `request`."""
 
     @abstractmethod
     def _call(self, client: Any, arguments: dict[str, Any], *, stream: bool) -> Awaitable[Any]:  # noqa: ANN401
@@ -218,11 +218,11 @@ class VendorProvider(Provider):
 
     @abstractmethod
     def _parse(self, body: Mapping[str, Any]) -> Reply:
-        """The reply in a whole response; `BadReply` if there is none."""
+        """Parse a non-streamed response. Raises `BadReply` if it contains no reply."""
 
     @abstractmethod
     def _stream_parser(self) -> StreamParser:
-        """A parser for one stream."""
+        """Return a parser for one stream."""
 
     # -- calls
 
@@ -274,7 +274,7 @@ class VendorProvider(Provider):
         yield self._signed(parser.reply())
 
     async def _send(self, request: Request, *, stream: bool) -> Any:  # noqa: ANN401  # a response of the library
-        """The response to `request`. An option that the server does not know is left out, and so in later requests."""
+        """Send `request` and return the response. Options that the server rejects are dropped, now and later."""
         refused = self._refused
         while True:
             arguments = without_refused(self._arguments(request, stream=stream), refused)
@@ -292,7 +292,9 @@ class VendorProvider(Provider):
                 return response
 
     def _prepared(self, request: Request) -> Request:
-        """`request` with the limits of this provider, and without what other vendors attached to its messages."""
+        """Return `request` with the limits of this provider, and without what other vendors attached to its
+        messages.
+        """
         limit = self.max_output_tokens if request.max_output_tokens is None else request.max_output_tokens
         messages = request.messages
         if self.context_tokens is not None:
@@ -307,14 +309,14 @@ class VendorProvider(Provider):
         return evolve(request, messages=messages, max_output_tokens=limit)
 
     def _signed(self, reply: Reply) -> Reply:
-        """`reply`, whose `extra` says where it came from."""
+        """Return `reply` with the originating server recorded in `extra`."""
         return reply if reply.extra is None else evolve(reply, extra={**reply.extra, "server": self._server})
 
     def _turn(self) -> AbstractAsyncContextManager[None]:
         return nullcontext() if self._turns is None else self._turns.turn()
 
     async def _limited(self, work: Awaitable[_Result], seconds: float, *, begun: bool = False) -> tuple[_Result, float]:
-        """The result of `work` and the seconds it took. Errors of the library are not chained: they hold the key."""
+        """Return the result of `work` and the seconds it took. Library errors are not chained: they hold the key."""
         clock = asyncio.get_running_loop().time
         started = clock()
         try:
@@ -326,7 +328,7 @@ class VendorProvider(Provider):
         raise problem
 
     def _body(self, response: object) -> dict[str, Any]:
-        """The response as plain data. Libraries return anything that they do not recognise as it came."""
+        """Return the response as plain data. Libraries pass on responses they do not recognise unchanged."""
         dump = getattr(response, "model_dump", None)
         body = response if dump is None else dump(warnings=False)
         if not isinstance(body, dict):
@@ -337,7 +339,7 @@ class VendorProvider(Provider):
 
     @property
     def _asked(self) -> str:
-        """What is called, for the texts of errors."""
+        """The vendor, model and server, for error messages."""
         return f"{self.vendor} {self.model}" + ("" if self.base_url is None else f" at {self.base_url.split('?')[0]}")
 
     @property
@@ -346,7 +348,7 @@ class VendorProvider(Provider):
 
     @property
     def _stops_only_streams(self) -> bool:
-        """Whether the server goes on with a reply that nobody waits for, unless it is streamed."""
+        """Whether the server keeps generating an abandoned reply unless it is streamed."""
         return False
 
     # -- client, key and library
@@ -404,7 +406,7 @@ def _check_url(url: str) -> None:
     if parts is not None and parts.username is not None:
         raise ValueError("base_url contains a user or a password; pass the key as api_key")
     if not good:
-        raise ValueError(f"base_url is http:// or https:// with a host, not {url!r:.200}")
+        raise ValueError(f"base_url must be http:// or https:// with a host, not {url!r:.200}")
 
 
 def is_on_loopback(url: str | None) -> bool:
@@ -418,7 +420,7 @@ def is_on_loopback(url: str | None) -> bool:
 
 
 async def _unstreamed(events: object) -> object:
-    """The whole response, if the server did not stream it although that was requested; else None."""
+    """Return the whole response, if the server did not stream it although that was requested; else None."""
     response = getattr(events, "response", None)
     kind = "" if response is None else response.headers.get("content-type", "")
     if response is None or not ("json" in kind or "html" in kind):
@@ -432,7 +434,7 @@ async def _unstreamed(events: object) -> object:
 
 @cache
 def tls_context() -> ssl.SSLContext:
-    """The TLS context of all connections. Reading the certificates takes 50 ms."""
+    """Return the TLS context of all connections. Reading the certificates takes 50 ms."""
     context: ssl.SSLContext = importlib.import_module("httpx2").create_ssl_context()  # all vendors' libraries need it
     return context
 

@@ -59,7 +59,7 @@ _CONTEXT_TOKENS: Final = re.compile(
 _OTHER_NAMES: Final = {"max_tokens": "max_completion_tokens", "max_completion_tokens": "max_tokens"}
 SCHEMA_ARGUMENTS: Final = frozenset({"response_format", "output_config"})
 _OPTIONAL: Final = (*_OTHER_NAMES, "temperature", "stream_options")
-_REASONING: Final = "reasoning_effort"  # newer models of OpenAI take functions only without it, and have it by default
+_REASONING: Final = "reasoning_effort"  # on by default in newer OpenAI models, which then reject functions
 _SCHEMA: Final = re.compile(
     r"response_format|output_config|output_format|schema|grammar|structured output", re.IGNORECASE
 )
@@ -111,7 +111,7 @@ def provider_error(error: Exception, *, asked: str, key: str | None, begun: bool
 
 
 def error_in_reply(error: object, *, asked: str, key: str | None) -> ProviderError:
-    """The error that a server reported inside a reply with the status 200. Without a known code, the server failed."""
+    """Return the error reported inside a 200 response. An unknown code counts as a server failure."""
     given = error if isinstance(error, dict) else {}
     inner = given.get("error")
     given = given | inner if isinstance(inner, dict) else given
@@ -128,7 +128,7 @@ def error_in_reply(error: object, *, asked: str, key: str | None) -> ProviderErr
 
 
 def refused_argument(error: Exception, arguments: Mapping[str, Any]) -> str | None:
-    """Which of the optional `arguments` of a call the server does not support, if that is what `error` says."""
+    """Return the optional argument that `error` reports as unsupported, or None."""
     if _status(error) not in (400, 422):
         return None
     said = f"{error} {getattr(error, 'body', '')}"
@@ -145,7 +145,7 @@ def refused_argument(error: Exception, arguments: Mapping[str, Any]) -> str | No
 
 
 def without_refused(arguments: dict[str, Any], refused: Collection[str]) -> dict[str, Any]:
-    """`arguments` without those that the server does not accept; the limit on output has another name then."""
+    """Return `arguments` without the refused ones. A refused output limit is sent under its other name."""
     for name in refused:
         value = arguments.pop(name, None)
         arguments.get("extra_body", {}).pop(name, None)
@@ -158,7 +158,7 @@ def without_refused(arguments: dict[str, Any], refused: Collection[str]) -> dict
 
 
 def retry_after_of(headers: Mapping[str, str], now: float | None = None) -> float | None:
-    """Seconds to wait by `retry-after-ms`, or by `Retry-After` as a number or a date (RFC 9110, 10.2.3); else None.
+    """Return the seconds to wait from `retry-after-ms` or `Retry-After` (number or date; RFC 9110, 10.2.3), or None.
 
     `now` is in Unix seconds.
     """
@@ -185,7 +185,7 @@ def _seconds(value: str | None) -> float | None:
 
 
 def _without_causes(error: ProviderError, asked: str) -> ProviderError:
-    """`error` without the frames and causes that hold the request."""
+    """Return `error` without the frames and causes that hold the request."""
     if asked not in str(error):
         error.args = (f"{asked}: {error}",)
     error.__cause__ = error.__context__ = None
@@ -228,7 +228,7 @@ def _names(error: BaseException) -> set[str]:
 
 
 def _text(error: BaseException, key: str | None) -> str:
-    """The text of `error` in one line."""
+    """Return the text of `error` in one line."""
     message = getattr(error, "message", None)
     return _one_line(message if isinstance(message, str) and message else str(error), key)
 
@@ -242,7 +242,7 @@ def _response_text(error: BaseException) -> str:
 
 
 def _words(body: object) -> str:
-    """What a server says in the body of an error: a text, a page, or JSON of one of the usual forms."""
+    """Return the message in an error body: plain text, HTML, or a common JSON format."""
     body = _decoded(body)
     for _ in range(4):
         if isinstance(body, list) and body:
@@ -254,7 +254,7 @@ def _words(body: object) -> str:
 
 
 def _decoded(body: object) -> object:
-    """`body`, decoded if it is JSON text."""
+    """Return `body`, decoded if it is JSON text."""
     if isinstance(body, str | bytes):
         with suppress(ValueError, RecursionError):
             return json.loads(body)
@@ -262,7 +262,7 @@ def _decoded(body: object) -> object:
 
 
 def _one_line(text: str, key: str | None) -> str:
-    """`text` in one line, shortened, without `key`."""
+    """Return `text` in one line, shortened, without `key`."""
     text = " ".join(text.split())
     if key:
         text = text.replace(key, "***")

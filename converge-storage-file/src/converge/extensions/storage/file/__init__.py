@@ -1,6 +1,6 @@
-"""A Converge store in a folder, a file per key, that several processes on one host share.
+"""A Converge store in a folder, one file per key, shared by the processes of one host.
 
-Each write is on the disk when the call returns. Writers wait for a lock of the folder, readers of a value never wait.
+Each write is on disk when the call returns. Writers wait for the folder's lock; reading a value never waits.
 """
 
 from converge.extensions.storage.file._folder import StoreFolderError

@@ -28,7 +28,7 @@ __all__ = ["SHARDS", "Folder", "Irregular", "StoreFolderError", "write_all"]
 
 
 class StoreFolderError(StoreError, ValueError):
-    """A file that the store keeps for itself is damaged beyond its own repair. Attributes: `path`, `reason`."""
+    """An internal file of the store is too damaged for automatic recovery. Attributes: `path`, `reason`."""
 
     def __init__(self, path: str, reason: str) -> None:
         super().__init__(f"{path}: {reason}")
@@ -46,7 +46,7 @@ _FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)  # macOS: its fsync
 _READ = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC
 _READ_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _WRITE_NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-_ADVISE = getattr(os, "posix_fadvise", None)  # on Linux, "not needed" begins to write the file back
+_ADVISE = getattr(os, "posix_fadvise", None)  # on Linux, POSIX_FADV_DONTNEED starts write-back
 
 
 class Irregular(ValueError):
@@ -72,7 +72,7 @@ class Folder:
         _folders.add(self)
 
     def place(self, name: str) -> str:
-        """The path of the file `name`."""
+        """Return the path of the file `name`."""
         return self._start + name
 
     def require_usable(self) -> None:
@@ -89,7 +89,7 @@ class Folder:
             )
 
     def is_at_its_path(self) -> bool:
-        """Whether the path still leads to the folder that was opened; `FileNotFoundError` when it leads nowhere."""
+        """Return whether the path still points to the opened folder. Raises `FileNotFoundError` if it is gone."""
         return os.path.samestat(self.path.stat(), os.fstat(self._descriptor))
 
     def acquire(self) -> None:
@@ -115,7 +115,7 @@ class Folder:
             self._lock.release()
 
     def close(self) -> bool:
-        """Close after the current operation; False when it was closed already or another process opened it."""
+        """Close after the current operation. Return False if it is already closed or another process opened it."""
         if self._closed or os.getpid() != self._process:
             return False
         with self._lock:
@@ -124,20 +124,20 @@ class Folder:
         return True
 
     def names(self, shard: str = "") -> list[str]:
-        """The names of all files in the folder itself or in one of its sub-folders, in no order."""
-        return os.listdir(self.place(shard))  # noqa: PTH208  # ten times as fast as Paths of all
+        """Return the names of all files in the folder itself or in one of its sub-folders, in no order."""
+        return os.listdir(self.place(shard))  # noqa: PTH208  # ten times faster than building Paths
 
     def shards(self) -> list[str]:
-        """The existing sub-folders for records."""
+        """Return the existing sub-folders for records."""
         with os.scandir(self.path) as found:
             return sorted(entry.name for entry in found if entry.name in SHARDS and entry.is_dir())
 
     def names_by_shard(self) -> dict[str, list[str]]:
-        """The names of all files in each sub-folder for records; whole only while nobody writes."""
+        """Return the file names in each shard. The result is complete only if nothing writes meanwhile."""
         return {shard: self.names(shard) for shard in self.shards()}
 
     def exists(self, name: str) -> bool:
-        """Whether there is a file `name`, of whatever kind; OSError when the system cannot tell."""
+        """Return whether a file of any type is called `name`. Raises `OSError` if that cannot be determined."""
         return self._mode(name, os.lstat) is not None
 
     def is_link(self, name: str) -> bool:
@@ -152,11 +152,11 @@ class Folder:
             return None
 
     def size(self, name: str) -> int:
-        """The bytes that the file `name` holds."""
+        """Return the size of the file `name` in bytes."""
         return os.lstat(self.place(name)).st_size
 
     def read(self, name: str) -> bytes | None:
-        """The content of the file `name`, None when there is none; `Irregular` when it is no file."""
+        """Return the content of `name`, or None if it is missing. Raises `Irregular` if it is not a regular file."""
         try:
             descriptor = os.open(self._start + name, _READ)
         except FileNotFoundError:
@@ -170,7 +170,7 @@ class Folder:
             os.close(descriptor)
 
     def require_no_folder(self, name: str) -> None:
-        """Raise `IsADirectoryError` when a folder has the name `name`, and so no file can take it."""
+        """Raise `IsADirectoryError` if `name` is a folder, which a file cannot replace."""
         mode = self._mode(name, os.stat)
         if mode is not None and stat.S_ISDIR(mode):
             raise IsADirectoryError(
@@ -178,7 +178,7 @@ class Folder:
             )
 
     def create(self, name: str, data: bytes, *, durable: bool = True) -> None:
-        """Create the file `name` with the content `data` on the disk; when that fails, it is removed again.
+        """Create the file `name` with `data` and flush it to disk. On failure, the file is removed.
 
         Its name is durable with the next `sync` of its folder. A failed fsync is never tried again: the kernel may
         have dropped the pages, and a second one would wrongly succeed.
@@ -214,7 +214,7 @@ class Folder:
         return descriptor
 
     def finish(self, descriptors: list[int]) -> None:
-        """Flush and close files from `begin`; they are closed also when a flush fails.
+        """Flush and close files from `begin`. They are closed even if a flush fails.
 
         Write-back is requested for all of them before waiting for the first, so that one commit of the file system
         serves many.
@@ -230,7 +230,7 @@ class Folder:
                 os.close(descriptor)
 
     def make_folder(self, name: str) -> None:
-        """Make the sub-folder `name` unless it is there; it is durable with the next `sync` of this folder."""
+        """Create the sub-folder `name` if it is missing. It becomes durable with the next `sync` of this folder."""
         with suppress(FileExistsError):
             os.mkdir(self.place(name), 0o700)  # noqa: PTH102  # as with the other calls
 
@@ -247,7 +247,7 @@ class Folder:
         os.link(self.place(old), self.place(new))
 
     def remove(self, name: str) -> None:
-        """Remove the file `name`; an absent one is not an error."""
+        """Remove the file `name` if it exists."""
         with suppress(FileNotFoundError):
             os.unlink(self.place(name))  # noqa: PTH108  # a Path costs more than the call
 
@@ -263,14 +263,14 @@ class Folder:
             os.close(descriptor)
 
     def content(self, name: str) -> bytes | None:
-        """The content of the file `name`, for `restore`; None when there is none.
+        """Return the content of the file `name`, for `restore`; None when there is none.
 
         It is read, because keeping a descriptor open past the rename costs a further commit of the file system.
         """
         try:
             return self.read(name)
         except Irregular:
-            return b""  # neither of them is a record
+            return b""  # an empty file is not a valid record either
 
     def restore(self, name: str, content: bytes | None, temporary: str) -> None:
         """Restore the former content of the file `name`, or remove it, so that readers see what was accepted.
@@ -282,13 +282,13 @@ class Folder:
             return
         try:
             self.create(temporary, content)
-        except OSError:  # the disk fails again; present readers still see the right content
+        except OSError:  # the disk failed again; current readers still see the right content
             self.create(temporary, content, durable=False)
         self.move(temporary, name)
 
 
 def write_all(descriptor: int, data: bytes) -> None:
-    """Write all of `data`, which the system may take in pieces."""
+    """Write all of `data`, continuing after partial writes."""
     written = 0
     while written < len(data):
         written += os.write(descriptor, memoryview(data)[written:] if written else data)

@@ -41,12 +41,12 @@ class JournalDamaged(ValueError):
 
 
 def blank(floor: int) -> bytes:
-    """The content of a journal that begins after version `floor`."""
+    """Return the content of a journal that begins after version `floor`."""
     return _HEADER.pack(_MARK, crc32(_FLOOR.pack(floor)), floor, 0)
 
 
 def newest_in(data: bytes) -> int:
-    """The newest version in the content `data` of a journal; `JournalDamaged` for a damaged header."""
+    """Return the newest version in the journal content `data`. Raises `JournalDamaged` for a damaged header."""
     newest = _floor_of(data)
     with suppress(JournalDamaged):
         for _ in _entries(data[_HEADER.size :], newest + 1):
@@ -55,14 +55,14 @@ def newest_in(data: bytes) -> int:
 
 
 def finished_in(data: bytes) -> int:
-    """The newest version whose write is durable, by the content `data` of a journal with a sound header."""
+    """Return the newest durable version in the journal content `data`, whose header must be valid."""
     return int(_FLOOR.unpack_from(data, _FINISHED_AT)[0])
 
 
 class Journal:
-    """The journal in the file `path`, cut after its last whole entry; to be made and used under the store's lock.
+    """The journal at `path`, truncated after its last complete entry. Create and use it under the store's lock.
 
-    Only `unchanged_at` may be asked without it.
+    Only `unchanged_at` may be called without the lock.
     """
 
     def __init__(self, path: Path) -> None:
@@ -87,10 +87,10 @@ class Journal:
         return len(self._starts)
 
     def catch_up(self) -> list[tuple[int, str]]:
-        """Read what was appended since, as `since` has it.
+        """Read and return the newly appended entries, in the format of `since`.
 
-        `JournalDamaged` or `FileNotFoundError` when this is no longer the journal. Whole entries before a damage have
-        been read then.
+        Raises `JournalDamaged` or `FileNotFoundError` if the file is damaged, replaced or gone. Complete entries before
+        the damage are still read.
         """
         found = os.stat(self._path)  # noqa: PTH116  # a Path costs more than the call, which each write makes
         if found.st_ino != self._inode or found.st_size < self._end:
@@ -133,7 +133,7 @@ class Journal:
         return os.pread(self._descriptor, _FLOOR.size, _FINISHED_AT) == _FLOOR.pack(self.newest)
 
     def since(self, version: int) -> Iterator[tuple[int, str]]:
-        """(version, key) of each entry after `version`, which is not below the floor."""
+        """Yield (version, key) for each entry after `version`, which must not be below the floor."""
         index = version - self.floor
         if index < len(self._starts):
             start = self._starts[index]
@@ -142,7 +142,7 @@ class Journal:
                 yield number, key
 
     def tail(self, entries: int) -> bytes:
-        """The content of a journal with only the newest `entries`, of which there are that many, and one at least."""
+        """Return the content of a journal with only the newest `entries`, from 1 to `len(self)`."""
         start = self._starts[-entries]
         return blank(self.newest - entries) + os.pread(self._descriptor, self._end - start, start)
 
@@ -152,7 +152,7 @@ class Journal:
         return self._end
 
     def unchanged_at(self, version: int) -> bool:
-        """Whether `version` is the newest one of any process; one stat."""
+        """Return whether `version` is the newest across all processes. Costs one stat call."""
         inode, end, newest = self.seen
         try:
             found = os.stat(self._path)  # noqa: PTH116  # as in catch_up
@@ -180,7 +180,7 @@ def _entry(version: int, key: str) -> bytes:
 
 
 def _entries(data: bytes, version: int) -> Iterator[tuple[int, int, str]]:
-    """Where each entry begins and ends, and its key; `JournalDamaged` where they stop counting up from `version`."""
+    """Yield each entry's start, end and key. Raises `JournalDamaged` unless they count up from `version`."""
     start = 0
     while start < len(data):
         if start + _ENTRY.size > len(data):

@@ -45,11 +45,12 @@ _COUNTER = ".next-"
 
 
 class Counters:
-    """The counters: which versions may have been used, in the names of empty files. To be used with the store's lock.
+    """Tracks the versions that may have been used, in the names of empty files. Use it under the store's lock.
 
-    `.next-N` in a folder says that no version above N was used *by a write to that folder*; the greatest N of all says
-    it of the store. A write to one record first moves the counter of its shard, in the same folder, so that one sync
-    makes both durable. A batch moves the counter of the root. This object remembers where it last saw each of them.
+    `.next-N` in a folder says that no version above N was used *by a write to that folder*; the highest N is the bound
+    for the whole store. A write to one record first moves the counter of its shard, in the same folder, so that one
+    sync makes both durable. A batch moves the counter of the root. This object remembers where it last saw each of
+    them.
     """
 
     def __init__(self, folder: Folder) -> None:
@@ -57,14 +58,14 @@ class Counters:
         self._seen: dict[str, int] = {}
 
     def read(self, names: dict[str, list[str]]) -> int:
-        """Read all counters from the names of the files in each folder; the greatest, 0 when there is none."""
+        """Read all counters from the file names in each folder. Return the highest, or 0 if there are none."""
         self._seen = {shard: number for shard in names if (number := greatest(names[shard]))}
         return max(self._seen.values(), default=0)
 
     def learn(self, entries: Iterable[tuple[int, str]]) -> None:
-        """Guess the counters after `entries`, writes by others, each a version and a key.
+        """Estimate the counters after `entries`, the (version, key) pairs written by others.
 
-        The guess is wrong after a batch, which does not move the counters of its keys; `move` searches then.
+        The guess is wrong after a batch, which does not move the counters of its keys; `move` then searches.
         """
         for version, key in entries:
             self._seen[shard_of(key) if key else ROOT] = version + 1
@@ -92,18 +93,18 @@ class Counters:
         if former:
             self._folder.move(f"{start}{former}", new)
         else:
-            self._folder.sync()  # the shard, because what lies in a folder is as durable as its name
+            self._folder.sync()  # sync the shard's name first: its files are only as durable as it is
             self._folder.create(new, b"", durable=False)
 
 
 def number_in(name: str) -> int | None:
-    """The number of the counter `name`; None when it is another file."""
+    """Return the number of the counter `name`; None when it is another file."""
     digits = name.removeprefix(_COUNTER)
     return int(digits) if name.startswith(_COUNTER) and digits.isascii() and digits.isdigit() else None
 
 
 def greatest(names: Iterable[str]) -> int:
-    """The greatest number of the counters among `names`, 0 when there is none."""
+    """Return the greatest number of the counters among `names`, 0 when there is none."""
     return max((number for name in names if (number := number_in(name))), default=0)
 
 
@@ -115,7 +116,7 @@ _OPEN_AT_ONCE = 50
 
 
 class _Step(NamedTuple):
-    """One record of a batch, its value packed; without one it is removed."""
+    """One record of a batch with its packed value; None means a deletion."""
 
     key: str
     version: int
@@ -139,7 +140,7 @@ class Ledger:
         folder.acquire()
         try:
             self._require_shards()
-            with suppress(StoreFolderError):  # each use raises it again, but for check and repair, which have to open
+            with suppress(StoreFolderError):  # raised again on each use; check and repair need an open store
                 self.recover()
         finally:
             folder.release()
@@ -184,9 +185,9 @@ class Ledger:
                 pass
 
     def commit(self, writes: Sequence[tuple[str, bytes | None]]) -> list[int]:
-        """Write packed values, or remove keys (None), atomically; their versions. To be called within `locked`.
+        """Atomically write packed values, or delete keys (None), and return the versions. Call it within `locked`.
 
-        Of several writes to one key the last one counts. When this raises, nothing has changed.
+        If a key is written several times, the last write wins. If this raises, nothing has changed.
         """
         journal = self.journal
         if journal.newest - journal.floor >= 2 * self.remembered:
@@ -204,7 +205,7 @@ class Ledger:
             self._journal.close()
 
     def shorten_journal(self) -> int:
-        """Keep the entries that have to be remembered, in a new file; by how many bytes that is shorter."""
+        """Rewrite the journal with only the entries that must be kept. Return the bytes freed."""
         journal = self.journal
         kept = min(len(journal), self.remembered)
         before = journal.size
@@ -213,11 +214,11 @@ class Ledger:
         return before - self.journal.size
 
     def drop_shards(self, shards: Sequence[str]) -> int:
-        """Remove sub-folders that hold no more than a counter; their bytes. To be called within `locked`."""
+        """Remove shards that hold only a counter, and return the bytes freed. Call it within `locked`."""
         if not shards:
             return 0
-        self._count_in_root()  # durably, before theirs are gone
-        self.shorten_journal()  # a new file: the others see that, and read again which shards there are
+        self._count_in_root()  # make it durable before their counters are removed
+        self.shorten_journal()  # a new file makes other processes list the shards again
         freed = 0
         for shard in shards:
             freed += self._folder.size(shard)
@@ -228,7 +229,7 @@ class Ledger:
         return freed
 
     def forget_changes(self) -> None:
-        """Start a new journal, so that all cursors expire: some deletion cannot be recorded. Within `locked`."""
+        """Start a new journal, expiring all cursors, when a deletion cannot be recorded. Call it within `locked`."""
         self.recover(self.journal.newest + 2)
 
     def recover(self, least: int = 0) -> None:
@@ -270,7 +271,7 @@ class Ledger:
         """Move the file `place` to `aside`, so that one of the names is durable at any time."""
         try:
             self._folder.link(place, aside)
-        except OSError:  # no second name for a folder, nor on every file system: there a move has to do
+        except OSError:  # folders and some file systems have no hard links; fall back to a move
             self._folder.move(place, aside)
         self._folder.sync(DAMAGED)
         if self._folder.exists(place):
@@ -311,7 +312,7 @@ class Ledger:
         self._recovered, self._durable = True, self.journal.newest
 
     def _replace(self, place: str, shard: str, temporary: str | None) -> None:
-        """Put the file `temporary`, or nothing, in the place of a record, and make that durable."""
+        """Replace a record with the file `temporary`, or delete it if that is None, and make the change durable."""
         former = self._folder.content(place)
         self._apply(place, temporary)
         try:
@@ -320,7 +321,7 @@ class Ledger:
             try:
                 self._folder.restore(place, former, f"{shard}/{_NEW}undo")
             except OSError:
-                error.add_note(f"{self._folder.place(place)}: the disk fails still; readers may see the refused write")
+                error.add_note(f"{self._folder.place(place)}: the disk still fails; readers may see the refused write")
             raise
 
     def _apply(self, place: str, temporary: str | None) -> None:
@@ -356,7 +357,7 @@ class Ledger:
         except BaseException:
             self._folder.remove(temporary)
             raise
-        # The batch is on the disk. An error here leaves `.batch`, and meets the next one who uses the store.
+        # The batch is durable. An error here leaves `.batch` for the next user of the store to complete.
         with suppress(OSError):
             self._complete(steps)
         self._finish()
@@ -375,14 +376,14 @@ class Ledger:
             self._complete_some(steps[start : start + _OPEN_AT_ONCE])
         shards = {shard_of(step.key) for step in steps}
         for shard in shards:
-            with suppress(FileNotFoundError):  # one without records, from which one was to be removed
+            with suppress(FileNotFoundError):  # a deletion from a shard that does not exist
                 self._folder.sync(shard)
         if not all(self._counters.has(shard) for shard in shards):
             self._folder.sync()  # new shards
         self._folder.remove(BATCH)
 
     def _complete_some(self, steps: Sequence[_Step]) -> None:
-        """Write records, and flush them last: until `.batch` goes it makes them good after a crash."""
+        """Write records and flush them at the end. Until it is removed, `.batch` restores them after a crash."""
         begun: list[int] = []
         try:
             for step in steps:
@@ -399,7 +400,7 @@ class Ledger:
         """Complete a batch that was accepted; `counter` is the greatest one of all.
 
         The removal of `.batch` becomes durable with a later sync of the root, so that a power cut can bring back one
-        that was completed long ago. The counters tell: a later write has moved one beyond its versions.
+        that was completed long ago. The counters reveal this: a later write has moved one beyond its versions.
         """
         steps = read_batch(self._folder)
         if steps is None:
@@ -444,7 +445,7 @@ class Ledger:
         return finished
 
     def _went_back(self, names: Mapping[str, Sequence[str]]) -> bool:
-        """Whether the folder is older than it has been. Neither a crash nor a damaged journal looks like that."""
+        """Return whether the folder was rolled back. Neither a crash nor a damaged journal looks like that."""
         with suppress(JournalDamaged, Irregular):
             data = self._folder.read(JOURNAL) or b""
             newest = newest_in(data)
@@ -459,15 +460,15 @@ class Ledger:
             if identify(name) is not None:
                 raise StoreFolderError(
                     self._folder.place(name),
-                    "a record lies beside the sub-folders in which this store keeps them; move such files away, "
+                    "a record is outside the sub-folders in which this store keeps them; move such files away, "
                     "or name another folder",
                 )
 
     def _newest_record(self, names: Mapping[str, Sequence[str]]) -> int:
-        """The newest version of a readable record, for a folder that has lost its counters."""
+        """Return the newest version of a readable record, for a folder that has lost its counters."""
         newest = 0
         for place, _ in self._records.listed(names):
-            with suppress(ValueError):  # the reader of this record will be told
+            with suppress(ValueError):  # reported when the record is read
                 record = self._records.at(place)
                 newest = max(newest, record.version if record else 0)
         return newest
@@ -477,7 +478,7 @@ _BATCH_MARK = b"cv-batch"
 
 
 def read_batch(folder: Folder) -> list[_Step] | None:
-    """What an unfinished batch says, None when there is none; `StoreFolderError` when it is damaged."""
+    """Return the steps of an unfinished batch, or None. Raises `StoreFolderError` if it is damaged."""
     try:
         data = folder.read(BATCH)
         return None if data is None else [_step(step) for step in unseal(_BATCH_MARK, data)]
@@ -485,12 +486,12 @@ def read_batch(folder: Folder) -> list[_Step] | None:
         raise StoreFolderError(
             folder.place(BATCH),
             f"the list of an unfinished write to several keys is damaged ({error}); restore it from a backup, "
-            "or repair the store to go on with those of its keys that are written",
+            "or repair the store to continue with the keys already written",
         ) from error
 
 
 def temporaries(names: Mapping[str, Sequence[str]]) -> list[str]:
-    """The places of temporary files among the names in each folder. Nobody needs them while the store is locked."""
+    """Return the paths of the temporary files in `names`. None of them is in use while the store is locked."""
     return [
         f"{folder}/{name}" if folder else name
         for folder, found in names.items()
@@ -503,7 +504,7 @@ def _step(found: object) -> _Step:
     match found:
         case [str(key), int(version), (bytes() | None) as packed] if key:
             return _Step(key, version, packed)
-    raise ValueError("it holds something else than keys, versions and values")
+    raise ValueError("it holds something other than keys, versions and values")
 
 
 def _folder_of(place: str) -> str:

@@ -33,14 +33,14 @@ __all__ = ["Maintenance"]
 
 
 class _Finding(NamedTuple):
-    """A damage, and a function that moves it aside; False when the damage is gone already."""
+    """A problem, and a function that moves the damaged file aside or returns False if it is already fixed."""
 
     error: StoreError
     fix: Callable[[], bool]
 
 
 class Maintenance:
-    """Finds and moves aside what is damaged, and removes what is not needed. No lock is held between two errors."""
+    """Moves damaged files aside and removes unneeded ones. No lock is held while an error is yielded."""
 
     def __init__(self, folder: Folder, ledger: Ledger, records: Records) -> None:
         self._folder = folder
@@ -48,12 +48,12 @@ class Maintenance:
         self._records = records
 
     def check(self) -> Iterator[StoreError]:
-        """Yield an error for each damage."""
+        """Yield an error for each problem."""
         for finding in self._findings():
             yield finding.error
 
     def repair(self) -> Iterator[StoreError]:
-        """Move each damage to `.damaged` and yield its error.
+        """Move each damaged file to `.damaged` and yield its error.
 
         Each is checked again under the lock before it is moved, so that a record that was just rewritten stays. When
         the process is killed, the next repair does the rest.
@@ -63,7 +63,7 @@ class Maintenance:
                 yield finding.error
 
     def compact(self) -> int:
-        """Remove temporary files, shards without records and old journal entries; the number of bytes."""
+        """Remove temporary files, shards without records and old journal entries. Return the bytes freed."""
         with self._ledger.locked() as journal:
             names = self._names()
             left = temporaries(names)
@@ -98,21 +98,21 @@ class Maintenance:
         return _Finding(StoreFolderError(self._folder.place(place), reason), fix)
 
     def _own_files(self, names: dict[str, list[str]]) -> Iterator[_Finding]:
-        """Damage to the batch, the counters and the journal; while the store is locked."""
+        """Yield problems with the batch, the counters and the journal. The store must be locked."""
         try:
             read_batch(self._folder)
         except StoreFolderError as error:
             yield _Finding(error, self._remove_batch)
         counter = max(map(greatest, names.values()))
         if not counter:
-            reason = "no file tells which versions were given out; repair the store to go on after its newest record"
+            reason = "the version counters are missing; repair the store to continue after its newest record"
             yield self._found(".next-…", reason, self._recover)
         if reason := self._damage_of_journal(counter):
-            reason += "; the next write begins a new one, and cursors of before expire"
+            reason += "; the next write begins a new one, and earlier cursors expire"
             yield self._found(JOURNAL, reason, partial(self._remove_journal, counter))
 
     def _strays(self, names: dict[str, list[str]]) -> Iterator[_Finding]:
-        """Files in the place of records that are not read there."""
+        """Yield misplaced records, and files that take a shard's name."""
         for name in names[ROOT]:
             if name in SHARDS and name not in names:
                 reason = "it is in the place of a sub-folder for records"
@@ -121,7 +121,7 @@ class Maintenance:
             for name in found:
                 if (identity := identify(name)) and identity[0] != folder:
                     place = f"{folder}/{name}" if folder else name
-                    reason = f"a record of this name belongs into the sub-folder {identity[0]}, and is not read here"
+                    reason = f"a record of this name belongs in the sub-folder {identity[0]}, and is not read here"
                     yield self._found(place, reason, partial(self._remove_stray, place, blocking=False))
 
     def _damage_of_journal(self, counter: int) -> str:
@@ -137,7 +137,7 @@ class Maintenance:
         return ""
 
     def _version_at(self, place: str) -> int:
-        """The version of the record at `place`, all of which is sound; 0 when it has just been removed."""
+        """Verify the record at `place` and return its version, or 0 if it was just removed."""
         record = self._records.at(place)
         if record is None:
             return 0
@@ -197,12 +197,12 @@ class Maintenance:
         return True
 
     def _is_idle(self, shard: str, names: list[str], left: list[str]) -> bool:
-        """Whether there is no more in `shard` than its counter and temporary files; no link to another disk is."""
+        """Return whether `shard` holds only its counter and temporary files. A symbolic link is never idle."""
         needed = (name for name in names if number_in(name) is None and f"{shard}/{name}" not in left)
         return not any(needed) and not self._folder.is_link(shard)
 
     def _aside(self, place: str) -> str:
-        """A name in `.damaged` that is not taken, for the file `place`."""
+        """Return an unused name in `.damaged` for the file `place`."""
         self._folder.make_folder(DAMAGED)
         self._folder.sync()
         base = name = f"{DAMAGED}/{place.replace('/', '-')}"

@@ -1,8 +1,8 @@
 """The records of a store: from a key to its file and back, the content of a file, and reading it.
 
-A record lies in one of 256 sub-folders, the shards, named `00` to `ff` by the first byte of the SHA-256 of its key.
-Its file name consists of `a-z`, `0-9`, `_`, `-`, `%`, `~` and ends in `.record`. So no key leaves the folder, and two
-keys never share a file, even where the file system ignores case or normalises Unicode. All other files of the store
+A record is stored in one of 256 sub-folders, the shards, named `00` to `ff` by the first byte of the SHA-256 of its
+key. Its file name consists of `a-z`, `0-9`, `_`, `-`, `%`, `~` and ends in `.record`. So no key leaves the folder, and
+two keys never share a file, even where the file system ignores case or normalises Unicode. All other files of the store
 start with a dot.
 
 A file holds a mark of its kind, a CRC-32, and msgpack of plain data.
@@ -48,14 +48,14 @@ __all__ = [
 
 _SUFFIX = ".record"
 _LONGEST = 200  # of the part before the suffix; file systems take names of 255 bytes
-_KEPT = _LONGEST - 65  # what a digest of 64 digits and its mark leave
+_KEPT = _LONGEST - 65  # leaves room for "~" and a 64-digit digest
 _UNSAFE = re.compile(rb"[^a-z0-9_-]")
 _ESCAPE = re.compile(rb"%([0-9a-f]{2})")
 _DIGEST = re.compile(rf"[a-z0-9_%-]{{{_KEPT}}}~[0-9a-f]{{64}}")
 
 
 def file_name(key: str) -> str:
-    """The name of the file of `key`; that of a long key has only the start of it, and a digest of the whole."""
+    """Return the file name for `key`. A long key is truncated and followed by its digest."""
     stem = _escaped(key)
     if len(stem) > _LONGEST:
         stem = f"{stem[:_KEPT]}~{sha256(key.encode()).hexdigest()}"
@@ -63,20 +63,20 @@ def file_name(key: str) -> str:
 
 
 def shard_of(key: str) -> str:
-    """The name of the sub-folder in which the record of `key` lies."""
+    """Return the name of the sub-folder for the record of `key`."""
     return sha256(key.encode()).hexdigest()[:2]
 
 
 @lru_cache(maxsize=1024)
 def place_of(key: str) -> str:
-    """Where the record of `key` lies in the folder of the store: shard, slash, file name."""
+    """Return the path of the record of `key`, relative to the store: shard/file name."""
     return f"{shard_of(key)}/{file_name(key)}"
 
 
 def identify(name: str) -> tuple[str, str | None] | None:
-    """The shard in which the record of the file name `name` belongs, and its key unless that is a long one.
+    """Return the shard and the key for the file name `name`. The key is None if it is too long for the name.
 
-    None when it is the name of no record.
+    Return None if `name` is not a record's name.
     """
     if has_digest(name):
         return name.removesuffix(_SUFFIX).rpartition("~")[2][:2], None
@@ -85,12 +85,12 @@ def identify(name: str) -> tuple[str, str | None] | None:
 
 
 def has_digest(name: str) -> bool:
-    """Whether `name` is that of a long key, which has to be read in the file."""
+    """Return whether `name` belongs to a long key, which must be read from the file."""
     return name.endswith(_SUFFIX) and _DIGEST.fullmatch(name.removesuffix(_SUFFIX)) is not None
 
 
 def key_of(name: str) -> str | None:
-    """The key that `name` tells; None when it tells none: the file is foreign, or that of a long key."""
+    """Return the key encoded in `name`, or None for a foreign file or a long key."""
     if not name.endswith(_SUFFIX) or not name.isascii():
         return None
     stem = name.removesuffix(_SUFFIX).encode()
@@ -129,7 +129,7 @@ class Record(NamedTuple):
 
     @property
     def value(self) -> Plain:
-        """The value; `ValueError` when the bytes are no plain data."""
+        """The unpacked value. Raises `ValueError` if the bytes are not plain data."""
         value: Plain = unpack(self.packed)
         return value
 
@@ -141,7 +141,7 @@ def seal(kind: bytes, body: Plain) -> bytes:
 
 
 def unseal(kind: bytes, data: bytes) -> Any:  # noqa: ANN401  # the shape is the writer's
-    """The body in `data`; `ValueError` that says what is wrong when it is not whole or of another kind."""
+    """Return the body in `data`. Raises `ValueError` if it is damaged or of another kind."""
     if len(data) < _HEAD:
         raise ValueError(f"it ends after {len(data)} bytes")
     if not data.startswith(kind):
@@ -153,30 +153,30 @@ def unseal(kind: bytes, data: bytes) -> Any:  # noqa: ANN401  # the shape is the
 
 
 def encode_record(key: str, version: int, packed: bytes) -> bytes:
-    """The content of the file of `key`; the value, packed already, is a byte string in it."""
-    body = ormsgpack.packb([key, version, packed])  # what seal does, without a look at each byte of a value packed
+    """Return the file content for `key`, with the already packed value as a byte string."""
+    body = ormsgpack.packb([key, version, packed])  # like seal, but without scanning the packed value
     return _RECORD + crc32(body).to_bytes(4, "big") + body
 
 
 def decode_record(data: bytes) -> Record:
-    """The record in `data`; `ValueError` that says what is wrong with it."""
+    """Return the record in `data`. Raises `ValueError` if it is damaged."""
     match unseal(_RECORD, data):
         case [str(key), int(version), bytes(packed)]:
             return Record(key, version, packed)
-    raise ValueError("it holds something else than a key, a version and a value")
+    raise ValueError("it holds something other than a key, a version and a value")
 
 
 class Records:
-    """The records in `folder`. Reading one needs no lock; what is damaged is `StoreCorruption`."""
+    """The records in `folder`. Reading one needs no lock; a damaged one raises `StoreCorruption`."""
 
     def __init__(self, folder: Folder) -> None:
         self._folder = folder
 
     def listed(self, shards: Mapping[str, Iterable[str]], prefix: str = "") -> Iterator[tuple[str, str | None]]:
-        """Where the records lie whose keys may start with `prefix`, and their keys, but for long ones.
+        """Yield the path and key (None if long) of each record whose key may start with `prefix`.
 
-        `shards` has the names of the files in each shard. A record in a shard that is not its own is left out: no
-        reader looks for it there.
+        `shards` has the names of the files in each shard. A record in the wrong shard is left out: no reader looks for
+        it there.
         """
         for shard, names in shards.items():
             for name in names:
@@ -184,7 +184,7 @@ class Records:
                     yield f"{shard}/{name}", identity[1]
 
     def keys(self, shards: Mapping[str, Iterable[str]], prefix: str = "") -> Iterator[str]:
-        """The keys of those records, without the ones that have just been removed."""
+        """Yield the keys of those records, without the ones that have just been removed."""
         for place, key in self.listed(shards, prefix):
             if key is None:
                 record = self.at(place)
@@ -193,15 +193,15 @@ class Records:
                 yield key
 
     def get(self, key: str) -> Record | None:
-        """The record of `key`, None when there is none."""
+        """Return the record of `key`, None when there is none."""
         return self._read(place_of(key), key)
 
     def at(self, place: str) -> Record | None:
-        """The record at `place`, None when there is none."""
+        """Return the record at `place`, None when there is none."""
         return self._read(place, None)
 
     def value(self, record: Record) -> Plain:
-        """The value of `record`."""
+        """Return the value of `record`."""
         try:
             return record.value
         except ValueError as error:

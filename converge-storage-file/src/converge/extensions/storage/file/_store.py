@@ -35,23 +35,23 @@ class FileOptions:
 
 
 class FileStore(VersionedStore):
-    """A versioned store in the folder `base_path`, a file per key. A missing folder is created with its parents.
+    """A versioned store in the folder `base_path`, one file per key. A missing folder is created with its parents.
 
     Any number of threads, store objects and processes of one host may use one folder at once. A write that returned
     survives a power cut, if the disk honours a flush. A `changes` cursor stays valid for at least `remembered_writes`
-    writes, unless the journal is lost in a power cut. The records lie in up to 256 sub-folders. Other files in the
-    folder are left alone.
+    writes, unless the journal is lost in a power cut. The records are spread over up to 256 sub-folders. Other files in
+    the folder are left alone.
 
-    Raises OSError as the system gives it, `StoreCorruption` for a damaged record, `StoreFolderError` (a ValueError)
-    when an unfinished batch is damaged, and plain `StoreError` after `close()` or in a forked child. A write that
-    raised has changed nothing. With a damaged batch the store still opens, so that `check` and `repair` can be called;
-    a folder with records beside the sub-folders is refused, as a `StoreFolderError`. Raises `StoreReplaced` (an
-    OSError) once the folder was replaced, emptied or restored from a backup.
+    Raises `OSError` for system errors, `StoreCorruption` for a damaged record, `StoreFolderError` (a ValueError) when
+    an unfinished batch is damaged, and plain `StoreError` after `close()` or in a forked child. A write that raised has
+    changed nothing. With a damaged batch the store still opens, so that `check` and `repair` can be called; a folder
+    with records outside the sub-folders is rejected with `StoreFolderError`. Raises `StoreReplaced` (an OSError) once
+    the folder was replaced, emptied or restored from a backup.
 
-    `check` reads all records, and holds the lock of the folder only while it lists them. `repair` moves what is damaged
-    into the sub-folder `.damaged`, under names of its own, one error after the other: stop, and the rest stays as it
-    is. A record that goes appears in `changes` as a deletion; where its key is lost, all cursors expire. `compact`
-    removes temporary files, sub-folders without records, and what the journal need not remember.
+    `check` reads all records, and holds the folder's lock only while listing them. `repair` moves damaged files into
+    the sub-folder `.damaged` under unique names, one per yielded error; if you stop iterating, the rest is untouched. A
+    removed record appears in `changes` as a deletion; if its key is lost, all cursors expire. `compact` removes
+    temporary files, sub-folders without records, and old journal entries.
     """
 
     blocking = True
@@ -61,7 +61,7 @@ class FileStore(VersionedStore):
 
     def __init__(self, base_path: str | PathLike[str]) -> None:
         if not str(base_path):
-            raise ValueError("an empty path names no folder; give the path of one")
+            raise ValueError("the path is empty; give the path of a folder")
         self._folder = Folder(Path(base_path))
         self._records = Records(self._folder)
         self._ledger = Ledger(self._folder, self._records, self.remembered_writes)
@@ -69,7 +69,7 @@ class FileStore(VersionedStore):
 
     @classmethod
     def from_options(cls, options: FileOptions) -> Self:
-        """The store that a config table describes."""
+        """Create the store from configuration options."""
         return cls(options.path)
 
     def __repr__(self) -> str:
@@ -86,7 +86,7 @@ class FileStore(VersionedStore):
         self.delete_many([key])
 
     def list(self, prefix: str = "") -> builtins.list[str]:
-        with self._ledger.locked():  # a folder that changes while it is listed may leave out what is always there
+        with self._ledger.locked():  # listing a folder while it changes may miss existing files
             names = self._folder.names_by_shard()
         return sorted(self._records.keys(names, prefix))
 
@@ -147,7 +147,7 @@ class FileStore(VersionedStore):
                 self._ledger.commit([(key, None) for key in present])
 
     def changes(self, cursor: int | None = None, prefix: str = "") -> tuple[int, builtins.list[Change]]:
-        with self._ledger.locked() as journal:  # after the write that is under way
+        with self._ledger.locked() as journal:  # waits for a write in progress
             newest = journal.newest
             if cursor is None:
                 return newest, []
@@ -169,7 +169,7 @@ class FileStore(VersionedStore):
         return not self._ledger.journal.unchanged_at(cursor)
 
     def notices(self) -> Notices | None:
-        """Of the writes to the journal, which come before those of the records that it announces."""
+        """Return notifications of journal writes. Each arrives before its record is written."""
         self._folder.require_usable()
         return FileNotices.of(self._ledger.journal.path)
 

@@ -1,6 +1,6 @@
 """A Converge store in one SQLite file that several processes on one host share.
 
-Each commit is on the disk when the call returns (`durability="power"`), or safe from the death of the process only
+Each commit is on the disk when the call returns (`durability="power"`), or only safe from a process crash
 (`"process"`). Writers wait for `<path>.lock`, readers never wait.
 """
 

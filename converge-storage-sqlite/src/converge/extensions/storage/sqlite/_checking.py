@@ -1,4 +1,4 @@
-"""Reading a whole database to see whether it is sound, and copying it while it is in use."""
+"""Integrity checks and online backups of a database."""
 
 from __future__ import annotations
 
@@ -30,19 +30,18 @@ __all__ = ["back_up", "problems"]
 _AT_ONCE = 500
 _REPORTED = 100
 _TABLES = "SELECT sql FROM sqlite_master WHERE sql IS NOT NULL"
-_ODD_KEYS = "SELECT key FROM kv WHERE key < x''"  # what is no blob sorts before every blob
+_ODD_KEYS = "SELECT key FROM kv WHERE key < x''"  # non-blob values sort before all blobs
 _ROWS = "SELECT key, version, crc, value FROM kv WHERE key > ? ORDER BY key LIMIT ?"
 
 
 def problems(database: Database) -> Iterator[StoreError]:
-    """What is damaged in the file: its structure and indexes, its own marks, and each record.
+    """Yield an error for each problem in the file's structure, indexes, metadata and records.
 
-    Others may write meanwhile: no transaction spans more than one question. Raises `StoreFileError` when the disk
-    refuses to read.
+    Others may write meanwhile: no transaction spans more than one query. Raises `StoreFileError` on a disk read error.
     """
     place = str(database.path)
     if _structure(database) != ["ok"]:
-        for found in _structure(database):  # once more: SQLite calls a page damaged that it could not read just now
+        for found in _structure(database):  # check again: SQLite reports a transient read error as damage
             if found != "ok":
                 raise_if_unreadable(database.path)
                 yield _structural(place, found)
@@ -60,7 +59,7 @@ def problems(database: Database) -> Iterator[StoreError]:
 
 
 def _structure(database: Database) -> list[str]:
-    """What SQLite finds in a connection of its own, with nothing in its cache; `["ok"]` when the file is sound."""
+    """Run SQLite's integrity check on a new connection with an empty cache. Return `["ok"]` if it passes."""
     with database.apart() as connection:
         try:
             return [str(found) for (found,) in connection.execute(f"PRAGMA integrity_check({_REPORTED})").fetchall()]
@@ -69,9 +68,9 @@ def _structure(database: Database) -> list[str]:
 
 
 def back_up(database: Database, target: Path) -> None:
-    """A copy of the database as it is at one instant, whole and on the disk once `target` exists.
+    """Write a consistent snapshot of the database. `target` appears only when it is complete and on disk.
 
-    `StoreFileError` when there is something at `target` already, or when the disk does not take the copy.
+    Raises `StoreFileError` if `target` already exists or the copy cannot be written.
     """
     temporary = target.with_name(f".{target.name}.{os.getpid()}-{os.urandom(4).hex()}.new")
     with database.apart() as source, translated(target):
@@ -90,7 +89,7 @@ def _copy(source: apsw.Connection, temporary: Path) -> None:
     try:
         copy.pragma("synchronous", "FULL")
         with copy.backup("main", source, "main") as backup:
-            backup.step(-1)  # one read transaction: in a write-ahead log it holds up no writer
+            backup.step(-1)  # one read transaction, which blocks no writer in WAL mode
     finally:
         copy.close()
 
@@ -99,7 +98,7 @@ def _name(temporary: Path, target: Path) -> None:
     try:
         target.hardlink_to(temporary)  # unlike a rename, it never replaces anything
     except FileExistsError as error:
-        raise StoreFileError(str(target), "there is a file already; name another path", error.errno) from error
+        raise StoreFileError(str(target), "the file already exists; name another path", error.errno) from error
 
 
 def _records(place: str, connection: apsw.Connection) -> Iterator[StoreError]:
@@ -127,7 +126,7 @@ def _structural(place: str, what: str) -> StoreFormatError:
 
 
 def _as_store_error(error: Exception) -> StoreError:
-    """`error` as something to be yielded; raised when it is no damage, but a disk that does not read."""
+    """Return `error` if it reports damage. Raise any other error, such as a disk read error."""
     if isinstance(error, StoreFileError) or not isinstance(error, StoreError):
         raise error
     return error

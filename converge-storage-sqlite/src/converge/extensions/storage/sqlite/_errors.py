@@ -26,7 +26,7 @@ __all__ = [
 
 
 class StoreFileError(StoreError, OSError):
-    """The file, its folder or the disk did not allow the operation, which changed nothing.
+    """The operation failed because of the file, its folder or the disk. Nothing was changed.
 
     Attributes: `path`, `reason`, and `errno` where the system gave one.
     """
@@ -57,7 +57,7 @@ _HINTS: dict[type[Exception], str] = {
     apsw.LockedError: "another program holds the database without taking the lock file; end it and try again",
     apsw.ReadOnlyError: "this user may not write it; change the owner or the mode, or name another path",
     apsw.PermissionsError: "this user may not use it; change the owner or the mode, or name another path",
-    apsw.CantOpenError: "see that it is a file, not a folder, and that this user may write it and its folder",
+    apsw.CantOpenError: "check that it is a file, not a folder, and that this user may write it and its folder",
     apsw.TooBigError: "SQLite holds at most 1 GB in a value",
 }
 
@@ -67,7 +67,7 @@ FAILURES = (apsw.Error, OSError, UnicodeDecodeError)
 
 
 def translation(error: Exception, path: Path, key: str | None = None) -> Exception:
-    """The `StoreError` about `path` for one of `FAILURES`, to be raised from it."""
+    """Convert one of `FAILURES` to a `StoreError` about `path`. Raise it from the original."""
     if isinstance(error, (apsw.NotADBError, apsw.CorruptError, UnicodeDecodeError)):
         refusal = _unreadable(path)
         return _damage(str(path), key, error) if refusal is None else refusal
@@ -77,11 +77,11 @@ def translation(error: Exception, path: Path, key: str | None = None) -> Excepti
         reason = "the disk is full; free some space and try again (nothing was changed)"
         return StoreFileError(str(path), reason, errno.ENOSPC)
     if isinstance(error, apsw.Error):
-        hint = _HINTS.get(type(error), "see that the disk works and has space, then try again (nothing was changed)")
+        hint = _HINTS.get(type(error), "check that the disk works and has space, then try again (nothing was changed)")
         return StoreFileError(str(path), f"SQLite: {error}; {hint}")
     if isinstance(error, StoreError) or not isinstance(error, OSError):
         return error
-    hint = "see that the folder exists and that this user may write it, or name another path"
+    hint = "check that the folder exists and that this user may write it, or name another path"
     return StoreFileError(str(path), f"{error.strerror or error}; {hint}", error.errno)
 
 
@@ -97,7 +97,7 @@ def translated(path: Path, key: str | None = None) -> Iterator[None]:
 
 
 def again_if_corrupt(act: Callable[[], _T]) -> _T:
-    """The result of `act`, which is tried twice when SQLite reports damage: a failed read (EIO) looks the same."""
+    """Return the result of `act`, retrying once if SQLite reports damage: a failed read (EIO) looks the same."""
     try:
         return act()
     except apsw.CorruptError:
@@ -105,14 +105,14 @@ def again_if_corrupt(act: Callable[[], _T]) -> _T:
 
 
 def raise_if_unreadable(path: Path) -> None:
-    """Raise `StoreFileError` when the disk refuses to read the database or its log."""
+    """Raise `StoreFileError` if the database or its log cannot be read from disk."""
     refusal = _unreadable(path)
     if refusal is not None:
         raise refusal
 
 
 def _unreadable(path: Path) -> StoreFileError | None:
-    """The error of a disk that refuses to read the database or its log, which SQLite reports as damage.
+    """Return an error if the database or its log cannot be read from disk, which SQLite reports as damage.
 
     The files are opened through SQLite itself: closing any other descriptor of a database drops the POSIX locks that
     SQLite holds on it elsewhere in this process (sqlite.org/howtocorrupt.html, section 2.2).
@@ -122,9 +122,9 @@ def _unreadable(path: Path) -> StoreFileError | None:
             place.lstat()
             _read_all(str(place))
         except FileNotFoundError:
-            continue  # there need not be a log
+            continue  # the log may not exist
         except (apsw.Error, OSError) as error:
-            reason = f"{place} cannot be read ({error}); see that the disk works, then try again"
+            reason = f"{place} cannot be read ({error}); check that the disk works, then try again"
             return StoreFileError(str(path), reason, errno.EIO)
     return None
 
@@ -142,5 +142,5 @@ def _damage(path: str, key: str | None, error: Exception) -> StoreError:
     if key is not None:
         return StoreCorruption(key, path, f"SQLite: {error}")
     return StoreFormatError(
-        path, f"this is no SQLite database, or a damaged one ({error}); restore it from a backup or name another path"
+        path, f"this is not a SQLite database, or is damaged ({error}); restore it from a backup or name another path"
     )

@@ -1,4 +1,4 @@
-"""Noticing that the files of an open database were replaced, deleted or overwritten. SQLite itself would go on."""
+"""Detects that the files of an open database were replaced, deleted or overwritten, which SQLite ignores."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _HEADER = struct.Struct(">24xII8xI")  # change counter, pages, schema cookie (sq
 
 
 class OpenFiles:
-    """The files of a database that has just been opened. Make it under the lock. Thread-safe."""
+    """The files of a database that has just been opened. Create it under the lock. Thread-safe."""
 
     def __init__(self, path: Path, lock_file: int) -> None:
         self.problem: str | None = None
@@ -48,13 +48,13 @@ class OpenFiles:
                 self._modified = modified
 
     def check_all(self) -> None:
-        """The same for all files: the log and the locks too."""
+        """Like `check_data`, but also check the log and lock files."""
         self.check_data()
         for suffix in _SUFFIXES[1:]:
             self._stat(self._path + suffix)
 
     def fail(self, what: str) -> NoReturn:
-        """Note the `problem`, and raise it."""
+        """Record the `problem` and raise `StoreReplaced`."""
         self.problem = (
             f"{what} while this store was open; stop all processes that use it, then start them again. To restore a "
             "backup, delete the -wal and -shm files and copy it into place while they are stopped"
@@ -101,7 +101,7 @@ def require_own_log(path: Path, lock_file: int) -> None:
 
 
 def _inodes(path: Path) -> dict[str, int]:
-    """The inode of each file by its path; 0 for a missing one."""
+    """Return the inode of each file by its path; 0 for a missing one."""
     names = [f"{path}{suffix}" for suffix in _SUFFIXES]
     return {name: found.st_ino if (found := _status(name)) else 0 for name in names}
 

@@ -40,7 +40,7 @@ SCHEMA = (
 
 
 def require_sound_wal(version: str) -> None:
-    """`StoreError` for a SQLite before 3.51.3.
+    """Raise `StoreError` if SQLite is older than 3.51.3.
 
     3.7.0 to 3.51.2 can corrupt a WAL database that two connections share (sqlite.org/wal.html#walresetbug).
     """
@@ -52,7 +52,7 @@ def require_sound_wal(version: str) -> None:
 
 
 def make_folder(folder: Path) -> None:
-    """Make `folder` and its missing parents, each durable in the one above."""
+    """Create `folder` and its missing parents durably."""
     missing = [place for place in (folder, *folder.parents) if not place.exists()]
     folder.mkdir(parents=True, exist_ok=True)
     for place in missing:
@@ -60,14 +60,14 @@ def make_folder(folder: Path) -> None:
 
 
 def open_lock_file(path: Path) -> int:
-    """A descriptor of `<path>.lock`, made with mode 0600; whoever writes holds `flock` on it."""
+    """Open `<path>.lock`, creating it with mode 0600, and return the descriptor. Writers hold `flock` on it."""
     return os.open(f"{path}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
 
 def prepare(path: Path, shown: Path, durability: Literal["power", "process"]) -> apsw.Connection:
-    """The connection that writes to `path`, made and given its schema if it is new; call it under the lock.
+    """Return the write connection to `path`, creating the file and schema if needed. Call it under the lock.
 
-    A database that is something else is refused before anything in it changes.
+    A database that is not a Converge store is rejected without being changed.
     """
     created = _create(path)
     connection = connect(path)
@@ -89,7 +89,7 @@ def prepare(path: Path, shown: Path, durability: Literal["power", "process"]) ->
 
 
 def connect(path: Path, *, reads_only: bool = False) -> apsw.Connection:
-    """A connection to the existing file `path` that waits for a busy database and trusts no schema."""
+    """Return a connection to the existing file `path` that waits for a busy database and trusts no schema."""
     connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
     try:
         connection.set_busy_timeout(_BUSY_MS)
@@ -115,8 +115,8 @@ def _create(path: Path) -> bool:
 def _write_something(connection: apsw.Connection, *, new: bool) -> None:
     """Give a new database its schema, and write something to an old one.
 
-    SQLite opens a file or a log for reading only when it may not write it, even if that was so for a moment; then
-    no write of this connection would ever succeed.
+    SQLite silently opens a file or log read-only if it is not writable, even briefly. Every later write on that
+    connection would then fail.
     """
     connection.execute("BEGIN IMMEDIATE")
     try:

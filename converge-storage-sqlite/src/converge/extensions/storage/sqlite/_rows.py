@@ -32,9 +32,9 @@ def floor_checksum(floor: int) -> int:
 
 
 def decode(place: str, key: str, row: Sequence[SQLiteValue]) -> tuple[Plain | Deleted, int]:
-    """What the row (version, crc, value) of `key` holds, `DELETED` for a deletion, and its version.
+    """Return the value (or `DELETED`) and the version in the row (version, crc, value) of `key`.
 
-    `StoreCorruption` when the row does not match its checksum; `place` names the database in it.
+    Raises `StoreCorruption`, naming the database as `place`, if the row does not match its checksum.
     """
     version, crc, value = row
     if not isinstance(version, int) or not isinstance(value, bytes | None):
@@ -50,7 +50,7 @@ def decode(place: str, key: str, row: Sequence[SQLiteValue]) -> tuple[Plain | De
 
 
 _PRUNE_AT_ONCE = 1_000
-TOUCH = "UPDATE meta SET touched = (touched + 1) % 1000000"  # to write what is there already would write nothing
+TOUCH = "UPDATE meta SET touched = (touched + 1) % 1000000"  # SQLite skips a write that changes nothing
 _PUT_IF_ABSENT = """
 INSERT INTO kv(key, version, crc, value) VALUES (?1, ?2, ?3, ?4)
 ON CONFLICT(key) DO UPDATE SET version = ?2, crc = ?3, value = ?4 WHERE kv.value IS NULL
@@ -65,15 +65,15 @@ _FORGET = "DELETE FROM kv WHERE value IS NULL AND version <= ?"
 
 
 def newest_of(cursor: apsw.Connection | apsw.Cursor) -> int:
-    """The newest version in the database: the row that has it is never removed, a deletion stays as a row."""
+    """Return the newest version in the database. Its row is never removed: a deletion also leaves a row."""
     ((newest,),) = cursor.execute("SELECT max(version) FROM kv").fetchall()
     if not isinstance(newest, int | None):
-        raise apsw.CorruptError("the newest version is no number")
+        raise apsw.CorruptError("the newest version is not a number")
     return newest or 0
 
 
 def floor_of(connection: apsw.Connection) -> int:
-    """The version up to which deletions may be forgotten."""
+    """Return the version up to which deletions may be forgotten."""
     ((floor, crc),) = connection.execute("SELECT floor, crc FROM meta").fetchall()
     if not isinstance(floor, int) or crc != floor_checksum(floor):
         raise apsw.CorruptError("the mark up to which deletions are forgotten does not match its checksum")
@@ -83,8 +83,8 @@ def floor_of(connection: apsw.Connection) -> int:
 class Writer:
     """The one connection that writes. To be used while holding the lock file and the write lock of the database.
 
-    Each write takes the next version, of one counter for the whole database. A deletion stays as a row without a
-    value for the next `remembered` writes, for those who follow the feed.
+    Each write takes the next version from a database-wide counter. A deletion stays as a row without a value for the
+    next `remembered` writes, for readers of the change feed.
     """
 
     def __init__(self, connection: apsw.Connection, remembered: int) -> None:
@@ -94,10 +94,10 @@ class Writer:
         self._cursor = connection.cursor()
         self._remembered = remembered
         self._prune_after = min(_PRUNE_AT_ONCE, remembered)
-        self._deletions = self._prune_after  # the first deletion looks what others have left
+        self._deletions = self._prune_after  # so the first deletion prunes what others left
 
     def put(self, key: bytes, packed: bytes) -> int:
-        """Write a packed value; its version."""
+        """Write a packed value and return its version."""
         version = self._next()
         self._cursor.execute(_PUT, (key, version, checksum(key, version, packed), packed))
         self.newest = version
@@ -113,7 +113,7 @@ class Writer:
         self.newest = first - 1 + len(rows)
 
     def compare_and_set(self, key: bytes, packed: bytes, expected: int) -> int | None:
-        """Write a packed value if the version of `key` is `expected`, 0 for absent; its version, else None."""
+        """Write a packed value if `key` has version `expected` (0: absent). Return the new version, or None."""
         version = self._next()
         row = (key, version, checksum(key, version, packed), packed)
         if expected:
@@ -123,14 +123,14 @@ class Writer:
         return self._given(version)
 
     def delete(self, key: bytes) -> None:
-        """Remove `key` if it is there."""
+        """Delete `key` if it exists."""
         version = self._next()
         self._cursor.execute(_DELETE, (key, version, checksum(key, version, None)))
         if self._given(version) is not None:
             self._deletions += 1
 
     def version_of(self, key: bytes) -> int:
-        """The version of `key`, 0 when it is absent."""
+        """Return the version of `key`, 0 when it is absent."""
         found: int | None = self._cursor.execute(_VERSION, (key,)).get
         return found or 0
 
@@ -154,7 +154,7 @@ class Writer:
         self._cursor.execute("BEGIN IMMEDIATE")
 
     def commit(self) -> None:
-        """Commit it."""
+        """Commit the transaction."""
         self._cursor.execute("COMMIT")
 
     def undo(self) -> None:
@@ -165,11 +165,11 @@ class Writer:
             self._cursor.execute("ROLLBACK")
 
     def overwrite_failed_commit(self) -> bool:
-        """Overwrite what a failed commit has left in the log; False when the disk refuses that too.
+        """Overwrite the log frames of a failed commit. Return False if that write fails too.
 
-        A commit whose last step, the flush, failed is undone for everybody who has the database open; but all of it
-        stands in the log, and who opens the log after a crash would take it for committed. Frames are chained by
-        their checksums, so one new frame in the place of the first ends the chain.
+        If a commit fails at its final flush, open connections see it as rolled back. But it is complete in the log, so
+        recovery after a crash would treat it as committed. Frames are chained by their checksums, so overwriting the
+        first one breaks the chain.
         """
         try:
             self._cursor.execute(TOUCH)

@@ -46,17 +46,17 @@ class SQLiteOptions:
 
 
 class SQLiteStore(VersionedStore):
-    """A versioned store in the SQLite file `path`, which is made, with its folder, when it is missing.
+    """A versioned store in the SQLite file `path`. The file and its folder are created if they are missing.
 
-    Any number of threads, store objects and processes of one host may use one file at once. With
-    `durability="power"` a write that returned survives a power cut; with `"process"` it survives the death of the
-    process, and a power cut may take the latest writes with it. Each write is a commit, and so a flush of the disk:
-    write many keys with one call. A `changes` cursor stays valid for at least `remembered_writes` writes.
+    Any number of threads, store objects and processes of one host may use one file at once. With `durability="power"` a
+    write that returned survives a power cut; with `"process"` it survives a process crash, but a power cut may lose the
+    latest writes. Each write is a commit and a disk flush, so write many keys in one call. A `changes` cursor stays
+    valid for at least `remembered_writes` writes.
 
-    Raises `StoreFileError` (an OSError) when file, folder or disk do not allow an operation, `StoreFormatError`
-    (a ValueError) for a file that is no Converge store, `StoreCorruption` for a damaged record, and plain
-    `StoreError` after `close()` or in a forked child. An operation that raised has changed nothing. Once the
-    file was replaced, deleted or restored from a backup, every operation raises `StoreReplaced` (an OSError).
+    Raises `StoreFileError` (an OSError) for file, folder or disk errors, `StoreFormatError` (a ValueError) for a file
+    that is not a Converge store, `StoreCorruption` for a damaged record, and plain `StoreError` after `close()` or in a
+    forked child. An operation that raised has changed nothing. Once the file was replaced, deleted or restored from a
+    backup, every operation raises `StoreReplaced` (an OSError).
     """
 
     blocking = True
@@ -66,9 +66,9 @@ class SQLiteStore(VersionedStore):
 
     def __init__(self, path: str | PathLike[str], durability: Literal["power", "process"] = "power") -> None:
         if durability not in ("power", "process"):
-            raise ValueError(f'durability is "power" or "process", not {durability!r}')
+            raise ValueError(f'durability must be "power" or "process", not {durability!r}')
         if str(path) in ("", ":memory:"):
-            raise ValueError(f"{str(path)!r} names no file; use MemoryStore for a store without one")
+            raise ValueError(f"{str(path)!r} is not a file path; use MemoryStore for a store without one")
         self._database = Database(Path(path), durability, self.remembered_writes)
 
     def __repr__(self) -> str:
@@ -179,25 +179,25 @@ class SQLiteStore(VersionedStore):
         return self._database.newest_version() != cursor
 
     def notices(self) -> Notices | None:
-        """Of the writes to the log. A commit can be read when it is flushed, which may be a while after its notice."""
+        """Return notifications of log writes. A commit is readable once flushed, which may be a while later."""
         return FileNotices.of(self._database.log())
 
     def check(self) -> Iterator[StoreError]:
         return problems(self._database)
 
     def compact(self) -> int:
-        """Rebuild the file without gaps, and empty its log: the bytes given back.
+        """Rebuild the file without gaps, empty its log, and return the number of bytes freed.
 
-        Readers go on, writers of all processes wait until it is done: some seconds for a gigabyte. It needs free
-        space of twice the size of the file for that time.
+        Reads continue, but writers in all processes wait: a few seconds per gigabyte. It temporarily needs free space
+        of twice the file's size.
         """
         return self._database.compact()
 
     def backup(self, path: str | PathLike[str]) -> None:
-        """Write a copy of this store, as it is at one instant, to the new file `path`.
+        """Write a consistent snapshot of this store to the new file `path`.
 
-        Nobody waits for it. The file is there when it is whole and on the disk, and is a store to be opened like any
-        other, with the same versions and cursors. `StoreFileError` when `path` exists or cannot be written.
+        Readers and writers are not blocked. The file appears only when it is complete and on disk, and opens like any
+        other store, with the same versions and cursors. Raises `StoreFileError` if `path` exists or cannot be written.
         """
         back_up(self._database, Path(path))
 
@@ -206,12 +206,12 @@ class SQLiteStore(VersionedStore):
 
     def _text(self, raw: SQLiteValue) -> str:
         try:
-            return bytes.decode(raw)  # type: ignore[arg-type]  # a damaged file may hold anything; the TypeError tells
+            return bytes.decode(raw)  # type: ignore[arg-type]  # a damaged file may hold any type; caught below
         except (TypeError, UnicodeDecodeError) as error:
             raise StoreCorruption(repr(raw), str(self._database.path), "this key is not UTF-8") from error
 
 
 def _span(prefix: str) -> tuple[bytes, bytes]:
-    """The range of keys that start with `prefix`: no UTF-8 has the byte 0xFF, so `prefix` + 0xFF is above them all."""
+    """Return the range of keys that start with `prefix`. UTF-8 never contains 0xFF, so that byte ends the range."""
     start = prefix.encode(errors="surrogatepass")  # no key has a lone surrogate, so such a prefix finds none
     return start, start + b"\xff"

@@ -1,6 +1,6 @@
 """Messages between agents in different processes and on different machines, through a hub that authenticates them.
 
-`WebSocketTransport` connects an agent to a hub, `WebSocketHub` is one, and `converge hub` runs it as a command.
+`WebSocketTransport` connects an agent to a hub, `WebSocketHub` is the hub, and `converge hub` runs it as a command.
 """
 
 from converge.network.transport.websocket._errors import (

@@ -38,7 +38,7 @@ class _Failed(click.ClickException):
 
 
 class _Misused(_Failed):
-    """The same for an error on the command line or in a file, with exit code 2."""
+    """An error in the command line or in a file, as one line with exit code 2."""
 
     exit_code = 2
 
@@ -97,7 +97,7 @@ def _identity(file: Path) -> Identity:
 
 
 def _allowed(entries: tuple[str, ...]) -> set[str]:
-    """The ids in `entries`, and in the files that `entries` name; `ValueError` for an invalid id."""
+    """Return the ids in `entries` and in the files they name. Raises `ValueError` for an invalid id."""
     ids: set[str] = set()
     for entry in entries:
         if _AGENT_ID.fullmatch(entry):
@@ -106,7 +106,7 @@ def _allowed(entries: tuple[str, ...]) -> set[str]:
         for number, line in enumerate(Path(entry).read_text().splitlines(), 1):
             text = line.partition("#")[0].strip()
             if text and not _AGENT_ID.fullmatch(text):
-                raise ValueError(f"{entry}, line {number}: {text[:80]!r} is no agent id, which is 64 hex digits")
+                raise ValueError(f"{entry}, line {number}: {text[:80]!r} is not an agent id (64 hex digits)")
             ids |= {text} - {""}
     return ids
 
@@ -134,7 +134,7 @@ async def _run(made: WebSocketHub, watched: HttpServer | None, as_json: bool) ->
 
 
 def _routes(hub: WebSocketHub) -> Mapping[str, Route]:
-    """`/health`, `/ready` and `/metrics` of `hub`, which is healthy and ready while it listens."""
+    """Return `/health`, `/ready` and `/metrics` of `hub`, which is healthy and ready while it listens."""
     metrics = MetricsCollector()
     metrics.add_source(lambda: _samples(hub))
 

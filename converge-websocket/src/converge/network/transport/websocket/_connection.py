@@ -31,17 +31,17 @@ _LULL_SEC: Final = 0.0001
 
 
 class DirectConnection(Connection):
-    """Passes each binary message to `on_packet` while `next_packet` waits, so that it waits for no task.
+    """Passes each binary message to `on_packet` while `next_packet` waits, which saves a task switch.
 
-    What `on_packet` does not accept (it returns False), and all that arrives before that is read, goes through the
-    library's queue, which limits what waits. So does everything if a version of the library has no `process_event`.
+    Packets that `on_packet` rejects (by returning False), and any that arrive before those are read, go through the
+    library's bounded queue. So do all packets if the library's version has no `process_event`.
     """
 
     on_packet: Callable[[bytes], bool] | None = None
     _is_waiting = False
 
     async def next_packet(self) -> str | bytes:
-        """The next message that `on_packet` did not accept; `ConnectionClosed` at the end."""
+        """Return the next message that `on_packet` did not accept. Raises `ConnectionClosed` at the end."""
         self._is_waiting = self.on_packet is not None
         try:
             return await self.recv()
@@ -61,10 +61,10 @@ class DirectConnection(Connection):
 class Writer:
     """Writes the packets of an outbox to a connection as fast as the connection takes them.
 
-    After a lull it writes at once, otherwise in the next turn of the event loop, when more may wait for the same
-    packet; but never later than when the outbox fills up, because that limit is for slow readers. Only while the
-    connection is blocked, a task (`run`) writes: with a task for each write, a single message would take twice as long.
-    `more_comes` says whether more will be added in this turn of the event loop.
+    After an idle period it writes immediately. Otherwise it waits one event loop iteration to batch more messages, but
+    never lets the outbox fill up, because that limit is meant for slow readers. A task (`run`) writes only while the
+    connection is blocked: a task for each write would double a single message's latency. `more_comes` returns whether
+    more will be added in this iteration.
     """
 
     def __init__(self, connection: Connection, outbox: Outbox, more_comes: Callable[[], bool] = lambda: False) -> None:
@@ -96,7 +96,7 @@ class Writer:
             self._is_over = True
 
     def is_stalled(self, now: float, timeout: float) -> bool:
-        """Whether the other side has read nothing for `timeout` seconds although something waits for it."""
+        """Return whether the peer has read nothing for `timeout` seconds while data is queued for it."""
         if self._blocked_since is None:
             return False
         unsent = self._buffered()

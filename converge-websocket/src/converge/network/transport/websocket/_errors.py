@@ -1,6 +1,6 @@
 """The errors of the WebSocket transport and its hub.
 
-ProtocolViolation  (ValueError)       the other side sent what the protocol does not allow
+ProtocolViolation  (ValueError)       the other side violated the protocol
 HubUnreachable     (ConnectionError)  no connection could be made
 └── HubBusy                           the hub dropped the connection before it was open
 HubRefused         (ConnectionError)  the hub refused the agent, or the agent could not verify the hub
@@ -30,7 +30,7 @@ class CloseCode(IntEnum):
 
 
 class ProtocolViolation(ConvergeError, ValueError):
-    """The other side sent what the protocol does not allow; the connection is closed with `code`.
+    """The other side violated the protocol; the connection is closed with `code`.
 
     Attributes: `code` and `reason`.
     """
@@ -59,7 +59,7 @@ class HubBusy(HubUnreachable):
 
 
 class HubRefused(ConvergeError, ConnectionError):
-    """Hub and agent do not accept each other. Attributes: `uri`, `reason`, and the close `code` (0: none was sent)."""
+    """The hub or the agent rejected the other. Attributes: `uri`, `reason`, and the close `code` (0 if none)."""
 
     def __init__(self, uri: str, reason: str, code: int = 0) -> None:
         super().__init__(f"{uri}: {reason}" + (f" (closed with {code})" if code else ""))

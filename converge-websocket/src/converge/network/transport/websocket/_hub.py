@@ -45,10 +45,10 @@ if TYPE_CHECKING:
 
 __all__ = ["HubLimits", "WebSocketHub"]
 
-_MIN_WINDOW = 512  # messages on their way to an agent; several times what it confirms at once
+_MIN_WINDOW = 512  # messages in flight to an agent; several times what it confirms at once
 _FLUSH_SEC: Final = 1.0
 _SMALL_PACKET_BYTES: Final = 4096  # routed in the callback in which they arrive; larger ones may hold many broadcasts
-_OFFERS_IN_A_ROW: Final = 2048  # then other connections get their turn: a broadcast to thousands is that many
+_OFFERS_IN_A_ROW: Final = 2048  # then yield to other connections; a broadcast counts once per receiver
 _log = logging.getLogger(__name__)
 _library_log = logging.getLogger(f"{__name__}.websockets")
 _at_least_one = validators.ge(1)
@@ -64,27 +64,27 @@ class HubLimits:
     max_per_address: int = field(default=32, validator=_at_least_one)
     """Connections from one address, except loopback addresses."""
     max_unauthenticated: int = field(default=64, validator=_at_least_one)
-    """Connections that have not proved a key yet. One more closes the oldest of them."""
+    """Connections that are not authenticated yet. Above this limit, the oldest is closed."""
     max_message_bytes: int = field(
         default=DEFAULT_FRAME_BYTES, validator=[_at_least_one, validators.le(MAX_FRAME_BYTES)]
     )
     """The size of a message (its frame of the wire format)."""
     max_waiting_messages: int = field(default=1024, validator=[_at_least_one, validators.lt(2**32)])
-    """Messages of one sender that wait for one agent. Further ones are dropped and counted."""
+    """Messages queued from one sender for one agent. Further ones are dropped and counted."""
     max_waiting_bytes: int = field(default=4 * 1024 * 1024, validator=[_at_least_one, validators.lt(2**32)])
-    """Bytes of all senders that wait for one agent. Beyond, the sender with the most loses its newest messages."""
+    """Bytes queued for one agent. Above this limit, the sender with the most loses its newest messages."""
     max_subscriptions: int = field(default=1024, validator=_at_least_one)
-    """Topics of one agent. One more closes its connection."""
+    """Subscriptions per agent. Exceeding this limit closes its connection."""
     max_watched: int = field(default=4096, validator=_at_least_one)
-    """Agents whose leaving one agent is told. Of others, it learns when a message is lost."""
+    """How many peers an agent can watch for disconnects. For others, it finds out when a message is lost."""
     handshake_timeout_sec: float = field(default=5.0, validator=_positive)
-    """From the start of a connection to the proof of a key."""
+    """The time allowed from connecting to completing authentication."""
     frame_timeout_sec: float = field(default=10.0, validator=_positive)
-    """From the first byte of a WebSocket message to its last."""
+    """The time allowed from the first byte of a WebSocket message to its last."""
     stalled_timeout_sec: float = field(default=10.0, validator=_positive)
-    """How long an agent may read nothing while something waits for it."""
+    """How long an agent may go without reading while data is queued for it."""
     ping_interval_sec: float = field(default=20.0, validator=_positive)
-    """The interval of pings, and the time limit for each answer."""
+    """The interval between pings, and the timeout for each pong."""
     close_timeout_sec: float = field(default=5.0, validator=_positive)
     """How long the other side may take to confirm a close."""
     check_interval_sec: float = field(default=0.5, validator=_positive)
@@ -92,14 +92,14 @@ class HubLimits:
 
     @property
     def terms(self) -> Terms:
-        """What agents are told: half of the queue of a busy agent is left for what is on the way."""
+        """The limits announced to agents. Half of a busy agent's queue is reserved for messages in flight."""
         return Terms(
             self.max_message_bytes, max(1, self.max_waiting_messages // 2), max(1, self.max_waiting_bytes // 2)
         )
 
     @property
     def max_packet_bytes(self) -> int:
-        """The size of a WebSocket message."""
+        """The maximum size of a WebSocket message."""
         return self.max_message_bytes + PACKET_OVERHEAD
 
 
@@ -107,16 +107,16 @@ class WebSocketHub:
     """Relays messages between the agents that connect to it. An async context manager; it listens inside the block.
 
     An agent proves its key when it connects, and can send only its own messages. Signatures are checked by the
-    receivers, not by the hub. Delivery is at most once. A direct message is reported to its sender if the receiver is
-    not connected, or if too many messages wait for it; what is dropped is counted.
+    receivers, not by the hub. Delivery is at most once. The sender of a direct message is notified if the receiver is
+    not connected or its queue is full. Dropped messages are counted.
 
-    `port` 0 takes a free port, which `uri` names. `identity` is the key of the hub (default: a new one each time);
-    agents on other machines need its id, `hub_id`. `allow` are the ids of the agents that may connect (None: all). TLS
-    comes from `ssl_context`, or from the PEM files `cert` and `key`. Without TLS, a host that is not a loopback address
+    `port` 0 picks a free port, shown in `uri`. `identity` is the key of the hub (default: a new one each time); agents
+    on other machines need its id, `hub_id`. `allow` lists the ids of the agents that may connect (None: all). TLS comes
+    from `ssl_context`, or from the PEM files `cert` and `key`. Without TLS, a host that is not a loopback address
     raises `InsecureConnection`, unless `insecure` says that the network is trusted.
 
     Entering raises `OSError` if the address cannot be bound. A hub can be entered again after it was left. `counters`
-    counts what was carried, refused, dropped and closed. For one event loop.
+    counts what was carried, refused, dropped and closed. Use it from one event loop.
     """
 
     def __init__(
@@ -160,16 +160,16 @@ class WebSocketHub:
 
     @property
     def uri(self) -> str:
-        """The URI for agents to connect to; `RuntimeError` while the hub does not listen."""
+        """The URI that agents connect to. Raises `RuntimeError` if the hub is not listening."""
         if self._server is None:
-            raise RuntimeError("the hub does not listen; enter it with `async with` first")
+            raise RuntimeError("the hub is not listening; enter it with `async with` first")
         port = self._server.sockets[0].getsockname()[1]
         host = f"[{self._host}]" if ":" in self._host else self._host
         return f"{'ws' if self._context is None else 'wss'}://{host}:{port}"
 
     @property
     def counters(self) -> Counter[str]:
-        """What was carried, refused, dropped and closed, by name."""
+        """Counts of carried, refused and dropped messages and of closed connections, by name."""
         return self._router.counters
 
     @property
@@ -183,7 +183,7 @@ class WebSocketHub:
         return self._server is not None and self._server.is_serving()
 
     def metrics(self) -> dict[str, int]:
-        """The counters, and the present number of connections, subscriptions and waiting messages."""
+        """Return the counters, and the current number of connections, subscriptions and waiting messages."""
         outboxes = [peer.outbox for peer in self._router.peers]
         return dict(self.counters) | {
             "connections": len(self._gate),
@@ -211,7 +211,7 @@ class WebSocketHub:
 
     async def __aenter__(self) -> Self:
         if self._server is not None:
-            raise RuntimeError(f"the hub listens already, at {self.uri}")
+            raise RuntimeError(f"the hub is already listening at {self.uri}")
         limits = self.limits
         self._server = await serve(
             self._serve,
@@ -264,7 +264,7 @@ class WebSocketHub:
             async with asyncio.timeout(_FLUSH_SEC):
                 await asyncio.gather(*(member.peer.outbox.drained.wait() for member in self._members.values()))
         except TimeoutError:
-            _log.warning("the hub stops with %s messages waiting", self.metrics()["waiting_messages"])
+            _log.warning("the hub is stopping with %s messages waiting", self.metrics()["waiting_messages"])
 
     def _connection(self, protocol: ServerProtocol, server: Server, **settings: object) -> ServerConnection:
         return HubConnection(self._gate, self.counters, protocol, server, **settings)
@@ -331,12 +331,12 @@ class WebSocketHub:
                 member.peer.outbox.confirm()
                 if member.is_stalled(now, self.limits.stalled_timeout_sec):
                     self.counters["closed_stalled"] += 1
-                    _log.warning("%s reads nothing; it is disconnected", member.peer.id)
+                    _log.warning("%s has stopped reading; disconnecting it", member.peer.id)
                     member.connection.abort()
 
 
 class _Member:
-    """The connection of an authenticated agent: reads messages and requests, and writes what waits for it."""
+    """The connection of an authenticated agent: reads messages and requests, and writes its outbox."""
 
     def __init__(self, connection: HubConnection, protocol: HubProtocol, router: Router, limits: HubLimits) -> None:
         self.connection = connection
@@ -366,10 +366,10 @@ class _Member:
         finally:
             writer.cancel()
             await asyncio.wait({writer})
-            self.peer.outbox.drained.set()  # nothing will be sent any more; wakes those who wait
+            self.peer.outbox.drained.set()  # nothing more will be sent; wake any waiters
 
     def is_stalled(self, now: float, timeout: float) -> bool:
-        """Whether the agent has read nothing for `timeout` seconds although something waits for it."""
+        """Return whether the agent has read nothing for `timeout` seconds while data is queued for it."""
         outbox = self.peer.outbox
         if outbox.confirmed != self._confirmed or outbox.unconfirmed < _MIN_WINDOW or not outbox.is_filling:
             self._confirmed, self._progress_at = outbox.confirmed, now
@@ -429,7 +429,7 @@ class _Member:
         except (ValueError, msgspec.DecodeError) as error:
             raise ProtocolViolation(CloseCode.MALFORMED, f"the request is malformed: {error}") from None
         if not self.peer.outbox.notify(encode_reply(request.number, items)):
-            raise ProtocolViolation(CloseCode.TOO_SLOW, "too many replies wait to be read")
+            raise ProtocolViolation(CloseCode.TOO_SLOW, "too many unread replies")
 
 
 def _agent_id(packed: msgspec.Raw) -> str:

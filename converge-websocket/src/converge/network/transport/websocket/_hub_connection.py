@@ -24,7 +24,7 @@ _C = TypeVar("_C")
 _END_OF_REQUEST: Final = b"\r\n\r\n"
 _MASK_BYTES: Final = 4
 _CONTROL_BIT: Final = 0x8  # of the opcode, RFC 6455 section 5.5
-_LENGTH_BYTES: Final = {126: 2, 127: 8}  # of a longer length, by the 7 bits that announce it
+_LENGTH_BYTES: Final = {126: 2, 127: 8}  # size of the extended length field, by 7-bit length
 
 
 class HubConnection(DirectConnection, ServerConnection):
@@ -98,11 +98,11 @@ class Gate(Generic[_C]):
 
     @property
     def unauthenticated(self) -> int:
-        """How many have not proved a key yet."""
+        """The number of connections that are not authenticated yet."""
         return len(self._unauthenticated)
 
     def connections(self) -> list[_C]:
-        """All of them."""
+        """Return all connections."""
         return list(self._addresses)
 
     def open(self, connection: _C, address: str) -> Literal["total", "address"] | None:
@@ -118,14 +118,16 @@ class Gate(Generic[_C]):
         return None
 
     def surplus(self) -> _C | None:
-        """The oldest unauthenticated connection if there are too many of them, or too many in total; else None."""
+        """Return the oldest unauthenticated connection if there are too many of them, or too many in total; else
+        None.
+        """
         limits = self._limits
         if len(self._unauthenticated) > limits.max_unauthenticated or len(self._addresses) > limits.max_connections:
             return next(iter(self._unauthenticated), None)
         return None
 
     def authenticated(self, connection: _C) -> None:
-        """`connection` has proved a key."""
+        """Mark `connection` as authenticated."""
         self._unauthenticated.pop(connection, None)
 
     def close(self, connection: _C) -> None:
@@ -195,7 +197,7 @@ class MessageProgress:
 
 
 def _payload_start(data: bytes, at: int) -> int | None:
-    """Where the payload of the frame at `at` starts; None if its header is incomplete."""
+    """Return where the payload of the frame at `at` starts; None if its header is incomplete."""
     if at + 2 > len(data):
         return None
     mask = _MASK_BYTES if data[at + 1] & 0x80 else 0

@@ -1,4 +1,4 @@
-"""What waits to be sent on one connection, within limits, and what of it was confirmed. No I/O."""
+"""The bounded send queue of one connection, and its confirmations. No I/O."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ Full = Literal["outbox_messages", "outbox_bytes"]
 """The limit that is reached."""
 
 CONFIRM_EVERY: Final = 64
-"""Received messages are confirmed at the latest after so many, and when `confirm` is called."""
+"""Received messages are confirmed after at most this many, and when `confirm` is called."""
 
 _ITEM_OVERHEAD: Final = 5
 _SENDER_BYTES: Final = 1024  # the memory that the queue of one sender takes
 
 
 class Outbox:
-    """Frames of messages, and notices (other packets), which go first. Messages are packed as many as wait and fit.
+    """Queues message frames and notices (other packets). Notices go first; messages are batched into packets.
 
     Senders take turns. Each may have `max_messages` here, and all together `max_bytes`. No more is sent while
-    `max_unconfirmed` messages are on their way: in the buffers of the connection, nobody can overtake a flood.
-    For one event loop.
+    `max_unconfirmed` messages are in flight, because other senders cannot overtake a flood in the connection's buffers.
+    Use it from one event loop.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class Outbox:
         self.received = 0
         """Messages that came from the other side."""
         self.drained = asyncio.Event()
-        """Set while nothing waits."""
+        """Set while the outbox is empty."""
         self.room = asyncio.Event()
         """Set whenever there may be more room than before."""
         self.on_waiting: Callable[[], None] | None = None
@@ -68,12 +68,12 @@ class Outbox:
         self._confirm_now = False
 
     def __len__(self) -> int:
-        """How many messages wait."""
+        """Return the number of queued messages."""
         return self._frames.count
 
     @property
     def waiting_bytes(self) -> int:
-        """How many bytes of messages wait."""
+        """The size of the queued messages in bytes."""
         return self._frames.size
 
     @property
@@ -91,10 +91,10 @@ class Outbox:
         self._confirm_every = max(1, min(CONFIRM_EVERY, messages // 4))
         self._confirm_bytes = bytes_ // 4
 
-    # -- what is to be sent
+    # -- sending
 
     def full_for(self, size: int, sender: str = "") -> Full | None:
-        """The limit that a frame of `size` bytes would exceed. An empty outbox accepts any frame."""
+        """Return the limit that a frame of `size` bytes would exceed. An empty outbox accepts any frame."""
         count, total = self._frames.count, self._frames.size + size
         if count >= self._max_messages:
             own = self._frames.load(sender)[0]
@@ -122,7 +122,7 @@ class Outbox:
         return full
 
     def make_room(self, size: int, sender: str) -> list[bytes]:
-        """If `size` more bytes are within the share of `sender`, evict frames of those with the most; return them."""
+        """Evict and return frames of the largest senders, if `size` more bytes fit in the share of `sender`."""
         frames, evicted = self._frames, []
         count, own = frames.load(sender)
         if (own + size) * (frames.senders + (not count)) <= self._max_bytes:
@@ -131,7 +131,7 @@ class Outbox:
         return evicted
 
     def notify(self, packet: bytes) -> bool:
-        """Add a notice; False if too many wait."""
+        """Queue a notice. Return False if too many are queued."""
         if self._notice_bytes + len(packet) > self._max_bytes:
             return False
         self._notices.append(packet)
@@ -140,7 +140,7 @@ class Outbox:
         return True
 
     def next(self) -> bytes | None:
-        """The packet to send now, or None."""
+        """Return the packet to send now, or None."""
         if self._confirm_now:
             self._confirm_now, self._unannounced_bytes = False, 0
             self._announced = max(self._announced, self.received - self._withheld)
@@ -182,11 +182,11 @@ class Outbox:
         return frames
 
     def take_all(self) -> list[bytes]:
-        """Remove and return the frames that wait."""
+        """Remove and return the queued frames."""
         return self._frames.pop_all()
 
     def reconnected(self) -> int:
-        """Start over for a new connection, with the frames that wait; return how many messages were unconfirmed."""
+        """Start over for a new connection, keeping queued frames; return how many messages were unconfirmed."""
         unconfirmed = self.unconfirmed
         self.sent = self.confirmed = self.received = self._announced = 0
         self._notices.clear()
@@ -206,14 +206,14 @@ class Outbox:
         return count * 2 >= self._max_messages or size * 2 >= self._max_bytes
 
     def share_used(self, sender: str) -> float:
-        """How much `sender` uses of an equal share among all senders that have messages here; 1 is all of it."""
+        """Return the fraction of its fair share that `sender` uses, among the senders with queued messages."""
         count, size = self._frames.load(sender)
         return max(count / self._max_messages, size / self._max_bytes) * self._frames.senders
 
     # -- confirmations
 
     def took(self, frames: Sequence[bytes], withheld: int = 0) -> None:
-        """Count messages that came. All that came so far are to be confirmed, except the last `withheld`."""
+        """Count received messages. All so far are due for confirmation, except the last `withheld`."""
         self.received += len(frames)
         self._unannounced_bytes += sum(map(len, frames))
         self._withheld = withheld
@@ -222,13 +222,13 @@ class Outbox:
             self.confirm()
 
     def confirm(self) -> None:
-        """Confirm all that came and is not withheld, if there is anything new."""
+        """Confirm any newly received messages that are not withheld."""
         if self.received - self._withheld > self._announced:
             self._confirm_now = True
             self._wake()
 
     def confirmed_by_peer(self, count: int) -> bool:
-        """The other side has received `count` messages; False if that is impossible."""
+        """Record that the peer has received `count` messages. Return False if that is impossible."""
         if not self.confirmed <= count <= self.sent:
             return False
         self.confirmed = count

@@ -67,10 +67,10 @@ __all__ = [
 ]
 
 MAX_ITEMS: Final = 1024
-"""The most messages, topics or ids in one packet."""
+"""The maximum number of messages, topics or ids in one packet."""
 
 PACKET_OVERHEAD: Final = 16
-"""The most bytes that a packet with one message has besides the message."""
+"""The maximum overhead in bytes of a packet with one message."""
 
 MAX_PACKET_BYTES: Final = MAX_FRAME_BYTES + PACKET_OVERHEAD
 """The largest packet that any configuration allows."""
@@ -146,7 +146,7 @@ class LostMessages(NamedTuple):
 
 
 class Gone(NamedTuple):
-    """Agents that this client has asked for, and that have left."""
+    """Agents that this client looked up and that have since left."""
 
     ids: list[str]
 
@@ -179,51 +179,51 @@ _replied = msgspec.msgpack.Decoder(Replied)
 
 
 def kind_of(packet: bytes) -> Kind:
-    """The kind of a packet; `ProtocolViolation` if it has none."""
+    """Return the kind of a packet. Raises `ProtocolViolation` if it is unknown."""
     kind = _KINDS.get(packet[0]) if packet else None
     if kind is None:
         what = f"begins with byte {packet[0]}" if packet else "is empty"
-        raise _malformed(f"the packet {what}, which is no kind")
+        raise _malformed(f"the packet {what}, so its kind is unknown")
     return kind
 
 
 def encode_messages(frames: Sequence[bytes]) -> bytes:
-    """A packet with the frames of messages."""
+    """Return a packet with the frames of messages."""
     return _MESSAGES + _encode(frames)
 
 
 def encode_count(count: int) -> bytes:
-    """A packet that confirms `count` messages, all that this connection has received."""
+    """Return a packet that confirms `count` messages, all that this connection has received."""
     return bytes([Kind.CONFIRMED]) + count.to_bytes(_COUNT_BYTES, "big")
 
 
 def encode_request(number: int, operation: str, items: Sequence[Any]) -> bytes:
-    """A request with at most `MAX_ITEMS` topics (as their wire fields) or agent ids."""
+    """Return a request with at most `MAX_ITEMS` topics (as their wire fields) or agent ids."""
     return bytes([Kind.REQUEST]) + _encode([number, operation, items])
 
 
 def encode_reply(number: int, items: Sequence[str]) -> bytes:
-    """The reply to a request."""
+    """Return the reply to a request."""
     return bytes([Kind.REPLY]) + _encode([number, items])
 
 
 def encode_lost(lost: Sequence[Lost]) -> bytes:
-    """A packet about direct messages that were not delivered."""
+    """Return a packet about direct messages that were not delivered."""
     return bytes([Kind.LOST]) + _encode(lost)
 
 
 def encode_ids(kind: Kind, ids: Sequence[str]) -> bytes:
-    """A packet about agents that are gone, busy or ready."""
+    """Return a packet about agents that are gone, busy or ready."""
     return bytes([kind]) + _encode(ids)
 
 
 def decode_messages(packet: bytes) -> list[bytes]:
-    """The frames in a packet of messages, not decoded."""
+    """Return the frames in a packet of messages, not decoded."""
     return _decoded_list(_bytes_list, packet)
 
 
 def decode_count(packet: bytes) -> int:
-    """The number of messages that a packet confirms."""
+    """Return the number of messages that a packet confirms."""
     if len(packet) != 1 + _COUNT_BYTES:
         raise _malformed(f"a confirmation has 9 bytes, not {len(packet)}")
     return int.from_bytes(packet[1:], "big")
@@ -232,7 +232,7 @@ def decode_count(packet: bytes) -> int:
 def _decoded_request(packet: bytes) -> Request:
     request = _decoded(_request, packet)
     if not 0 <= request.number < 2**32 or len(request.items) > MAX_ITEMS:
-        raise _malformed("the request has a number or more items than is allowed")
+        raise _malformed("the request has an invalid number or too many items")
     return request
 
 
@@ -292,7 +292,7 @@ class Terms(NamedTuple):
 
 
 def _signed(purpose: bytes, theirs: bytes, mine: bytes, other_key: bytes, certificate_hash: bytes) -> bytes:
-    """What is signed. Every part but the purpose has a fixed length, so no two meanings have the same bytes."""
+    """Return the bytes to sign. All parts but the purpose have a fixed length, so the encoding is unambiguous."""
     return purpose + theirs + mine + bytes.fromhex(fingerprint_of(other_key)) + _TRANSPORT + certificate_hash
 
 
@@ -301,7 +301,7 @@ def _check_start(packet: bytes, kind: Kind, length: int) -> None:
     if len(packet) != length:
         raise _unauthenticated(f"a {name} has {length} bytes, not {len(packet)}")
     if packet[0] != kind:
-        raise _unauthenticated(f"a packet of kind {packet[0]} came instead of a {name}")
+        raise _unauthenticated(f"got a packet of kind {packet[0]} instead of a {name}")
     if kind is not Kind.WELCOME and packet[1] != _VERSION:
         raise _unauthenticated(f"this is version {_VERSION} of the protocol, and the other side uses {packet[1]}")
 
@@ -329,7 +329,7 @@ class _State(Enum):
 
 
 class _Protocol(Generic[_Event]):
-    """One side. Methods raise `ProtocolViolation` for what is not allowed; after that, nothing is."""
+    """One side of the protocol. Invalid input raises `ProtocolViolation`, and so does all input after it."""
 
     def __init__(
         self,
@@ -348,7 +348,7 @@ class _Protocol(Generic[_Event]):
         return self._step(_State.OPEN, _State.OPEN, self._decode, packet)
 
     def messages_in(self, packet: bytes) -> list[bytes] | None:
-        """The frames in a packet of messages; None for any other packet, which is left to `receive`."""
+        """Return the frames in a packet of messages; None for any other packet, which is left to `receive`."""
         if self._state is not _State.OPEN or packet[:1] != _MESSAGES or len(packet) > self._max_packet:
             return None
         try:
@@ -362,7 +362,7 @@ class _Protocol(Generic[_Event]):
             if self._state is not before:
                 raise _unauthenticated(f"out of turn {self._state.value}")
             if not isinstance(packet, bytes):
-                raise _malformed("a text message came; this protocol has binary ones only")
+                raise _malformed("got a text message; only binary ones are allowed")
             self._state = after
             return handle(packet)
         except ProtocolViolation:
@@ -375,12 +375,12 @@ class _Protocol(Generic[_Event]):
         kind = kind_of(packet)
         decode = self._decoders.get(kind)
         if decode is None:
-            raise _malformed(f"a packet of kind {kind.name} does not come from this side")
+            raise _malformed(f"a packet of kind {kind.name} is not allowed from this side")
         return decode(packet)
 
 
 class HubProtocol(_Protocol[HubEvent]):
-    """The hub's side. `authenticate` sets `client_id` and `client_key`, which are verified then."""
+    """The hub's side. `authenticate` verifies and sets `client_id` and `client_key`."""
 
     def __init__(self, identity: Identity, certificate_hash: bytes, terms: Terms, max_packet_bytes: int) -> None:
         super().__init__(identity, certificate_hash, max_packet_bytes, _FROM_CLIENT)
@@ -389,7 +389,7 @@ class HubProtocol(_Protocol[HubEvent]):
         self.client_id = ""
 
     def challenge(self) -> bytes:
-        """The first packet to send."""
+        """Return the first packet to send."""
         self._state = _State.PROVING
         return bytes([Kind.CHALLENGE, _VERSION]) + self._identity.public_key + self._nonce
 

@@ -51,7 +51,7 @@ class Peer:
         self.id, self.public_key, self.outbox = agent_id, public_key, outbox
         self.topics: set[bytes] = set()
         self.watched: set[str] = set()
-        """The agents of which this one is told when they leave."""
+        """The agents whose disconnects are reported to this one."""
         self.held: set[Peer] = set()
         """The agents that were told that this one is busy, and not yet that it is ready."""
         self.has_left = False
@@ -83,7 +83,7 @@ class Router:
         return sum(len(peers) for peers in self._subscribers.values())
 
     def get(self, agent_id: str) -> Peer | None:
-        """The agent with that id, if it is connected."""
+        """Return the agent with that id, if it is connected."""
         return self._peers.get(agent_id)
 
     def join(self, peer: Peer) -> None:
@@ -97,7 +97,7 @@ class Router:
         self._peers[peer.id] = peer
 
     def leave(self, peer: Peer) -> None:
-        """Remove `peer`, tell its watchers, and drop and count what waited for it. May be called again."""
+        """Remove `peer`, notify its watchers, and drop and count its queued messages. Safe to call twice."""
         if peer.has_left:
             return
         peer.has_left = True
@@ -113,7 +113,7 @@ class Router:
                 self._notify(watcher, notice)
 
     def release(self, peer: Peer) -> None:
-        """Tell the agents that know `peer` as busy that it is ready, if little of theirs still waits for it."""
+        """Tell paused senders that `peer` is ready, once few of their messages are queued for it."""
         ready = {each for each in peer.held if peer.has_left or peer.outbox.share_used(each.id) <= _READY_SHARE}
         peer.held -= ready
         notice = encode_ids(Kind.READY, [peer.id])
@@ -135,7 +135,7 @@ class Router:
         peer.watched = set()
 
     def subscribe(self, peer: Peer, topics: Iterable[bytes]) -> None:
-        """Subscribe `peer` to `topics` (packed wire fields); `ProtocolViolation` if there are too many."""
+        """Subscribe `peer` to `topics` (packed wire fields). Raises `ProtocolViolation` if there are too many."""
         for key in [topic_key(packed) for packed in topics]:
             if key not in peer.topics and len(peer.topics) >= self._limits.max_subscriptions:
                 text = f"an agent has at most {self._limits.max_subscriptions} subscriptions here"
@@ -144,7 +144,7 @@ class Router:
             self._subscribers.setdefault(key, {})[peer] = None
 
     def unsubscribe(self, peer: Peer, topics: Iterable[bytes]) -> None:
-        """Undo `subscribe`; no error for a topic that is not subscribed."""
+        """Undo `subscribe`, ignoring topics that are not subscribed."""
         for key in [topic_key(packed) for packed in topics]:
             peer.topics.discard(key)
             self._unsubscribe(peer, key)
@@ -157,7 +157,7 @@ class Router:
                 del self._subscribers[key]
 
     def present(self, peer: Peer, ids: Iterable[str]) -> list[str]:
-        """Those of `ids` that are connected. `peer` is told if they are busy, and (up to a limit) when they leave."""
+        """Return the connected `ids`. `peer` is notified if they are busy, and (up to a limit) when they leave."""
         found = [agent_id for agent_id in ids if agent_id in self._peers]
         for agent_id in found:
             self._hold_back(peer, self._peers[agent_id])
@@ -198,7 +198,7 @@ class Router:
         self._hold_back(peer, target)
 
     def _hold_back(self, peer: Peer, target: Peer) -> None:
-        """If `target` is busy and much of what waits is from `peer`, tell `peer` once."""
+        """Notify `peer` once if `target` is busy and much of its queue comes from `peer`."""
         if target.outbox.is_filling and peer not in target.held and target.outbox.share_used(peer.id) >= _BUSY_SHARE:
             target.held.add(peer)
             self._notify(peer, encode_ids(Kind.BUSY, [target.id]))
@@ -248,7 +248,7 @@ class Router:
 
 
 def sender_of(frame: bytes) -> str:
-    """The id of the agent from which a hub accepts this frame; empty if the frame is malformed."""
+    """Return the id of the agent from which a hub accepts this frame; empty if the frame is malformed."""
     try:
         routing = _routing.decode(_frame.decode(frame)[0])
     except (msgspec.DecodeError, ValueError, RecursionError):
@@ -258,7 +258,7 @@ def sender_of(frame: bytes) -> str:
 
 
 def topic_key(packed: bytes) -> bytes:
-    """A key that is the same for equal topics, however they are packed; `ValueError` if `packed` is no topic."""
+    """Return a key shared by equal topics, however they are packed. Raises `ValueError` for an invalid topic."""
     return _cached_key(packed) if len(packed) <= _CACHED_TOPIC_BYTES else _key(packed)
 
 

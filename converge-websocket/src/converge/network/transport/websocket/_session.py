@@ -1,4 +1,4 @@
-"""An agent's side of one connection: `connect` makes it, `Session` runs it, `Inbox` holds what came."""
+"""An agent's side of one connection: `connect` opens it, `Session` runs it, `Inbox` holds received frames."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ class HubAddress:
         if parsed.secure:
             self.context = client_context(ssl_context, ca, hub_id=hub_id)
         elif ca is not None or ssl_context is not None:
-            raise ValueError(f"{uri!r} has no TLS, so ca and ssl_context mean nothing; write wss://")
+            raise ValueError(f"{uri!r} has no TLS, so ca and ssl_context have no effect; write wss://")
         elif hub_id is None and not self.is_local:
             raise InsecureConnection(
                 f"nothing verifies the hub at {uri!r}: give the hub_id that `converge hub` prints, or use wss:// with "
@@ -113,9 +113,9 @@ class _Connect(websocket_connect):
 
 
 async def connect(address: HubAddress, identity: Identity, timeout: float) -> tuple[DirectConnection, ClientProtocol]:
-    """An authenticated connection to the hub at `address`, within `timeout` seconds.
+    """Open an authenticated connection to the hub at `address`, within `timeout` seconds.
 
-    Raises `HubUnreachable`, `HubBusy` or `HubRefused`; nothing is left open then.
+    Raises `HubUnreachable`, `HubBusy` or `HubRefused`, leaving nothing open.
     """
     try:
         async with asyncio.timeout(timeout):
@@ -132,7 +132,7 @@ async def connect(address: HubAddress, identity: Identity, timeout: float) -> tu
     except InvalidHandshake as error:
         if isinstance(error.__cause__, EOFError):
             raise HubBusy(address.uri, "it dropped the connection; it may have too many") from error
-        raise HubRefused(address.uri, f"this is no hub ({error})") from error
+        raise HubRefused(address.uri, f"this is not a hub ({error})") from error
 
 
 async def _connect(address: HubAddress, identity: Identity) -> tuple[DirectConnection, ClientProtocol]:
@@ -143,7 +143,7 @@ async def _connect(address: HubAddress, identity: Identity) -> tuple[DirectConne
         max_size=MAX_PACKET_BYTES,
         max_queue=MAX_QUEUED_PACKETS,
         write_limit=WRITE_LIMIT_BYTES,
-        open_timeout=None,  # the caller has one for all of it
+        open_timeout=None,  # the caller sets an overall timeout
         ping_interval=_PING_SEC,
         ping_timeout=_PING_SEC,
         close_timeout=_CLOSE_TIMEOUT_SEC,
@@ -176,13 +176,13 @@ def _refusal(uri: str, closed: ConnectionClosed) -> HubRefused | HubUnreachable:
     return HubRefused(uri, closed.rcvd.reason or "the hub refused the connection", closed.rcvd.code)
 
 
-# -- what came
+# -- received frames
 
 
 class Inbox:
     """Received frames. The reader waits for `room` after each packet; a packet is always accepted whole.
 
-    `full` is set while `room` is not. When many frames wait, their senders take turns. For one event loop.
+    `full` is set while `room` is not. When many frames wait, their senders take turns. Not thread-safe.
     """
 
     def __init__(self, max_messages: int, max_bytes: int) -> None:
@@ -201,12 +201,12 @@ class Inbox:
         self.dropped = 0
 
     def __len__(self) -> int:
-        """How many frames wait."""
+        """Return the number of queued frames."""
         return self._count
 
     @property
     def excess(self) -> int:
-        """About how many frames wait beyond half of the limit of messages, or a quarter of the limit of bytes."""
+        """The approximate number of frames beyond half the message limit or a quarter of the byte limit."""
         within_bytes = self._count * self._max_bytes // (4 * self._bytes or 1)
         return max(0, self._count - min(self._half, within_bytes))
 
@@ -228,7 +228,7 @@ class Inbox:
         self._arrived.set()
 
     async def get(self, timeout: float | None) -> bytes:
-        """The next frame; cancelling loses none. Raises `TimeoutError`, and `TransportClosed` after the end."""
+        """Return the next frame; cancelling loses none. Raises `TimeoutError`, or `TransportClosed` after `end`."""
         if not self._count:
             async with asyncio.timeout(timeout):
                 await self._wait()
@@ -249,13 +249,13 @@ class Inbox:
             await self._arrived.wait()
 
     def end(self, reason: str) -> None:
-        """Nothing more will come. What waits can still be received, then `get` raises with `reason`."""
+        """Mark the end of input. Queued frames can still be received, then `get` raises with `reason`."""
         self._ended = reason
         self._arrived.set()
         self._make_room()
 
     def close(self, reason: str) -> None:
-        """As `end`, but drop what waits and what still comes, and count it in `dropped`."""
+        """Like `end`, but drop queued and later frames, counting them in `dropped`."""
         self._is_closed = True
         self.dropped += self._count
         self._frames.clear()
@@ -275,8 +275,8 @@ class Inbox:
 class Session:
     """One open connection to the hub, used until `run` returns.
 
-    `known` are the agents that are connected, as far as the hub was asked. A reply comes behind the messages before it,
-    so there is none while the inbox is full.
+    `known` holds the agents that the hub has reported as connected. Replies queue behind earlier messages, so none
+    arrives while the inbox is full.
     """
 
     def __init__(
@@ -325,18 +325,18 @@ class Session:
         return 0 if received is None else received.code
 
     async def request(self, operation: str, items: Sequence[Any] = ()) -> list[str]:
-        """The hub's reply about `items`, which may take several requests; `HubUnreachable` if the connection ends."""
+        """Return the hub's reply for `items`, sent in batches. Raises `HubUnreachable` if the connection ends."""
         replies: list[str] = []
         for start in range(0, max(len(items), 1), MAX_ITEMS):
             replies += await self._request(operation, items[start : start + MAX_ITEMS])
         return replies
 
     async def request_unless_full(self, operation: str, items: Sequence[Any]) -> list[str] | None:
-        """As `request`, but None if the inbox is full."""
+        """Like `request`, but return None if the inbox is full."""
         return await self._unless_full(self.request(operation, items))
 
     def is_busy(self, agent_id: str) -> bool:
-        """Whether so much waits for `agent_id` at the hub that nothing should be sent to it."""
+        """Return whether the hub has asked to pause sending to `agent_id` because its queue is long."""
         return agent_id in self._busy
 
     async def until_ready(self, agent_id: str) -> None:
@@ -364,7 +364,7 @@ class Session:
         self._replies[number] = reply
         try:
             if not self._outbox.notify(encode_request(number, operation, items)):
-                raise HubUnreachable(self._uri, "too many requests wait already")
+                raise HubUnreachable(self._uri, "too many pending requests")
             return await reply
         finally:
             del self._replies[number]

@@ -44,7 +44,7 @@ def server_context(
         raise ValueError("give either an ssl_context or the files cert and key, not both")
     if cert is None:
         if key is not None:
-            raise ValueError("a key alone makes no TLS; give the file of its certificate as cert")
+            raise ValueError("TLS needs more than a key; give the file of its certificate as cert")
         return context
     made = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     made.load_cert_chain(cert, key)
@@ -75,7 +75,7 @@ def client_context(
 
 
 def own_certificate_hash(context: ssl.SSLContext | None) -> bytes:
-    """SHA-256 of the certificate of a server with `context`, or zeros without TLS.
+    """Return the SHA-256 of the certificate of a server with `context`, or zeros without TLS.
 
     Python cannot read the certificate from a context, so this makes a handshake in memory. A context with several
     certificates (by server name) is not supported.
@@ -110,7 +110,7 @@ def _certificate(client: ssl.SSLObject) -> bytes | None:
 
 
 def peer_certificate_hash(connection: ssl.SSLObject | None) -> bytes:
-    """SHA-256 of the certificate of the server that `connection` leads to, or zeros without TLS."""
+    """Return the SHA-256 of the server's certificate on `connection`, or zeros without TLS."""
     if connection is None:
         return NO_CERTIFICATE
     certificate = connection.getpeercert(binary_form=True)

@@ -53,8 +53,8 @@ class WebSocketTransport(Transport):
     """Connects an agent with all others that are connected to the hub at `uri`.
 
     Delivery is at most once, in order for each sender. An agent can send only its own messages, signed or not. `send`
-    returns when the message is queued for the connection; queued messages travel together. Sending to an agent that is
-    not connected raises `Undeliverable`. While the agent is busy or the connection is broken, `send` waits, at most
+    returns when the message is queued for the connection; queued messages are sent in batches. Sending to an agent that
+    is not connected raises `Undeliverable`. While the agent is busy or the connection is broken, `send` waits, at most
     `connect_timeout_sec`. Messages that the hub has not confirmed when a connection breaks are counted as
     `messages_lost` and not sent again, although some may have arrived; so are those that the hub could not deliver,
     which are also counted as `lost_<reason>`.
@@ -64,9 +64,9 @@ class WebSocketTransport(Transport):
     raises `InsecureConnection`. With it, the certificate need not be verified, because the proof is bound to it. `ca`,
     a PEM file to trust, or `ssl_context` configure TLS.
 
-    A broken connection is made again after growing, random pauses, with the same subscriptions. If another connection
+    The transport reconnects with exponential backoff and jitter, and restores its subscriptions. If another connection
     of the same agent replaced this one, or the hub does not allow the agent, the transport ends: `receive` and `send`
-    raise `TransportClosed`. For one event loop.
+    raise `TransportClosed`. Use it from one event loop.
     """
 
     converge_options: ClassVar[type[WebSocketOptions]] = WebSocketOptions
@@ -91,12 +91,12 @@ class WebSocketTransport(Transport):
         self._identity: Identity | None = None
         if identity is not None:
             self.bind_identity(identity)
-        self._inbox: Inbox | None = None  # from start to stop, as the outbox
+        self._inbox: Inbox | None = None  # set between start and stop, like the outbox
         self._outbox: Outbox | None = None
         self._session: Session | None = None  # None while there is no connection
         self._online = asyncio.Event()  # set while there is a session, and at the end
         self._runner: asyncio.Task[None] | None = None
-        self._ended: str | None = None  # why there will be no connection any more
+        self._ended: str | None = None  # why the transport has ended for good
 
     @property
     def waiting(self) -> int:
@@ -114,7 +114,7 @@ class WebSocketTransport(Transport):
         return self._address.hub_id if self._session is None else self._session.hub_id
 
     def bind_identity(self, identity: Identity) -> None:
-        """Use `identity` to authenticate, unless there is one already; `IdentityError` if it is another agent's."""
+        """Authenticate with `identity` unless one is already set. Raises `IdentityError` if it is another agent's."""
         if identity.fingerprint != self.agent_id:
             raise IdentityError(f"the identity of {identity.fingerprint} cannot connect as {self.agent_id}")
         if self._identity is None:
@@ -142,7 +142,7 @@ class WebSocketTransport(Transport):
         )
 
     async def stop(self) -> None:
-        """Send what waits, for at most a second, and disconnect. What was not sent or received is counted."""
+        """Flush queued messages for up to a second, then disconnect. Unsent and unread messages are counted."""
         runner, self._runner = self._runner, None
         inbox, outbox = self._inbox, self._outbox
         if runner is None or inbox is None or outbox is None:
@@ -167,7 +167,7 @@ class WebSocketTransport(Transport):
                 await outbox.drained.wait()
                 await session.request("leave")
         except (TimeoutError, HubUnreachable) as error:
-            _log.info("%s stops with messages unsent: %s", self.agent_id, str(error) or "timed out")
+            _log.info("%s is stopping with unsent messages: %s", self.agent_id, str(error) or "timed out")
 
     # -- messages
 
@@ -204,7 +204,7 @@ class WebSocketTransport(Transport):
         if message.sender != self.agent_id:
             raise Undeliverable(
                 message.recipient,
-                f"its sender is {message.sender!r}, and through a hub an agent sends messages of its own only, here "
+                f"its sender is {message.sender!r}, but through a hub an agent can send only its own messages, here "
                 f"those of {self.agent_id!r}",
             )
         try:
@@ -216,7 +216,7 @@ class WebSocketTransport(Transport):
         return frame
 
     async def _connection(self, recipient: str | None) -> Session:
-        """The open connection, or the next one."""
+        """Return the open connection, or the next one."""
         try:
             async with asyncio.timeout(self._timeout):
                 while self._session is None:
@@ -229,7 +229,7 @@ class WebSocketTransport(Transport):
             raise Undeliverable(recipient, reason) from None
 
     async def _until_reachable(self, session: Session, recipient: str) -> None:
-        """Return when `recipient` is connected and not busy, or when the inbox is full, so that the hub cannot say."""
+        """Wait until `recipient` is connected and not busy, or until a full inbox blocks the hub's replies."""
         while session.is_reading:
             if recipient not in session.known:
                 await self._look_up(session, recipient)
@@ -252,7 +252,7 @@ class WebSocketTransport(Transport):
             )
 
     async def _present(self, session: Session, agent_ids: list[str]) -> list[str] | None:
-        """The agents that are connected; None if the inbox is full, so that there is no reply."""
+        """Return the connected agents, or None if a full inbox blocks the reply."""
         try:
             async with asyncio.timeout(self._timeout):
                 found = await session.request_unless_full("present", agent_ids)
@@ -270,7 +270,7 @@ class WebSocketTransport(Transport):
                     outbox.room.clear()
                     await outbox.room.wait()
         except TimeoutError:
-            reason = f"the hub has accepted nothing for {self._timeout:g} s, and {len(outbox)} messages wait already"
+            reason = f"the hub has accepted nothing for {self._timeout:g} s, and {len(outbox)} messages are queued"
             raise Undeliverable(recipient, reason) from None
 
     # -- topics and agents
@@ -281,7 +281,7 @@ class WebSocketTransport(Transport):
         await self._update_subscription("subscribe", topic)
 
     async def unsubscribe(self, topic: Topic) -> None:
-        """Stop receiving `topic`; no error if it is not subscribed."""
+        """Stop receiving `topic`. Does nothing if it is not subscribed."""
         self.subscriptions.discard(topic)
         await self._update_subscription("unsubscribe", topic)
 
@@ -302,7 +302,7 @@ class WebSocketTransport(Transport):
         self._require_started()
         found = await self._present(self._session or await self._connection(None), list(agent_ids))
         if found is None:
-            raise Undeliverable(None, "the inbox is full, and the answer would come behind it; receive first")
+            raise Undeliverable(None, "the inbox is full, which blocks the hub's reply; receive first")
         return set(found)
 
     # -- the connection
@@ -385,7 +385,7 @@ class WebSocketTransport(Transport):
     def _end(self, reason: str, inbox: Inbox) -> None:
         _log.warning("%s: %s", self.agent_id, reason)
         self._ended = reason
-        self._online.set()  # wakes those who wait for a connection
+        self._online.set()  # wake senders waiting for a connection
         inbox.end(reason)
 
     def _count(self, name: str, number: int) -> None:
@@ -400,5 +400,5 @@ async def _cancel(task: asyncio.Task[int]) -> None:
 
 def _too_large(recipient: str | None, size: int, most: int) -> Undeliverable:
     return Undeliverable(
-        recipient, f"it takes {size} bytes and the hub takes {most}; put large data in a store and send its key"
+        recipient, f"it has {size} bytes; the hub's limit is {most}; put large data in a store and send its key"
     )
