@@ -313,7 +313,7 @@ class _Told:
         self._apply()
         self.accepted += 1
         if isinstance(self.store, VersionedStore):
-            assert about > self._newest or not self._changes_something, "a version was assigned twice"
+            assert about > self._newest or not self._changes_something, "a version was used twice"
             self._newest = about
 
     def settle(self) -> None:

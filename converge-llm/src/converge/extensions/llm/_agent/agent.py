@@ -97,7 +97,7 @@ class LLMAgentOptions:
     verbose: bool = False
 
     def arguments(self) -> dict[str, Any]:
-        """The arguments of `LLMAgent` except identity and provider; `ValueError` for an unknown decision."""
+        """Return the `LLMAgent` arguments except identity and provider. Raises `ValueError` for an unknown decision."""
         of_rules = ("provider", "decisions", "broadcast", "topics")
         given = {one.name: getattr(self, one.name) for one in fields(LLMAgentOptions) if one.name not in of_rules}
         return given | {"rules": DecisionRules(self.decisions, broadcast=self.broadcast, topics=self.topics)}
@@ -128,21 +128,21 @@ class LLMAgent(Agent):
     """An agent that does its tasks with a language model, and answers messages with it.
 
     It claims the tasks that fit its pools and capabilities, one at a time, and asks the model to do them: the request
-    is the objective of the task, its inputs as data, and the agent's tools. The model ends the task by its result, or
-    by saying why it cannot do it. `result` is the type of the results (a class, any type hint, or a JSON schema); a
-    task can bring a JSON schema of its own in `outputs`. An unusable reply is corrected at most `corrections`
-    times, and then the task fails with the reason. Other decisions are offered to the model if `rules` list them.
+    is the objective of the task, its inputs as data, and the agent's tools. The model ends the task by giving a result
+    or why it cannot do it. `result` is the type of the results (a class, any type hint, or a JSON schema); a task can
+    bring a JSON schema of its own in `outputs`. An unusable reply is corrected at most `corrections` times, and then
+    the task fails with the reason. Other decisions are offered to the model if `rules` list them.
 
     `provider` is any object with `chat(messages) -> str`, or with `complete`, for the vendor's function calling;
     `native_calls=False`, or `calls_functions = False` on the provider, turns function calling off. Each call takes at
     most `timeout_sec` seconds. `verbose` prints the conversation to stderr.
 
-    docs/llm-limits.md says what a reply can lead to. What is refused is counted in `counts` and, as
-    `converge_llm_…_total`, in `metrics` (default: those of the runtime). While a `budget` is used up there is no call:
-    the agent logs it, sets `exhausted`, claims nothing, and keeps the last 64 messages. What was spent, and what was
-    said about messages, is stored under `conversation:<agent id>` in the store of the runtime.
+    docs/llm-limits.md describes what a reply can cause. Refusals are counted in `counts` and, as
+    `converge_llm_…_total`, in `metrics` (default: those of the runtime). While a `budget` is used up the model is not
+    called: the agent logs it, sets `exhausted`, claims nothing, and keeps the last 64 messages. Spending and message
+    history are stored under `conversation:<agent id>` in the store of the runtime.
 
-    `decide` raises nothing but `CancelledError`. For one event loop.
+    `decide` raises only `CancelledError`. Use the agent from one event loop.
     """
 
     converge_options: ClassVar[type] = LLMAgentOptions
@@ -176,7 +176,7 @@ class LLMAgent(Agent):
         self.verbose = verbose
         self.counts = Counts(self._collector)
         self.exhausted: Exhausted | None = None
-        """The budget that did not allow the last call, or None."""
+        """The budget that blocked the last call, or None."""
         can_call = callable(getattr(provider, "complete", None)) and getattr(provider, "calls_functions", True) is True
         self._native = native_calls and can_call
         self._result = None if result is None else ResultType(result)
@@ -200,7 +200,7 @@ class LLMAgent(Agent):
 
     @classmethod
     def from_options(cls, options: LLMAgentOptions, *, identity: Identity) -> LLMAgent:
-        """The agent that a configuration describes."""
+        """Create the agent from configuration options."""
         return cls(identity, cast("Any", options.provider), **options.arguments())
 
     def _check_arguments(self) -> None:
@@ -224,7 +224,7 @@ class LLMAgent(Agent):
         return self._ledger.spent
 
     def asks(self, decision: Decision) -> bool:
-        """Whether the judge of `rules` wants a person to approve `decision`, an object from the last `decide`.
+        """Return whether the judge of `rules` wants a person to approve `decision`, an object from the last `decide`.
 
         Call it in your `ApprovalPolicy`, and set `can_ask=True` in the rules.
         """
@@ -250,7 +250,7 @@ class LLMAgent(Agent):
         pending = [task for task in tasks if task.assigned_to is None]
         self._take_news(messages, pending)
         self._take_outcomes()
-        if not self._decisions:  # else they were too many, or the last call was cancelled after they were made
+        if not self._decisions:  # otherwise some are left over: too many, or the last call was cancelled
             self._to_ask = []
             await self._go_on([task for task in tasks if task.assigned_to == self.id], pending)
         if self._has_news:
@@ -262,7 +262,7 @@ class LLMAgent(Agent):
         return decisions
 
     async def _go_on(self, held: Sequence[Task], pending: Sequence[Task]) -> None:
-        """Let the model go on where it can, and add what it decides to `_decisions`."""
+        """Give the model a turn in each conversation that is due, and add its decisions to `_decisions`."""
         before, self._work = self._work, {}
         for task in held:
             key = task.id, task.attempt
@@ -276,7 +276,7 @@ class LLMAgent(Agent):
             if talk.is_due:
                 self._decisions += await self._turn(talk)
             if talk.task is None and talk.is_unanswered:
-                break  # the budget or a failure does not allow a call now, nor for the others
+                break  # a budget or a failure blocks all calls for now
         if not self._chooses and all(talk.has_ended for talk in self._work.values()):
             self._decisions += self._claim(pending)
 
@@ -290,7 +290,7 @@ class LLMAgent(Agent):
             result = to_json(value if outcome.error is None else {"error": outcome.error}, room)
             is_known = any(talk.take_outcome(outcome, result) for talk in talks)
             if isinstance(decision, InvokeTool) and outcome.status != "waiting" and not is_known:
-                # a person has allowed it since the agent was started again
+                # a person approved it after the agent restarted
                 self._mail.append(Talk(f"You called {decision.tool_name} some time ago. It returned: {result}"))
         self.outcomes = ()
         if not self._decisions:
@@ -298,7 +298,7 @@ class LLMAgent(Agent):
                 talk.end_outcomes()
 
     def _begin(self, task: Task) -> Talk:
-        """A conversation about a task that the agent has claimed."""
+        """Start a conversation about a task that the agent has claimed."""
         if self._is_from_outside(task):
             self._ledger.in_a_row = 0
         talk = Talk(task_text(task, self._room // 2), task, self._result, budgets=budgets_of(task.id, task.constraints))
@@ -316,7 +316,7 @@ class LLMAgent(Agent):
             if message.is_signed and message.verify():
                 self._writers.pop(message.sender, None)
                 self._writers[message.sender] = None
-            if message.in_reply_to is None:  # an answer to the agent itself is no reason to go on for ever
+            if message.in_reply_to is None:  # replies must not keep the agent going forever
                 self._ledger.in_a_row = 0
             text = message_text(message, self._room // 2, with_sender=bool(self.rules.offered & _NEED_PEERS))
             self._mail.append(Talk(text, message=message))
@@ -331,7 +331,7 @@ class LLMAgent(Agent):
         self._mail = self._mail[-_MAX_WAITING:]
 
     def _claim(self, pending: Sequence[Task]) -> list[Decision]:
-        """Claim the first of the tasks that the budget allows to begin."""
+        """Claim the first task that the budget allows the agent to start."""
         for task in pending:
             if self._is_from_outside(task):
                 self._ledger.in_a_row = 0
@@ -348,7 +348,7 @@ class LLMAgent(Agent):
     # -- one turn of the model
 
     async def _turn(self, talk: Talk) -> list[Decision]:
-        """What the model decides next; it is told why a reply is unusable, and asked again."""
+        """Return the model's next decisions. After an unusable reply, explain the problem and ask again."""
         while not self._must_wait():
             talk.take_results()
             try:
@@ -364,7 +364,7 @@ class LLMAgent(Agent):
                     return self._give_up(talk, str(failed), for_now=failed.is_transient)
                 continue
             self._failures = talk.failures = 0
-            if talk.is_alone:  # it was the memory
+            if talk.is_alone:  # the memory caused the rejection
                 self._memory.forget()
             try:
                 decisions = await self._read(talk, reply)
@@ -380,7 +380,7 @@ class LLMAgent(Agent):
         return self._put_back(talk)
 
     async def _ask(self, talk: Talk) -> Reply:
-        """The reply of the model. Raises `CallFailed`, `OverBudget` or `BudgetBusy`."""
+        """Return the reply of the model. Raises `CallFailed`, `OverBudget` or `BudgetBusy`."""
         form = self._form(talk)
         system = "\n\n".join(filter(None, (self._words.strip(), form.text)))
         known = await self._known_agents()
@@ -451,7 +451,7 @@ class LLMAgent(Agent):
         return task_form(offer, result, native=self._native, takes_schema=can_follow, insist=insist)
 
     def _offer(self, talk: Talk) -> Offer:
-        """The functions for `talk`: tools, and decisions that were asked for."""
+        """Return the functions for `talk`: tools, and decisions that were asked for."""
         tools: list[Tool] = [*self.tools]
         if self._context is not None:
             registry = self._context.tools
@@ -481,14 +481,14 @@ class LLMAgent(Agent):
         return "ClaimTask" in self.rules.offered
 
     async def _known_agents(self) -> str:
-        """What a model that writes to others is told of them: at the end, so that a prompt always begins the same."""
+        """Describe the agents that the model can write to. This goes last, so that the prompt's prefix is stable."""
         if not self.rules.offered & _NEED_PEERS:
             return ""
         agents = [{"id": one, "capabilities": names} for one, names in (await self._peers()).items()]
         return f"\nAgents that you can write to: {to_json(agents, self._room // 8)}"
 
     async def _peers(self) -> dict[str, list[str]]:
-        """The capabilities of the agents that can be written to."""
+        """Return the capabilities of the agents that can be written to."""
         peers: dict[str, list[str]] = {writer: [] for writer in self._writers if writer != self.id}
         if self._context is None:
             return peers
@@ -503,7 +503,7 @@ class LLMAgent(Agent):
     # -- reading a reply
 
     async def _read(self, talk: Talk, reply: Reply) -> list[Decision]:
-        """The decisions in a reply; `Refused` if there is none, which the model is told."""
+        """Return the decisions in a reply. If it is unusable, tell the model why and raise `Refused`."""
         offer = self._offer(talk)
         message = remembered(reply, native=self._native)
         talk.messages.append(message)
@@ -519,7 +519,7 @@ class LLMAgent(Agent):
             raise
 
     async def _take_calls(self, talk: Talk, calls: Mapping[str, ToolCall], offer: Offer) -> list[Decision]:
-        """The decisions that the model's calls stand for. The results of the others say why they are refused."""
+        """Convert the model's calls to decisions. A refused call gets the reason as its result."""
         known = await self._peers() if any(one.name in _NEED_PEERS for one in calls.values()) else {}
         room, reasons = self._room // (2 * len(calls)), list[Refused]()
         for call_id, one in calls.items():
@@ -542,7 +542,7 @@ class LLMAgent(Agent):
         return decisions
 
     def _decision(self, talk: Talk, call: ToolCall, offer: Offer, known: Mapping[str, object]) -> Decision:
-        """The decision that a call stands for; `Refused` if it is not allowed."""
+        """Convert a call to a decision. Raises `Refused` if it is not allowed."""
         name, fields = call.name, call.arguments
         if not isinstance(fields, dict):
             raise Refused("no_object", f"the arguments of {str(name)[:64]} are not a JSON object")
@@ -566,7 +566,7 @@ class LLMAgent(Agent):
         return self._allowed(decision, known, offer)
 
     def _about(self, talk: Talk, task_id: str, name: str, fields: dict[str, Any]) -> dict[str, Any]:
-        """The fields of a decision that the model makes while it does a task."""
+        """Return the fields of a decision that the model makes while it does a task."""
         if name == "ClaimTask" and fields.get("task_id") == task_id:
             raise Refused("claimed", "this task is yours already; do it")
         if name not in ("FailTask", "InvokeTool", "ReleaseTask", "ReportTask"):
@@ -592,7 +592,7 @@ class LLMAgent(Agent):
         return decisions
 
     def _ending(self, talk: Talk, task_id: str, reply: Reply) -> Decision:
-        """The decision that ends a task after a text reply: a report, or a failure with the reason."""
+        """Return the decision that ends a task after a text reply: a report, or a failure with the reason."""
         text = reply.text.strip()
         reason = text if reply.finish == "refused" or talk.has_no_result else None
         if reason is None and (not text or (text == "[]" and talk.result is None)):
@@ -606,7 +606,7 @@ class LLMAgent(Agent):
         return self._allowed(read_decision("ReportTask", fields, self.id), (), self._offer(talk))
 
     def _checked_result(self, talk: Talk, *candidates: Any) -> Any:  # noqa: ANN401  # JSON
-        """The first of `candidates` that fits the type of the result; `Refused` says what is wrong with the first."""
+        """Return the first candidate that fits the result type. Raises `Refused` with the first one's problem."""
         if talk.result is None:
             return candidates[0]
         values = [_unwrapped(value) for value in candidates]
@@ -627,20 +627,20 @@ class LLMAgent(Agent):
         raise Refused("result", f"the result does not have the right form: {problem!s:.500}{how}")
 
     def _allowed(self, decision: Decision, known: Collection[str], offer: Offer) -> Decision:
-        """`decision`, unless the rules refuse it."""
+        """Return `decision`. Raises `Refused` if the rules do not allow it."""
         if self.rules.check(decision, known, offer.tools.values()):
             self._to_ask.append(decision)
         return decision
 
     def _may_answer(self, message: Message) -> bool:
-        """Whether the text of the model goes to the sender: an answer is not answered, or two agents never stop."""
+        """Return whether to reply to `message`. Replies are never answered, or two agents would talk forever."""
         is_question = message.recipient == self.id and message.in_reply_to is None
         return is_question and message.is_signed and self.rules.may("SendMessage")
 
     # -- when there is no reply
 
     def _must_wait(self) -> bool:
-        """Whether a recent failure or a budget does not allow a call now; `decide` is then called again in time."""
+        """Return whether a recent failure or a budget blocks calls, and schedule `decide` for when that ends."""
         pause = self._not_before - self._clock.monotonic()
         if pause > 0:
             self._call_again(pause)
@@ -660,7 +660,7 @@ class LLMAgent(Agent):
             self._context.call_again(after_sec)
 
     def _put_back(self, talk: Talk) -> list[Decision]:
-        """Leave the task to others while the budget is used up, unless that is over in a minute."""
+        """Release the task if the budget is used up, unless it recovers within a minute."""
         spent = self.exhausted
         if spent is None or (spent.again_in_sec is not None and spent.again_in_sec <= _MAX_PAUSE_SEC):
             return []
@@ -669,7 +669,7 @@ class LLMAgent(Agent):
         return [] if talk.task is None else self._give_up(talk, str(spent), for_now=True)
 
     def _has_failed(self, talk: Talk, failed: CallFailed) -> bool:
-        """Note that a request has failed; whether to give up `talk`."""
+        """Record a failed request, and return whether to give up `talk`."""
         self.counts.add("failures", reason=failed.reason)
         if failed.is_rejected:
             may_be_memory = talk.task is None and len(self._memory) > 0 and not talk.is_alone
@@ -684,7 +684,7 @@ class LLMAgent(Agent):
         return talk.failures >= _MAX_FAILURES and not (failed.is_transient and talk.task is None)
 
     def _give_up(self, talk: Talk, why: str, *, for_now: bool = False, retry: bool = True) -> list[Decision]:
-        """Fail the task that `talk` is about, or put it back; a message is dropped."""
+        """Fail or release the task of `talk`, or drop its message."""
         talk.has_ended = True
         if talk.task is None:
             self.counts.add("messages_given_up")
@@ -697,7 +697,7 @@ class LLMAgent(Agent):
         _log.warning("%s gives up on task %s: %s", self.name, talk.task.id, why)
         return [FailTask(talk.task.id, why, retry=retry)]
 
-    # -- what is spent and remembered
+    # -- spending and memory
 
     def _output_limit(self) -> int | None:
         limits = [limit for limit in (self._max_output, self._ledger.tokens_left()) if limit is not None]
@@ -710,7 +710,7 @@ class LLMAgent(Agent):
         self.counts.add("money", self._ledger.charge(usage))
 
     async def _load(self) -> bool:
-        """Read what was said and spent before this start; False while that is not known, so that no call is allowed."""
+        """Load the stored memory and spending. Return False while that fails, in which case no call is allowed."""
         context = self._context
         if context is None or context.store is None or context is self._loaded_from:
             return True
@@ -743,7 +743,7 @@ class LLMAgent(Agent):
             _log.exception("%s: its spending record in %r is damaged", self.name, self._key)
 
     async def _save(self) -> bool:
-        """Store what was said and spent; False if that failed."""
+        """Store the memory and spending. Return False on failure."""
         context, self._has_news = self._context, False
         if context is None or context.store is None:
             return True
@@ -764,7 +764,7 @@ class LLMAgent(Agent):
         return self.metrics if self.metrics is not None or self._context is None else self._context.metrics
 
     def _print(self, talk: Talk, mark: str, *texts: str) -> None:
-        """Show a person what was said, if `verbose`."""
+        """Print the conversation to stderr if `verbose` is set."""
         if self.verbose:
             about = "message" if talk.task is None else f"task {shorten_ids(talk.task.id)}"
             text = "\n  ".join(line for text in texts for line in text.splitlines())
@@ -772,10 +772,10 @@ class LLMAgent(Agent):
 
 
 def _unwrapped(value: Any) -> Any:  # noqa: ANN401  # JSON
-    """The result in `{"result": …}`."""
+    """Return the result in `{"result": …}`."""
     return value["result"] if isinstance(value, dict) and value.keys() == {"result"} else value
 
 
 def _reason_in(value: object) -> str | None:
-    """Why the model cannot do a task, if that is what it says."""
+    """Return why the model cannot do a task, if that is what it says."""
     return str(value["cannot"]) if isinstance(value, dict) and value.keys() == {"cannot"} else None

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 __all__ = ["CALLS_IN_A_ROW", "Budget", "Exhausted", "Ledger", "Spent"]
 
 CALLS_IN_A_ROW: Final = "calls in a row"
-"""The budget of an agent that goes on by itself."""
+"""The budget for calls made without outside input."""
 
 _MINUTE_SEC: Final = 60.0
 _MILLION: Final = 1_000_000
@@ -40,12 +40,12 @@ def _not_negative(owner: object, attribute: Attribute[Any], value: object) -> No
 
 @frozen(kw_only=True)
 class Budget:
-    """The limits of what an agent spends on its model; None is no limit.
+    """Limits on what an agent spends on its model. None means no limit.
 
     `requests_per_minute` counts the calls of the last 60 seconds. `requests`, `tokens` and `money` are limits in total,
-    or for each window of `window_sec` seconds. Money is in the currency of the prices, which are for a million tokens.
-    `calls_in_a_row` limits the calls without a new message or task from somebody else. It also limits the calls for
-    all subtasks that the model submits for a task without a budget, whichever agents do them.
+    or for each window of `window_sec` seconds. Money is in the currency of the prices, which are per million tokens.
+    `calls_in_a_row` limits the calls without a new message or task from somebody else. It also limits the calls for all
+    subtasks that the model submits for a task without a budget, whichever agents do them.
     """
 
     requests_per_minute: int | None = field(default=120, validator=_positive)
@@ -64,7 +64,7 @@ class Budget:
             )
 
     def cost(self, usage: Usage) -> float:
-        """What `usage` costs at these prices."""
+        """Return what `usage` costs at these prices."""
         return (usage.input_tokens * self.input_price + usage.output_tokens * self.output_price) / _MILLION
 
     @property
@@ -80,7 +80,9 @@ class Budget:
 
 @frozen
 class Exhausted:
-    """The budget that is used up, and the seconds until the next call is possible (None: never by itself)."""
+    """The budget that is used up, and the seconds until the next call is possible (None: it does not reset over
+    time).
+    """
 
     budget: str
     again_in_sec: float | None
@@ -101,12 +103,12 @@ class Spent:
     money: float = 0.0
 
     def to_plain(self) -> dict[str, Plain]:
-        """The record for the store."""
+        """Return the record for the store."""
         return asdict(self)
 
     @classmethod
     def from_plain(cls, data: Mapping[str, Any]) -> Spent:
-        """The opposite of `to_plain`; `ValueError` for any other data."""
+        """Read a `to_plain` record. Raises `ValueError` for any other data."""
         for name, value in data.items():
             if not _is_number(value) or (isinstance(value, float) and name not in ("since", "money")):
                 raise ValueError(f"invalid spending record: {name} is {value!r}")
@@ -117,7 +119,7 @@ class Spent:
 
 
 class Ledger:
-    """Counts what one agent spends, and says when its budget is used up. For one thread."""
+    """Counts what one agent spends, and says when its budget is used up. Not thread-safe."""
 
     def __init__(self, budget: Budget, clock: Clock | None = None) -> None:
         self.budget = budget
@@ -129,7 +131,7 @@ class Ledger:
         self._expected = Usage()  # of the call that runs
 
     def restore(self, record: object) -> None:
-        """Resume from a `Spent.to_plain` record; `ValueError` for any other data, which stops a budget with totals."""
+        """Resume from a `Spent.to_plain` record. Other data raises `ValueError` and blocks a budget with totals."""
         self._is_unknown = True
         if not isinstance(record, dict):
             raise ValueError("invalid spending record")
@@ -137,7 +139,7 @@ class Ledger:
         self._is_unknown = False
 
     def exhausted(self) -> Exhausted | None:
-        """The budget that does not allow a call now, or None."""
+        """Return the budget that does not allow a call now, or None."""
         if self._is_unknown and self.budget.has_totals:
             return Exhausted("unknown size, as its record in the store is damaged,", None)
         budget, spent = self.budget, self._current()
@@ -160,13 +162,13 @@ class Ledger:
         return None
 
     def tokens_left(self) -> int | None:
-        """How many tokens may still be used; None is no limit."""
+        """Return how many tokens are left, or None if there is no limit."""
         spent = self._current()
         limit = self.budget.tokens
         return None if limit is None else max(limit - spent.input_tokens - spent.output_tokens, 0)
 
     def begin(self, expected: Usage) -> None:
-        """Count a call that starts now, with the most that it may take: its process may be killed before it ends."""
+        """Count a starting call at its maximum cost, in case the process is killed before it ends."""
         self._current().requests += 1
         self.in_a_row += 1
         if self.budget.requests_per_minute is not None:
@@ -175,13 +177,13 @@ class Ledger:
         self._expected = expected
 
     def cancel(self) -> None:
-        """Take back the last call, which was not made."""
+        """Undo `begin` for a call that was not made."""
         self.charge(Usage())
         self.spent.requests = max(self.spent.requests - 1, 0)  # a window may have begun since
         self.in_a_row -= 1
 
     def charge(self, usage: Usage) -> float:
-        """Count the tokens that the last call has taken; return what they cost."""
+        """Count the tokens that the last call used, and return their cost."""
         self._add(self._expected, -1)
         self._expected = Usage()
         return self._add(usage, 1)
@@ -194,7 +196,7 @@ class Ledger:
         return cost
 
     def _current(self) -> Spent:
-        """What was spent in the current window."""
+        """Return what was spent in the current window."""
         now, window = self._clock.time(), self.budget.window_sec
         if window is not None and not self.spent.since <= now < self.spent.since + window:
             self.spent = Spent(now)

@@ -24,7 +24,7 @@ __all__ = ["CallFailed", "call", "estimated_usage"]
 
 _CANCEL_SEC: Final = 0.25
 _BYTES_PER_TOKEN: Final = 4  # the vendors' rule of thumb for English
-_MAX_SHORTENED: Final = 6  # each time by a quarter at least: to less than a fifth
+_MAX_SHORTENED: Final = 6  # at least a quarter each time, down to less than a fifth
 _MAX_CALLS_READ: Final = 1_000
 _TRANSIENT: Final = frozenset({"KeyMissing", "Overloaded", "RateLimited"})  # names of errors, of any provider
 _OF_THE_ACCOUNT: Final = frozenset({401, 402, 403, 404})  # HTTP statuses: the key, the bill or the model is wrong
@@ -33,7 +33,7 @@ _log = logging.getLogger(__name__)
 
 
 class CallFailed(ConvergeError, RuntimeError):
-    """There is no reply. `reason` is the class of the provider's error, or a word, for the counter.
+    """The call produced no reply. `reason` labels the counter: the provider's error class, or one word.
 
     `retry_after` is how many seconds the provider asks to wait, if it does. `spent` says whether tokens may have been
     used, `is_transient` that the request was certainly not the cause, and `is_rejected` that it certainly was.
@@ -57,7 +57,7 @@ class CallFailed(ConvergeError, RuntimeError):
 
     @classmethod
     def from_error(cls, error: BaseException) -> CallFailed:
-        """The failure that `error` of a provider means."""
+        """Convert a provider's `error` to a `CallFailed`."""
         retry_after = getattr(error, "retry_after", None)
         if not isinstance(retry_after, int | float) or not 0 <= retry_after < float("inf"):
             retry_after = None
@@ -113,7 +113,7 @@ async def _call_with_timeout(provider: ChatProvider, request: Request, seconds: 
 
 
 async def _reply_or_failure(provider: ChatProvider, request: Request) -> object:
-    """The reply, or the error as a `CallFailed`: a task that raised SystemExit would end the event loop."""
+    """Return the reply, or the error as a `CallFailed`: a task that raised SystemExit would end the event loop."""
     try:
         return await _send_shorter(provider, request)
     except asyncio.CancelledError as error:
@@ -128,7 +128,7 @@ async def _reply_or_failure(provider: ChatProvider, request: Request) -> object:
 
 
 async def _send_shorter(provider: ChatProvider, request: Request) -> Reply:
-    """The reply to `request`, whose conversation is shortened until it fits into the context of the model."""
+    """Send `request`, shortening its conversation until it fits the model's context, and return the reply."""
     for _ in range(_MAX_SHORTENED):
         try:
             return await request.send(provider)
@@ -153,7 +153,7 @@ async def _cancel(task: asyncio.Task[object]) -> None:
 
 
 def _checked(given: object, request: Request) -> Reply:
-    """`given` as a reply whose fields have the right types."""
+    """Return `given` as a reply whose fields have the right types."""
     if not isinstance(given, Reply):
         raise CallFailed("no_reply", f"the provider returned {type(given).__name__}, not a Reply")
     text: object = given.text
@@ -178,7 +178,7 @@ def _checked(given: object, request: Request) -> Reply:
 
 
 def estimated_usage(request: Request, text: str = "") -> Usage:
-    """About how many tokens a call took: one for each four bytes, rounded up."""
+    """Estimate the tokens of a call: one per four bytes, rounded up."""
     sent = sum(len(message.content.encode(errors="replace")) for message in request.messages)
     sent += sum(len(f"{tool.name}{tool.description}{tool.parameters}") for tool in request.tools)
     received = len(text.encode(errors="replace"))

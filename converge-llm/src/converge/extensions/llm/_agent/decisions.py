@@ -43,7 +43,7 @@ DEFAULT_DECISIONS: Final = frozenset({"ClaimTask", "JoinPool", "LeavePool", "Sen
 """What a model may decide by default, besides doing its tasks with its tools."""
 
 OF_EVERY_TASK: Final = frozenset({"FailTask", "InvokeTool", "ReportTask"})
-"""What doing a task takes. These are always allowed: for the tools of the agent, and for the task at hand."""
+"""The decisions needed to do a task. Always allowed for the agent's own tools and the current task."""
 
 # Sizes are bytes of msgpack.
 MAX_DECISIONS: Final = 32  # in one reply
@@ -57,7 +57,7 @@ _log = logging.getLogger(__name__)
 
 
 class Refused(ConvergeError, ValueError):
-    """A reply, or one decision in it, is not carried out. `reason` is one word for the counter."""
+    """A reply, or one decision in it, was refused. `reason` is one word for the counter."""
 
     def __init__(self, reason: str, text: str) -> None:
         super().__init__(text)
@@ -199,7 +199,7 @@ class DecisionForm:
     description: str = ""
 
     def schema(self) -> dict[str, Any]:
-        """The JSON schema (draft 2020-12) of the fields, with its own definitions."""
+        """Return the JSON schema (draft 2020-12) of the fields, with its own definitions."""
         (reference,), components = msgspec.json.schema_components([self.fields], ref_template="#/$defs/{name}")
         for component in components.values():
             component.pop("title", None)
@@ -263,7 +263,7 @@ DECISIONS: Final[Mapping[str, DecisionForm]] = {
 
 
 def read_decision(name: str, data: object, sender: str) -> Decision:
-    """The decision `name` of the agent `sender` with the fields in `data`; `Refused` if it is invalid or too large."""
+    """Build the decision `name` for the agent `sender` from `data`. Raises `Refused` if it is invalid or too large."""
     if not isinstance(data, dict):
         raise Refused("no_object", f"a decision is an object, not {type(data).__name__}")
     try:
@@ -356,7 +356,7 @@ Verdict: TypeAlias = Literal["allow", "refuse", "ask"]
 """What a `Judge` returns: carry it out, refuse it, or ask a person."""
 
 Judge: TypeAlias = "Callable[[Decision], Verdict]"
-"""A rule of the application. An exception, or any other result, refuses."""
+"""An application-defined rule. An exception or an unknown result refuses the decision."""
 
 
 def _decision_names(value: object) -> frozenset[str] | None:
@@ -379,11 +379,11 @@ def _names(value: object) -> frozenset[str] | None:
 
 @frozen
 class DecisionRules:
-    """Which decisions of a model are carried out, besides calling its tools and ending its tasks.
+    """Which of a model's decisions are executed, besides calling its tools and ending its tasks.
 
-    `allowed` are names of decisions: the model is told of them, and may make them. Without a list it is told of none,
-    and may make those of `DEFAULT_DECISIONS`. `broadcast` allows messages without a recipient, and `topics` limits them
-    to these namespaces (None: any). `judge` is called last. Set `can_ask` if an approval policy asks a person about the
+    `allowed` names the decisions that the model is offered and may make. Without a list it is offered none, but may
+    make those in `DEFAULT_DECISIONS`. `broadcast` allows messages without a recipient, and `topics` limits them to
+    these namespaces (None: any). `judge` is called last. Set `can_ask` if an approval policy asks a person about the
     decisions for which `LLMAgent.asks` is true; otherwise the verdict "ask" refuses.
     """
 
@@ -395,11 +395,11 @@ class DecisionRules:
 
     @property
     def offered(self) -> frozenset[str]:
-        """The decisions that the model is told of."""
+        """The decisions offered to the model."""
         return (self.allowed or frozenset()) - OF_EVERY_TASK
 
     def may(self, name: str) -> bool:
-        """Whether the model may make decisions of that name."""
+        """Return whether the model may make decisions of that name."""
         return name in (DEFAULT_DECISIONS if self.allowed is None else self.allowed) or name in OF_EVERY_TASK
 
     def check_name(self, name: object) -> str:
@@ -444,7 +444,7 @@ class DecisionRules:
         name = type(decision).__name__
         try:
             verdict: object = self.judge(decision)
-        except Exception:  # noqa: BLE001  # a rule that fails does not allow
+        except Exception:  # noqa: BLE001  # a failing rule denies
             _log.warning("the judge of a model's decisions failed on %s", name, exc_info=True)
             verdict = None
         if inspect.iscoroutine(verdict):

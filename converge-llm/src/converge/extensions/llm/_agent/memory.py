@@ -1,4 +1,4 @@
-"""What an agent and its model say to each other: about one task or message, and what is remembered of it later."""
+"""An agent's conversations with its model, each about one task or message, and its memory of earlier ones."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _UNKNOWN: Final = '"the result was lost; check whether the call took effect befo
 
 @frozen(kw_only=True)
 class MemoryWindow:
-    """How much is remembered of the messages that the model has answered: the last `messages`, at most `bytes`."""
+    """Limits on the memory of answered messages: the last `messages`, up to `bytes` in total."""
 
     messages: int = 40
     bytes: int = 64 * 1024
@@ -57,7 +57,7 @@ class Memory:
         self._pairs = []
 
     def messages(self, room: int) -> list[ChatMessage]:
-        """The last pairs that fit into `room` bytes."""
+        """Return the last pairs that fit into `room` bytes."""
         return [
             message
             for question, answer in self._last(room)
@@ -74,11 +74,11 @@ class Memory:
         return self._pairs[start:]
 
     def to_plain(self) -> Plain:
-        """The record for the store."""
+        """Return the record for the store."""
         return [[question, answer] for question, answer in self._pairs]
 
     def restore(self, data: object) -> None:
-        """Remember what `to_plain` gave; `ValueError` for any other data, which changes nothing."""
+        """Load a `to_plain` record. Any other data raises `ValueError` and changes nothing."""
         try:
             pairs = msgspec.convert(data, list[tuple[str, str]])
         except msgspec.ValidationError as error:
@@ -95,19 +95,19 @@ class Call:
     decision: Decision | None = None
     """What the call stands for; None if it was refused."""
     result: str | None = None
-    """What the model is told of it: one line of JSON. None while it is not known."""
+    """The result for the model, as one line of JSON. None until it is known."""
     waits: bool = False
     """Whether a person has to allow it first."""
     is_news: bool = True
-    """Whether the model should hear of the result at once."""
+    """Whether the model should see the result immediately."""
 
 
 @define(eq=False)
 class Talk:
     """A conversation with the model, about a task that the agent holds, or about a message or an event.
 
-    `messages` is always a sequence that every vendor accepts: users and tools speak in turn with the model, and each
-    function call is followed by its result.
+    `messages` is always a sequence that every vendor accepts: user and tool messages alternate with the model's, and
+    each function call is followed by its result.
     """
 
     request: str
@@ -122,7 +122,7 @@ class Talk:
     failed_calls: dict[str, str] = field(factory=dict)
     """The results of tool calls that failed or were refused, by what was called."""
     useless: int = 0
-    """Replies in a row that led to nothing."""
+    """The number of consecutive unusable replies."""
     failures: int = 0
     """Requests in a row that failed."""
     is_alone: bool = False
@@ -164,7 +164,7 @@ class Talk:
         return True
 
     def end_outcomes(self) -> None:
-        """There are no more outcomes of the last reply. A message is dealt with when none of them is news."""
+        """Mark the last reply's outcomes as complete. A message is finished if the model needs to see none of them."""
         for one in self.calls.values():
             if one.result is None and not one.waits:
                 one.result, one.is_news = _UNKNOWN, isinstance(one.decision, InvokeTool)
@@ -178,7 +178,7 @@ class Talk:
             self.messages.append(ChatMessage("tool", results.pop(call.id), tool_call_id=call.id))
         if results:
             lines = [f"{self.calls[call_id].name} returned {result}" for call_id, result in results.items()]
-            self.tell("\n".join([*lines, "Answer now."]))  # or small models go on calling
+            self.tell("\n".join([*lines, "Answer now."]))  # or small models keep calling
         self.calls = {}
 
     def tell(self, text: str) -> None:
@@ -190,7 +190,7 @@ class Talk:
             self.messages[-1] = evolve(last, content=f"{last.content}\n{text}")
 
     def prompt(self, system: str, memory: Memory, room: int) -> list[ChatMessage]:
-        """`system`, what fits of `memory`, and this conversation, in `room` bytes."""
+        """Return `system`, what fits of `memory`, and this conversation, in `room` bytes."""
         start = [ChatMessage("system", system)] if system else []
         messages = fit_messages([*start, *self.messages], room)
         if self.task is None and not self.is_alone:
@@ -199,5 +199,5 @@ class Talk:
 
 
 def key_of(call: InvokeTool) -> str:
-    """A key that is equal for identical tool calls."""
+    """Return a key that is equal for identical tool calls."""
     return f"{call.tool_name} {json.dumps(call.params, sort_keys=True, default=repr)}"

@@ -93,7 +93,7 @@ def make_offer(decisions: Collection[str], tools: Iterable[Tool], room: int) -> 
 
 @frozen
 class ReplyForm:
-    """How the model is told to reply: the functions and the schema for the vendor, and a text for everybody else."""
+    """How the model is told to reply: the functions and the schema for the vendor, and instructions as a fallback."""
 
     specs: tuple[ToolSpec, ...] = ()
     schema: dict[str, Any] | None = None
@@ -106,18 +106,18 @@ class ReplyForm:
 
 
 def message_form(offer: Offer, *, native: bool) -> ReplyForm:
-    """The form of replies to messages: text, and calls."""
+    """Return the form of replies to messages: text, and calls."""
     return ReplyForm(offer.specs) if native else ReplyForm(text=_function_list(offer.specs))
 
 
 def task_form(
     offer: Offer, result: dict[str, Any] | None, *, native: bool, takes_schema: bool, insist: bool = False
 ) -> ReplyForm:
-    """The form of replies about a task whose result has the schema `result`, if it has one.
+    """Return the form of replies about a task whose result has the schema `result`, if it has one.
 
-    A schema that the vendor guarantees comes first. Few servers take one together with functions, so then the result is
-    the argument of one more function; `insist` after a reply that did not call it: a server for which one excludes the
-    other then follows the schema.
+    A vendor-enforced schema is preferred. Few servers accept one together with functions, so in that case the result is
+    the argument of an extra function. Set `insist` after a reply that did not call it: the schema is then sent too, and
+    a server that cannot do both follows the schema.
     """
     functions = offer.specs
     schema = None if result is None else object_of(result=any_of(result, {"type": "null"}))  # null: it is asked why
@@ -142,7 +142,7 @@ def task_form(
 
 
 def _function_list(specs: Sequence[ToolSpec]) -> str:
-    """How to call functions in a text."""
+    """Return instructions for calling functions in plain text."""
     if not specs:
         return ""
     how = 'To call a function, reply only with JSON: {"name": "…", "arguments": {…}}. You are told the result.'
@@ -174,7 +174,7 @@ def _tool_spec(tool: Tool, taken: Collection[str]) -> ToolSpec:
 
 
 def _without_texts(schema: Any) -> Any:  # noqa: ANN401  # JSON
-    """`schema` without descriptions, titles and examples."""
+    """Return `schema` without descriptions, titles and examples."""
     if isinstance(schema, list):
         return [_without_texts(item) for item in schema]
     if not isinstance(schema, dict):
@@ -205,7 +205,7 @@ def _size(spec: ToolSpec) -> int:
 
 
 def task_text(task: Task, room: int) -> str:
-    """The request that `task` is, in at most `room` bytes: its objective, and its inputs as data."""
+    """Return the request for `task` in at most `room` bytes: its objective, and its inputs as data."""
     objective = task.objective if isinstance(task.objective, str) else to_json(task.objective, room // 2)
     text = _cut_text(objective, room // 2 if task.inputs else room)
     if task.inputs:
@@ -214,7 +214,7 @@ def task_text(task: Task, room: int) -> str:
 
 
 def message_text(message: Message, room: int, *, with_sender: bool) -> str:
-    """A message in at most `room` bytes: plain text as it is, everything else as data."""
+    """Return a message in at most `room` bytes: plain text as it is, everything else as data."""
     if not with_sender and message.payload.keys() == {"text"} and isinstance(message.payload["text"], str):
         return _cut_text(message.payload["text"], room)
     if not with_sender:
@@ -230,7 +230,7 @@ def message_text(message: Message, room: int, *, with_sender: bool) -> str:
 
 
 def pending_text(tasks: Iterable[Task], room: int) -> str:
-    """Tasks that the agent could claim, each as a line of data, as far as they fit."""
+    """List the tasks that the agent could claim, one line of data each, as many as fit."""
     lines = ["Tasks that you can claim:"]
     for task in tasks:
         line = to_json({"objective": task.objective, "inputs": task.inputs, "task_id": task.id}, 1024)
@@ -251,7 +251,7 @@ _UNSEEN: Final = re.compile(  # characters that break lines, or that only machin
 
 
 def to_json(value: object, room: int = 2**20) -> str:
-    """`value`, whatever it is, as one line of JSON with at most `room` bytes; what is too long is cut visibly."""
+    """Return any `value` as one line of JSON of at most `room` bytes, marking where it was truncated."""
     most = max(room, 40)
     while True:
         try:
@@ -268,7 +268,7 @@ def to_json(value: object, room: int = 2**20) -> str:
 
 
 def printable(text: str) -> str:
-    """`text` with control characters and invisible ones as JSON escapes; tabs and newlines stay."""
+    """Return `text` with control characters and invisible ones as JSON escapes; tabs and newlines stay."""
     return _UNSEEN.sub(lambda found: json.dumps(found[0])[1:-1], text)
 
 
@@ -279,7 +279,7 @@ def _cut_text(text: str, room: int) -> str:
 
 
 def _presentable(value: object, most: int, depth: int, left: list[int]) -> Any:  # noqa: ANN401  # JSON
-    """`value` as JSON. What is not JSON is described; what is deep, long or large is cut. `left` counts elements."""
+    """Make `value` JSON-safe: describe other types, and truncate deep or large data. `left` counts elements."""
     left[0] -= 1
     if value is None or isinstance(value, bool):
         return value

@@ -24,7 +24,7 @@ _MAX_REMEMBERED_ARGUMENTS: Final = 2_000
 
 
 def remembered(reply: Reply, *, native: bool) -> ChatMessage:
-    """The reply as the model will see it again: with different ids for its calls, as their results name them."""
+    """Return the reply as it is sent back to the model, with a unique id for each call that its result can name."""
     cut = reply.text[:_MAX_REMEMBERED_CHARS] + ("… (cut)" if len(reply.text) > _MAX_REMEMBERED_CHARS else "")
     cut = cut.encode(errors="replace").decode()
     if not native or not reply.tool_calls:
@@ -42,12 +42,12 @@ def remembered(reply: Reply, *, native: bool) -> ChatMessage:
 def calls_in(
     reply: Reply, message: ChatMessage, names: Collection[str], *, native: bool, may_be_result: bool = False
 ) -> dict[str, ToolCall]:
-    """The functions that `reply` calls, by their ids in `message`, what is remembered of it; `Refused` if unreadable.
+    """Return the calls in `reply` by their ids in its remembered form, `message`. Raises `Refused` if unreadable.
 
-    A text can call functions too: `{"name": …, "arguments": {…}}`, which is also what servers hand on when a model
-    leaves out its marks, or an array of decisions, `[{"type": …, …}]`. If the model can call functions in the way of
-    its vendor (`native`), such a text counts only if it is nothing else, because the model may quote one. Otherwise
-    there may be words around it. If the text `may_be_result`, an array that names no decision is data.
+    A text can call functions too: `{"name": …, "arguments": {…}}`, which is also what servers pass on when a model
+    omits its call markers, or an array of decisions, `[{"type": …, …}]`. With `native` function calling, such JSON
+    counts only if it is the entire text, because the model may quote one. Otherwise there may be words around it. If
+    the text `may_be_result`, an array that names no decision is data.
     """
     if message.tool_calls:
         return {kept.id: call for kept, call in zip(message.tool_calls, reply.tool_calls, strict=False)}
@@ -64,7 +64,7 @@ def calls_in(
 
 
 def json_in(text: str, *, whole: bool) -> Any:  # noqa: ANN401  # JSON
-    """The object or array that `text` is, or without `whole` the value that is in it; else the text itself."""
+    """Parse `text` as a JSON object or array or, without `whole`, find the one value in it. Fall back to `text`."""
     value = _decoded(_unwrapped(text))
     if whole:
         return value if isinstance(value, dict | list) else text
@@ -78,7 +78,7 @@ def json_in(text: str, *, whole: bool) -> Any:  # noqa: ANN401  # JSON
 
 
 def _calls(value: object, names: Collection[str]) -> list[ToolCall] | None:
-    """The calls that a value in a text stands for; None if it stands for none."""
+    """Return the calls that a JSON value represents, or None if there are none."""
     items = value if isinstance(value, list) else [value]
     if value is items and any(isinstance(item, dict) and isinstance(item.get("type"), str) for item in items):
         return [_decision_call(item) for item in items]
@@ -99,7 +99,7 @@ def _decision_call(value: object) -> ToolCall:
 
 
 def _remembered_arguments(arguments: object) -> tuple[dict[str, Any], str]:
-    """A copy of `arguments`, and its JSON; an empty object for what is not plain data, which was refused."""
+    """Return a copy of `arguments` and its JSON, or an empty object if they are not plain data (and were refused)."""
     try:
         packed = pack(arguments)
         kept = unpack_own(packed) if len(packed) <= _MAX_REMEMBERED_ARGUMENTS else {"(cut)": "too long to be kept"}
@@ -132,14 +132,14 @@ def _checked(text: object) -> str:
 
 
 def _unwrapped(text: str) -> str:
-    """`text` without the code block that is all of it."""
+    """Return `text` without an enclosing code block."""
     stripped = text.strip()
     block = _CODE_BLOCK.fullmatch(stripped)
     return stripped if block is None else block[1].strip()
 
 
 def _values_in(text: str, *, whole: bool) -> Iterator[Any]:
-    """The JSON objects and arrays in `text`, outermost ones only; with `whole`, the one that is all of it.
+    """Yield the outermost JSON objects and arrays in `text`; with `whole`, only one that spans the entire text.
 
     Takes linear time.
     """
@@ -156,7 +156,7 @@ def _values_in(text: str, *, whole: bool) -> Iterator[Any]:
 
 
 def _decoded(text: str) -> Any:  # noqa: ANN401  # JSON
-    """The value of the JSON in `text`; `_NOTHING` if it is invalid, as NaN is."""
+    """Decode the JSON in `text`. Return `_NOTHING` if it is invalid, which includes NaN."""
     try:
         return msgspec.json.decode(text.encode())
     except (msgspec.DecodeError, UnicodeEncodeError, RecursionError):
@@ -164,7 +164,7 @@ def _decoded(text: str) -> Any:  # noqa: ANN401  # JSON
 
 
 def _regions(text: str) -> Iterator[tuple[int, int]]:
-    """The start and end of each outermost pair of brackets, in order.
+    """Yield the start and end of each outermost pair of brackets, in order.
 
     The search ends at a bracket that is not closed, or closed wrongly, or nested too deep: all that follows may be
     inside it.

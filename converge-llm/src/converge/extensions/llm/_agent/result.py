@@ -1,4 +1,4 @@
-"""What the result of a task has to look like: a JSON schema to tell the model, and a check of what it returns."""
+"""The type of a task's result: a JSON schema for the model, and validation of what the model returns."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class ResultType:
             self._validator = kind_of_check(self.schema, registry=referencing.Registry())  # the default fetches URLs
 
     def checked(self, data: Plain) -> Plain:
-        """`data` as it is stored; `TypeError` or `ValueError` says what does not fit, and where."""
+        """Return `data` in its stored form. Raises `TypeError` or `ValueError` saying what is invalid, and where."""
         if self._type is not None:
             try:
                 value = self._type.from_plain(data)
@@ -59,7 +59,7 @@ class ResultType:
 
 
 def result_schema(kind: Any) -> dict[str, Any]:  # noqa: ANN401  # a type hint need not be a class
-    """The JSON schema (draft 2020-12) of a type, for `Task(outputs=…)`; objects have exactly the fields of the type."""
+    """Return the JSON schema (draft 2020-12) of a type, for `Task(outputs=…)`. Objects have exactly its fields."""
     import msgspec
 
     nested: dict[str, Any] = {}  # what the schemas of pydantic models refer to
@@ -81,14 +81,14 @@ def result_schema(kind: Any) -> dict[str, Any]:  # noqa: ANN401  # a type hint n
 
 
 def object_of(**properties: Any) -> dict[str, Any]:  # JSON schemas
-    """The schema of an object with exactly these properties."""
+    """Return the schema of an object with exactly these properties."""
     parts, definitions = _without_definitions(properties.values())
     closed = {"type": "object", "properties": dict(zip(properties, parts, strict=True))}
     return closed | {"required": [*properties], "additionalProperties": False} | definitions
 
 
 def any_of(*schemas: dict[str, Any]) -> dict[str, Any]:
-    """The schema of what fits one of `schemas`."""
+    """Return a schema that matches any of `schemas`."""
     parts, definitions = _without_definitions(schemas)
     return {"anyOf": parts} | definitions
 
@@ -103,7 +103,7 @@ def _checkable(kind: Any) -> Any:  # noqa: ANN401  # type hints
 
 
 def _without_definitions(schemas: Iterable[dict[str, Any]]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-    """`schemas` without their definitions, and these for the schema around them: references begin at the top."""
+    """Split the definitions from `schemas`. They belong in the enclosing schema, as references start at the root."""
     parts: list[dict[str, Any]] = []
     definitions: dict[str, Any] = {}
     for schema in schemas:
@@ -120,7 +120,7 @@ def _mentions(value: object, reference: str) -> bool:
 
 
 def _closed(schema: Any) -> Any:  # noqa: ANN401  # JSON
-    """`schema` as vendors can guarantee it: every field required, no others, and without what no model needs."""
+    """Return `schema` in the form that vendors can enforce: all fields required, no extras, no titles or defaults."""
     if isinstance(schema, list):
         return [_closed(item) for item in schema]
     if not isinstance(schema, dict):

@@ -82,10 +82,10 @@ class Database:
         _databases.add(self)
 
     def write(self, act: Callable[[Writer], _T], key: str | None = None, *, single: bool = False) -> _T:
-        """The result of `act`, run in a transaction that is committed when this returns and undone when this raises.
+        """Run `act` in a transaction and return its result. Commits on success, and rolls back on an error.
 
         `single` says that `act` writes with one statement at most, which is a transaction by itself. `act` may run
-        twice; the first run is undone then.
+        twice; the first run is then rolled back.
         """
         self._require_usable()
         with self._write_lock:
@@ -107,7 +107,7 @@ class Database:
     def read(
         self, sql: str, parameters: tuple[apsw.SQLiteValue, ...], key: str | None = None
     ) -> list[tuple[apsw.SQLiteValue, ...]]:
-        """All rows of one query."""
+        """Return all rows of one query."""
         self._require_usable()
         with self._read_lock:
             try:
@@ -116,7 +116,7 @@ class Database:
                 raise translation(error, self.path, key) from error
 
     def read_at_once(self, act: Callable[[apsw.Connection], _T]) -> _T:
-        """What `act` reads with the reading connection within one transaction, and so as of one instant."""
+        """Run `act` in one read transaction, so that it sees a consistent snapshot, and return its result."""
 
         def in_transaction() -> _T:
             self._reader.execute("BEGIN")
@@ -131,7 +131,7 @@ class Database:
 
     @contextmanager
     def apart(self) -> Iterator[apsw.Connection]:
-        """A reading connection of its own for something long, with none of what the others have cached."""
+        """Open a separate read connection with an empty cache, for a long operation."""
         self._require_usable()
         with translated(self.path):
             connection = connect(self._real, reads_only=True)
@@ -141,12 +141,12 @@ class Database:
                 connection.close()
 
     def log(self) -> Path:
-        """The file that every commit is written to first."""
+        """Return the file that every commit is written to first."""
         self._require_usable()
         return self._log
 
     def newest_version(self) -> int:
-        """The version of the latest commit of any process, in some 4 µs."""
+        """Return the version of the latest commit by any process. Takes about 4 µs."""
         self._require_usable()
         with self._newest_lock:
             try:
@@ -155,7 +155,7 @@ class Database:
                 raise translation(error, self.path) from error
 
     def compact(self) -> int:
-        """Rebuild the file without its gaps and empty the log; how many bytes that gave back."""
+        """Rebuild the file without gaps, empty the log, and return the number of bytes freed."""
         self._require_usable()
         with self._write_lock:
             self._require_usable()
@@ -169,7 +169,7 @@ class Database:
                 return max(0, before - self._size())
 
     def close(self) -> None:
-        """Close the connections and the lock file, after the operations under way; twice is no error."""
+        """Close the connections and the lock file once running operations finish. Safe to call twice."""
         if os.getpid() != self._process:
             return  # a forked child must not touch its parent's connections
         with self._write_lock, self._read_lock, self._newest_lock, translated(self.path):
@@ -201,8 +201,8 @@ class Database:
         return result
 
     def _forget_if_another_wrote(self) -> None:
-        # The token goes into the file before anything is committed: a writer that dies in between, or cannot write
-        # it, leaves the others with a token that is not theirs, which costs them a question and nothing else.
+        # The token goes into the file before anything is committed: a writer that dies in between, or cannot write it,
+        # leaves the others with a token that is not theirs, which costs them only a query.
         if os.pread(self._lock_file, _TOKEN_BYTES, 0) != self._token:
             self._writer.newest = None
             os.pwrite(self._lock_file, self._token, 0)
