@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-__all__ = ["Call", "Child", "Children", "within"]
+__all__ = ["Call", "Child", "Children", "call_with_timeout"]
 
 _WORKER = Path(__file__).parent / "store" / "_worker.py"
 T = TypeVar("T")
@@ -100,14 +100,14 @@ class Child:
             raise AssertionError(f"{self._task}: no output for {self._patience} s; it is blocked") from None
         if line is None:
             self._lines.put(None)
-            raise AssertionError(f"{self._task}: the process ended with code {self._code()}\n{self._complaint()}")
+            raise AssertionError(f"{self._task}: the process ended with code {self._exit_code()}\n{self._stderr()}")
         return json.loads(line)
 
     def finish(self) -> None:
         """Wait for the child to exit, and assert that it succeeded."""
         self._close_input()
-        code = self._code()
-        assert code == 0, f"{self._task}: the process ended with code {code}\n{self._complaint()}"
+        code = self._exit_code()
+        assert code == 0, f"{self._task}: the process ended with code {code}\n{self._stderr()}"
 
     def pause(self) -> None:
         """Suspend the child (SIGSTOP), on systems that support it."""
@@ -155,13 +155,13 @@ class Child:
         with contextlib.suppress(BrokenPipeError):
             self._process.stdin.close()
 
-    def _code(self) -> int:
+    def _exit_code(self) -> int:
         try:
             return self._process.wait(self._patience)
         except subprocess.TimeoutExpired:
             raise AssertionError(f"{self._task}: the process did not end within {self._patience} s") from None
 
-    def _complaint(self) -> str:
+    def _stderr(self) -> str:
         self._errors.seek(0)
         return self._errors.read().decode(errors="replace")
 
@@ -195,7 +195,7 @@ class Call:
             self._error = error
 
 
-def within(patience: float, work: Callable[[], T]) -> T:
+def call_with_timeout(patience: float, work: Callable[[], T]) -> T:
     """Return the result of `work`. Raises `AssertionError` if it blocks for `patience` seconds."""
     value: T = Call(work).result(patience)
     return value

@@ -25,7 +25,7 @@ class Replica:
         self.store = store
         self.cursor = 0
         self.held: dict[str, bytes] = {}
-        self._told: dict[str, int] = {}
+        self._versions: dict[str, int] = {}
 
     def follow(self) -> None:
         """Apply the changes since the last call. After `CursorExpired`, reload everything."""
@@ -53,5 +53,5 @@ class Replica:
         for key, _, version in changes:
             # A change may be reported twice if it is newer than the returned cursor, but versions never go back.
             assert version > self.cursor, f"{key}: version {version} is not after the cursor {self.cursor}"
-            assert version >= self._told.get(key, 0), f"{key}: version {version} came after {self._told[key]}"
-            self._told[key] = version
+            assert version >= self._versions.get(key, 0), f"{key}: version {version} came after {self._versions[key]}"
+            self._versions[key] = version

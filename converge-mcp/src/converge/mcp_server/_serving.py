@@ -37,7 +37,7 @@ _log = logging.getLogger(__name__)
 def server_of(registry: ToolRegistry, calls: ToolCalls, version: str = "") -> Server[dict[str, Any]]:
     """Return an MCP server for the tools now in `registry`. `calls` runs them, with its limits and isolation."""
     offered = {name: _described(registry, name) for name in registry.list_names()}
-    under_way = Counter[str | None]()
+    running = Counter[str | None]()
 
     async def list_tools(
         context: ServerRequestContext[dict[str, Any]], params: mcp_types.PaginatedRequestParams | None
@@ -49,9 +49,9 @@ def server_of(registry: ToolRegistry, calls: ToolCalls, version: str = "") -> Se
     ) -> mcp_types.CallToolResult:
         user = None if context.request is None else context.request.scope.get("user")
         client = None if user is None else user.username
-        if under_way[client] >= MAX_CALLS:
+        if running[client] >= MAX_CALLS:
             return _failed(f"{MAX_CALLS} calls are running; try again later")
-        under_way[client] += 1
+        running[client] += 1
         previous = authenticated_client.set(client)
         try:
             return _answer(await calls.invoke(InvokeTool(params.name, params.arguments or {})))
@@ -63,7 +63,7 @@ def server_of(registry: ToolRegistry, calls: ToolCalls, version: str = "") -> Se
             return _failed(f"{type(error).__name__}: {error}")
         finally:
             authenticated_client.reset(previous)
-            under_way[client] -= 1
+            running[client] -= 1
 
     return Server(
         "converge", version=version, instructions=_INSTRUCTIONS, on_list_tools=list_tools, on_call_tool=call_tool

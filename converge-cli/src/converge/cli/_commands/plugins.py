@@ -35,7 +35,7 @@ def plugins() -> None:
 @_as_json
 def list_plugins(kind: str | None, as_json: bool) -> None:
     """Show the installed plugins. Nothing is imported."""
-    found = _or_one_line(lambda: default_manager().list(kind))
+    found = _report_plugin_errors(lambda: default_manager().list(kind))
     if as_json:
         print_json([_plain(plugin) for plugin in found])
     else:
@@ -57,7 +57,7 @@ def check_plugins(kind: str | None, as_json: bool, timeout: float) -> None:
 
     The exit code is 1 when one of them does not work; disabled plugins are not counted.
     """
-    results = _or_one_line(lambda: _check(kind, timeout, progress=not as_json))
+    results = _report_plugin_errors(lambda: _check(kind, timeout, progress=not as_json))
     if as_json:
         outcomes = [
             {"status": each.status, "detail": each.detail, "seconds": round(each.seconds, 3)} for each in results
@@ -84,7 +84,7 @@ def new_plugin(ctx: click.Context, kind: Kind, name: str) -> None:
         files = render(kind, name)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="NAME") from None
-    taken = [plugin.name for plugin in _or_one_line(lambda: default_manager().list(kind))]
+    taken = [plugin.name for plugin in _report_plugin_errors(lambda: default_manager().list(kind))]
     if kind == "command" and isinstance(root := ctx.find_root().command, click.Group):
         taken += root.list_commands(ctx)
     if name in taken:
@@ -106,7 +106,7 @@ def new_plugin(ctx: click.Context, kind: Kind, name: str) -> None:
     click.echo(f'Created {folder}. Install and test it:\n  cd {folder}\n  pip install -e ".[test]"\n  pytest && mypy')
 
 
-def _or_one_line(action: Callable[[], list[_T]]) -> list[_T]:
+def _report_plugin_errors(action: Callable[[], list[_T]]) -> list[_T]:
     try:
         return action()
     except PluginError as error:  # a malformed list of disabled plugins

@@ -95,7 +95,7 @@ def _schedules(view: StoreView) -> str:
         match value:
             case {"next": float(at)} if at > view.now:  # otherwise no worker runs this schedule
                 due.append((at, key.removeprefix("schedule:")))
-    return printable(_some([f"{name} in {duration(at - view.now)}" for at, name in sorted(due)]))
+    return printable(_join_names([f"{name} in {duration(at - view.now)}" for at, name in sorted(due)]))
 
 
 @click.command()
@@ -192,7 +192,7 @@ def _described_agents(view: StoreView) -> list[dict[str, Any]]:
 
 def _agent_rows(view: StoreView) -> list[Sequence[str]]:
     return [
-        (agent.name, node.host, str(node.process_id), _some(agent.capabilities), _doing(agent, view.now))
+        (agent.name, node.host, str(node.process_id), _join_names(agent.capabilities), _doing(agent, view.now))
         for node in view.nodes()
         for agent in node.agents
     ]
@@ -237,7 +237,7 @@ def pools(as_json: bool, store: str | None) -> None:
 def _pool_row(pool: dict[str, Any]) -> Sequence[str]:
     members = sorted(each["name"] + ("" if each["online"] else " (offline)") for each in pool["members"])
     policies = ", ".join(map(str, pool["policies"].values()))
-    return pool["id"], f"{pool['running']:,}", f"{pool['waiting']:,}", policies, _some(members)
+    return pool["id"], f"{pool['running']:,}", f"{pool['waiting']:,}", policies, _join_names(members)
 
 
 @click.command()
@@ -325,5 +325,5 @@ def _cut(text: str, length: int) -> str:
     return text if len(text) <= length else f"{text[: length - 1]}…"
 
 
-def _some(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     return ", ".join(names[:_MAX_NAMES]) + (f" and {len(names) - _MAX_NAMES:,} more" if names[_MAX_NAMES:] else "")

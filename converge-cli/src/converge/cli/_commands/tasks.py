@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 __all__ = ["cancel", "forget", "release", "retry", "submit"]
 
 _STARTING_SEC: Final = 5.0
-_LOOK_INTERVAL_SEC: Final = 0.1
+_POLL_INTERVAL_SEC: Final = 0.1
 _UNITS: Final = {"s": 1, "min": 60, "h": 3_600, "d": 86_400, "w": 604_800}  # no "m": it could mean months
 
 _task_ids = click.argument("task_ids", metavar="ID...", nargs=-1, required=True, shell_complete=complete_id)
@@ -221,14 +221,14 @@ def _for_each(starts: tuple[str, ...], store: str | None, act: Callable[[TaskMan
 
 def _wait_for_agents(store: Store, capability: str, seconds: float) -> None:
     """Give starting workers time to offer `capability`, and warn if none does."""
-    directory, over_at = NodeDirectory(store), time.monotonic() + seconds
+    directory, deadline = NodeDirectory(store), time.monotonic() + seconds
     while True:
         offered = {name for node in directory.nodes() for agent in node.agents for name in agent.capabilities}
         if capability in offered:
             return
-        if time.monotonic() >= over_at:
+        if time.monotonic() >= deadline:
             break
-        time.sleep(_LOOK_INTERVAL_SEC)
+        time.sleep(_POLL_INTERVAL_SEC)
     hint = did_you_mean(capability, offered)
     click.echo(f"Warning: no running agent offers {capability!r}; the task waits for one.{hint}", err=True)
 
@@ -241,9 +241,9 @@ def _report(manager: TaskManager, task_id: str, wait: float | None) -> None:
     try:
         task = manager.wait(task_id, None if wait == float("inf") else wait)
     except TimeoutError:
-        fail(f"timed out after {wait:g} s; {_stays(task_id)}", EXIT_TIMED_OUT)
+        fail(f"timed out after {wait:g} s; {_cancel_hint(task_id)}", EXIT_TIMED_OUT)
     except KeyboardInterrupt:
-        fail(f"interrupted; {_stays(task_id)}", EXIT_INTERRUPTED)
+        fail(f"interrupted; {_cancel_hint(task_id)}", EXIT_INTERRUPTED)
     if task.state is TaskState.FAILED:
         fail(f"the task failed: {task.error}")
     if task.state is TaskState.CANCELLED:
@@ -251,5 +251,5 @@ def _report(manager: TaskManager, task_id: str, wait: float | None) -> None:
     print_json(to_json(task.result))
 
 
-def _stays(task_id: str) -> str:
+def _cancel_hint(task_id: str) -> str:
     return f"the task is still open; to cancel it: converge cancel {shorten_ids(task_id)}"

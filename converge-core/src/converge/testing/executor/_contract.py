@@ -57,7 +57,7 @@ class Bench:
         registry = LocalTransportRegistry()
         self.agent, self.peer = Agent(Identity.generate()), Agent(Identity.generate())
         self.tasks, self.pools = TaskManager(), PoolManager()
-        self.hearing = LocalTransport(self.peer.id, registry)
+        self.peer_transport = LocalTransport(self.peer.id, registry)
         self.network = AgentNetwork(LocalTransport(self.agent.id, registry))
         self._make, self._patience, self._made = make, patience, list[Executor]()
 
@@ -68,9 +68,9 @@ class Bench:
 
     async def outcomes(self, *decisions: object, **context: Any) -> list[Outcome]:
         """Execute decisions with a new executor and return the outcomes."""
-        return await self.carried_out(self.executor(**context), *decisions)
+        return await self.execute(self.executor(**context), *decisions)
 
-    async def carried_out(self, executor: Executor, *decisions: Any) -> list[Outcome]:
+    async def execute(self, executor: Executor, *decisions: Any) -> list[Outcome]:
         """Execute decisions and return the outcomes, checking that there is one for each, in order."""
         async with asyncio.timeout(self._patience):
             outcomes = list(await executor.execute(list(decisions)) or ())
@@ -109,7 +109,7 @@ class ExecutorFixtures:
         raise NotImplementedError("override the fixture `make`")
 
 
-def on_a_bench(
+def with_bench(
     needs: str = "",
 ) -> Callable[[Callable[[Any, Bench], Awaitable[None]]], Callable[[Any, MakeExecutor], None]]:
     """Run an async test in its own event loop, without a pytest plugin. Skip it if the setting `needs` is false."""
@@ -119,11 +119,11 @@ def on_a_bench(
             if needs and not getattr(self, needs):
                 pytest.skip(f"the executor declares {needs} = False")
 
-            async def alone() -> None:
+            async def main() -> None:
                 async with _open(Bench(make, self.patience)) as bench:
                     await test(self, bench)
 
-            asyncio.run(alone())
+            asyncio.run(main())
 
         run.__name__, run.__qualname__, run.__doc__ = test.__name__, test.__qualname__, test.__doc__
         return run
@@ -133,7 +133,7 @@ def on_a_bench(
 
 @asynccontextmanager
 async def _open(bench: Bench) -> AsyncIterator[Bench]:
-    async with bench.hearing, bench.network.transport:
+    async with bench.peer_transport, bench.network.transport:
         bench.network.register_agent(bench.agent)
         try:
             yield bench
@@ -158,7 +158,7 @@ class ExecutorContract(ExecutorFixtures):
 
     # There is an outcome for each decision, in order, and one that fails does not stop the rest.
 
-    @on_a_bench()
+    @with_bench()
     async def test_a_task_is_submitted_claimed_and_reported(self, bench: Bench) -> None:
         submitted, claimed, reported = await bench.outcomes(
             SubmitTask(Task(id="t")), ClaimTask("t"), ReportTask("t", {"sum": 3})
@@ -170,7 +170,7 @@ class ExecutorContract(ExecutorFixtures):
         assert task is not None
         assert (task.state, task.result) == (TaskState.COMPLETED, {"sum": 3})
 
-    @on_a_bench()
+    @with_bench()
     async def test_one_that_fails_does_not_stop_the_rest(self, bench: Bench) -> None:
         statuses = await bench.statuses(
             SubmitTask(Task(id="t")), ReportTask("t", 1), ClaimTask("unknown"), ClaimTask("t"), ReportTask("t", 2)
@@ -180,7 +180,7 @@ class ExecutorContract(ExecutorFixtures):
         assert task is not None
         assert task.result == 2
 
-    @on_a_bench()
+    @with_bench()
     async def test_the_agent_claims_and_reports_in_its_own_name(self, bench: Bench) -> None:
         bench.tasks.submit(Task(id="mine"))
         bench.tasks.submit(Task(id="theirs"))
@@ -191,7 +191,7 @@ class ExecutorContract(ExecutorFixtures):
         assert task is not None
         assert task.assigned_to == bench.agent.id
 
-    @on_a_bench()
+    @with_bench()
     async def test_pools_are_created_joined_and_left(self, bench: Bench) -> None:
         closed = {"id": "closed", "admission_policy": {"use": "whitelist", "agents": []}}
         decisions: list[Decision] = [
@@ -203,61 +203,61 @@ class ExecutorContract(ExecutorFixtures):
         assert await bench.statuses(LeavePool("p")) == ["done"]
         assert bench.pools.get_pools_for_agent(bench.agent.id) == []
 
-    @on_a_bench()
+    @with_bench()
     async def test_messages_are_sent_in_order_and_signed_by_the_agent(self, bench: Bench) -> None:
         messages = [Message(recipient=bench.peer.id, payload={"n": number}) for number in range(3)]
         assert await bench.statuses(*map(SendMessage, messages)) == ["done"] * 3
         for number in range(3):
-            heard = await bench.hearing.receive_verified(timeout=self.patience)
-            assert heard is not None, "the message was not signed"
-            assert (heard.sender, heard.payload) == (bench.agent.id, {"n": number})
+            received = await bench.peer_transport.receive_verified(timeout=self.patience)
+            assert received is not None, "the message was not signed"
+            assert (received.sender, received.payload) == (bench.agent.id, {"n": number})
 
-    @on_a_bench()
+    @with_bench()
     async def test_a_message_in_the_name_of_another_is_not_sent(self, bench: Bench) -> None:
         forged = Message(recipient=bench.peer.id, sender=bench.peer.id)
         honest = Message(recipient=bench.peer.id, payload={"n": 1})
         statuses = await bench.statuses(SendMessage(forged), SendMessage(honest))
         assert [status == "done" for status in statuses] == [False, True]
-        assert (await bench.hearing.receive(self.patience)).payload == {"n": 1}
+        assert (await bench.peer_transport.receive(self.patience)).payload == {"n": 1}
 
-    @on_a_bench()
+    @with_bench()
     async def test_a_message_that_reaches_nobody_has_not_been_sent(self, bench: Bench) -> None:
         statuses = await bench.statuses(SendMessage(Message(recipient="nobody")), SubmitTask(Task()))
         assert statuses == ["failed", "done"]
 
-    @on_a_bench()
+    @with_bench()
     async def test_a_decision_that_nothing_carries_out_is_refused_with_the_reason(self, bench: Bench) -> None:
         refused, done = await bench.outcomes(Shout("x"), SubmitTask(Task()))
         assert (refused.status, done.status) == ("refused", "done")
         assert "Shout" in str(refused.error)
 
-    @on_a_bench()
+    @with_bench()
     async def test_what_is_no_decision_is_not_done_and_does_not_stop_the_rest(self, bench: Bench) -> None:
         for garbage in (None, 5, "ClaimTask", ClaimTask, object(), []):
             statuses = await bench.statuses(garbage, SubmitTask(Task()), garbage)
             assert [status == "done" for status in statuses] == [False, True, False]
 
-    @on_a_bench()
+    @with_bench()
     async def test_without_decisions_there_is_nothing_to_do(self, bench: Bench) -> None:
         assert await bench.outcomes() == []
 
-    @on_a_bench()
+    @with_bench()
     async def test_decisions_may_come_from_any_iterable(self, bench: Bench) -> None:
         executor = bench.executor()
         outcomes = await executor.execute(SubmitTask(Task(id=name)) for name in "ab")
         assert [outcome.value for outcome in outcomes or ()] == ["a", "b"]
 
-    @on_a_bench()
+    @with_bench()
     async def test_executions_at_the_same_time_do_not_mix(self, bench: Bench) -> None:
         executor = bench.executor()
         ids = [f"t{number}" for number in range(8)]
-        found = await asyncio.gather(*(bench.carried_out(executor, SubmitTask(Task(id=each))) for each in ids))
+        found = await asyncio.gather(*(bench.execute(executor, SubmitTask(Task(id=each))) for each in ids))
         assert [outcomes[0].value for outcomes in found] == ids
 
-    @on_a_bench()
+    @with_bench()
     async def test_closing_twice_is_no_error_if_it_can_be_closed(self, bench: Bench) -> None:
         executor = bench.executor()
-        await bench.carried_out(executor, SubmitTask(Task()))
+        await bench.execute(executor, SubmitTask(Task()))
         close: Callable[[], object] = getattr(executor, "close", lambda: None)
         for _ in range(2):
             closed = close()
@@ -266,7 +266,7 @@ class ExecutorContract(ExecutorFixtures):
 
     # Policies deny unless they explicitly allow, and custom handlers work like built-in ones.
 
-    @on_a_bench("takes_policies")
+    @with_bench("takes_policies")
     async def test_what_the_policy_does_not_allow_is_refused_and_not_done(self, bench: Bench) -> None:
         policy = (None, ActionPolicy(["JoinPool"]))
         assert await bench.statuses(SubmitTask(Task(id="t")), safety_policy=policy) == ["refused"]
@@ -274,19 +274,19 @@ class ExecutorContract(ExecutorFixtures):
         assert await bench.statuses(SubmitTask(Task(id="t")), safety_policy=(None, ActionPolicy([]))) == ["refused"]
         assert await bench.statuses(SubmitTask(Task(id="t")), safety_policy=(None, ActionPolicy())) == ["done"]
 
-    @on_a_bench("takes_policies")
+    @with_bench("takes_policies")
     async def test_a_policy_that_raises_denies(self, bench: Bench) -> None:
         assert await bench.statuses(SubmitTask(Task(id="t")), safety_policy=(None, _Raising())) == ["refused"]
         assert bench.tasks.get_task("t") is None
 
-    @on_a_bench("takes_policies")
+    @with_bench("takes_policies")
     async def test_a_task_beyond_the_limits_is_refused(self, bench: Bench) -> None:
         limits = ResourceLimits(max_cpu_tokens=1.0, max_memory_mb=100)
         tasks = [Task(id=f"t{number}", constraints={"memory_mb": number}) for number in (100, 101)]
         statuses = await bench.statuses(*map(SubmitTask, tasks), safety_policy=(limits, None))
         assert statuses == ["done", "refused"]
 
-    @on_a_bench("takes_handlers")
+    @with_bench("takes_handlers")
     async def test_a_handler_carries_out_decisions_of_its_class_and_of_subclasses(self, bench: Bench) -> None:
         def shout(decision: Shout) -> str:
             return decision.text.upper()
@@ -294,7 +294,7 @@ class ExecutorContract(ExecutorFixtures):
         outcomes = await bench.outcomes(Shout("a"), _Loud("b"), custom_handlers={Shout: shout})
         assert [(outcome.status, outcome.value) for outcome in outcomes] == [("done", "A"), ("done", "B")]
 
-    @on_a_bench("takes_handlers")
+    @with_bench("takes_handlers")
     async def test_a_handler_may_be_async(self, bench: Bench) -> None:
         async def shout(decision: Shout) -> str:
             await asyncio.sleep(0)
@@ -303,12 +303,12 @@ class ExecutorContract(ExecutorFixtures):
         (outcome,) = await bench.outcomes(Shout("a"), custom_handlers={Shout: shout})
         assert outcome.value == "A"
 
-    @on_a_bench("takes_handlers")
+    @with_bench("takes_handlers")
     async def test_a_handler_goes_before_what_is_built_in(self, bench: Bench) -> None:
         (outcome,) = await bench.outcomes(JoinPool("p"), custom_handlers={JoinPool: lambda decision: decision.pool_id})
         assert (outcome.status, outcome.value) == ("done", "p")
 
-    @on_a_bench("takes_handlers")
+    @with_bench("takes_handlers")
     async def test_a_handler_may_refuse_and_its_reason_is_told(self, bench: Bench) -> None:
         def shout(decision: Shout) -> NoReturn:
             raise Refused("it is night")
@@ -316,7 +316,7 @@ class ExecutorContract(ExecutorFixtures):
         (outcome,) = await bench.outcomes(Shout("a"), custom_handlers={Shout: shout})
         assert (outcome.status, outcome.error) == ("refused", "it is night")
 
-    @on_a_bench("takes_handlers")
+    @with_bench("takes_handlers")
     async def test_a_handler_that_raises_has_failed_whatever_it_raises(self, bench: Bench) -> None:
         for error in (LookupError("x"), SystemExit(3), KeyboardInterrupt(), asyncio.CancelledError()):
 
@@ -328,12 +328,12 @@ class ExecutorContract(ExecutorFixtures):
 
     # A tool's result or error becomes its outcome, and a tool never blocks other work.
 
-    @on_a_bench("runs_tools")
+    @with_bench("runs_tools")
     async def test_what_a_tool_returns_is_the_value_of_its_outcome(self, bench: Bench) -> None:
         outcomes = await bench.outcomes(_ADD, InvokeTool("add_async", {"a": 3, "b": 4}), tool_registry=toolbox())
         assert [(outcome.status, outcome.value) for outcome in outcomes] == [("done", 3), ("done", 7)]
 
-    @on_a_bench("runs_tools")
+    @with_bench("runs_tools")
     async def test_a_tool_that_raises_has_failed_and_the_text_says_what_it_raised(self, bench: Bench) -> None:
         failed, done = await bench.outcomes(
             InvokeTool("raises", {"text": "nothing here"}), _ADD, tool_registry=toolbox()
@@ -342,12 +342,12 @@ class ExecutorContract(ExecutorFixtures):
         assert "LookupError" in str(failed.error)
         assert "nothing here" in str(failed.error)
 
-    @on_a_bench("runs_tools")
+    @with_bench("runs_tools")
     async def test_a_tool_that_ends_the_program_ends_only_its_call(self, bench: Bench) -> None:
         statuses = await bench.statuses(InvokeTool("exits", {"code": 3}), _ADD, tool_registry=toolbox())
         assert statuses == ["failed", "done"]
 
-    @on_a_bench("runs_tools")
+    @with_bench("runs_tools")
     async def test_params_that_do_not_fit_have_failed(self, bench: Bench) -> None:
         wrong = [
             InvokeTool("add", {}),
@@ -356,54 +356,54 @@ class ExecutorContract(ExecutorFixtures):
         ]
         assert await bench.statuses(*wrong, _ADD, tool_registry=toolbox()) == ["failed"] * 3 + ["done"]
 
-    @on_a_bench("runs_tools")
+    @with_bench("runs_tools")
     async def test_a_tool_that_is_not_there_is_refused(self, bench: Bench) -> None:
         assert await bench.statuses(InvokeTool("hammer"), _ADD, tool_registry=toolbox()) == ["refused", "done"]
         assert await bench.statuses(_ADD) == ["refused"]
 
-    @on_a_bench("runs_tools")
+    @with_bench("runs_tools")
     async def test_a_tool_that_is_registered_later_is_found(self, bench: Bench) -> None:
         registry = ToolRegistry()
         executor = bench.executor(tool_registry=registry)
         registry.register(add)
-        (outcome,) = await bench.carried_out(executor, _ADD)
+        (outcome,) = await bench.execute(executor, _ADD)
         assert outcome.value == 3
 
-    @on_a_bench("runs_tools")
+    @with_bench("runs_tools")
     async def test_a_tool_that_blocks_does_not_hold_up_the_event_loop(self, bench: Bench) -> None:
         executor, turns = bench.executor(tool_registry=toolbox()), 0
-        call = asyncio.create_task(bench.carried_out(executor, InvokeTool("sleeps", {"seconds": 0.3})))
+        call = asyncio.create_task(bench.execute(executor, InvokeTool("sleeps", {"seconds": 0.3})))
         while not call.done():
             await asyncio.sleep(0.001)
             turns += 1
         assert (await call)[0].value == 0.3
         assert turns > 10, "the event loop was blocked while the tool slept"
 
-    @on_a_bench("runs_tools")
+    @with_bench("runs_tools")
     async def test_calls_of_one_executor_at_the_same_time_get_each_its_own_outcome(self, bench: Bench) -> None:
         executor = bench.executor(tool_registry=toolbox())
-        calls = [bench.carried_out(executor, InvokeTool("add", {"a": number, "b": 1})) for number in range(8)]
+        calls = [bench.execute(executor, InvokeTool("add", {"a": number, "b": 1})) for number in range(8)]
         assert [outcomes[0].value for outcomes in await asyncio.gather(*calls)] == [*range(1, 9)]
 
-    @on_a_bench("runs_tools")
+    @with_bench("runs_tools")
     async def test_an_execution_that_is_cancelled_ends_and_the_next_one_is_carried_out(self, bench: Bench) -> None:
         executor = bench.executor(tool_registry=toolbox())
-        task = asyncio.create_task(bench.carried_out(executor, InvokeTool("sleeps", {"seconds": 2 * self.patience})))
+        task = asyncio.create_task(bench.execute(executor, InvokeTool("sleeps", {"seconds": 2 * self.patience})))
         await asyncio.sleep(0.05)
         task.cancel()
         done, _ = await asyncio.wait({task}, timeout=self.patience)
         assert done, "the execution kept running after it was cancelled"
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert (await bench.carried_out(executor, _ADD))[0].value == 3
+        assert (await bench.execute(executor, _ADD))[0].value == 3
 
-    @on_a_bench("runs_tools")
+    @with_bench("runs_tools")
     async def test_each_call_has_a_key_of_its_own_within_the_attempt_at_its_task(self, bench: Bench) -> None:
         task, call = Task(id="t"), InvokeTool("key", task_id="t")
         outcomes = await bench.outcomes(SubmitTask(task), ClaimTask("t"), call, call, tool_registry=toolbox())
         assert [outcome.value for outcome in outcomes[2:]] == ["t:1:1", "t:1:2"]
 
-    @on_a_bench("runs_tools")
+    @with_bench("runs_tools")
     async def test_a_call_for_a_task_that_the_agent_does_not_hold_is_refused(self, bench: Bench) -> None:
         decisions = (SubmitTask(Task(id="t")), InvokeTool("key", task_id="t"), JoinPool("none"))
         assert (await bench.statuses(*decisions, tool_registry=toolbox()))[1] == "refused"

@@ -156,7 +156,7 @@ def _tools() -> Sequence[ToolSpec]:
     return [ToolSpec("look_up", "Looks a city up.", parameters)]
 
 
-async def whole(subject: Subject, *, streamed: bool, **options: Any) -> Reply:
+async def get_reply(subject: Subject, *, streamed: bool, **options: Any) -> Reply:
     """Return the complete reply to `question()`, streamed or not."""
     messages = options.pop("messages", None) or question()
     if not streamed:
@@ -239,7 +239,7 @@ class LLMProviderContract(ProviderFixtures):
     ) -> None:
         provider = self.completing(subject)
         self.told(vendor, Answer("Paris, 巴黎 🥐.", input_tokens=31, output_tokens=9))
-        reply = self.run(provider, lambda it: whole(it, streamed=streamed))
+        reply = self.run(provider, lambda it: get_reply(it, streamed=streamed))
         assert (reply.text, reply.tool_calls, reply.finish) == ("Paris, 巴黎 🥐.", (), "stop")
         assert (reply.usage.input_tokens, reply.usage.output_tokens) == (31, 9)
         assert reply.model
@@ -251,7 +251,7 @@ class LLMProviderContract(ProviderFixtures):
     ) -> None:
         provider = self.completing(subject)
         self.told(vendor, Answer("I look.", calls=(_LOOK_UP,), finish="tool_calls"))
-        reply = self.run(provider, lambda it: whole(it, streamed=streamed, tools=_tools()))
+        reply = self.run(provider, lambda it: get_reply(it, streamed=streamed, tools=_tools()))
         assert reply.finish == "tool_calls"
         assert reply.text == "I look."
         assert [(call.name, call.arguments) for call in reply.tool_calls] == [("look_up", _LOOK_UP.arguments)]
@@ -264,7 +264,7 @@ class LLMProviderContract(ProviderFixtures):
         provider = self.completing(subject)
         calls = tuple(FunctionCall("look_up", {"city": city}) for city in ("Lyon", "Nice", "Brest"))
         self.told(vendor, Answer("", calls=calls, finish="tool_calls"))
-        reply = self.run(provider, lambda it: whole(it, streamed=streamed, tools=_tools()))
+        reply = self.run(provider, lambda it: get_reply(it, streamed=streamed, tools=_tools()))
         assert [call.arguments for call in reply.tool_calls] == [call.arguments for call in calls]
         assert len({call.id for call in reply.tool_calls}) == len(calls)
 
@@ -275,10 +275,10 @@ class LLMProviderContract(ProviderFixtures):
         self.told(vendor, Answer("", calls=(_LOOK_UP, _LOOK_UP), finish="tool_calls"), Answer("Done."))
 
         async def both(it: Subject) -> Reply:
-            first = await whole(it, streamed=False, tools=_tools())
+            first = await get_reply(it, streamed=False, tools=_tools())
             results = [ChatMessage("tool", "found", tool_call_id=call.id) for call in first.tool_calls]
             messages = [*question(), ChatMessage("assistant", first.text, first.tool_calls), *results]
-            return await whole(it, streamed=False, messages=messages, tools=_tools())
+            return await get_reply(it, streamed=False, messages=messages, tools=_tools())
 
         assert self.run(provider, both).text == "Done."
 
@@ -291,7 +291,8 @@ class LLMProviderContract(ProviderFixtures):
         asked = ChatMessage("assistant", "", (call,))
         messages = [*question(), asked, ChatMessage("tool", "", tool_call_id=call.id)]
         assert (
-            self.run(provider, lambda it: whole(it, streamed=False, messages=messages, tools=_tools())).text == "Done."
+            self.run(provider, lambda it: get_reply(it, streamed=False, messages=messages, tools=_tools())).text
+            == "Done."
         )
 
     @pytest.mark.parametrize("finish", ["length", "refused"])
@@ -303,7 +304,7 @@ class LLMProviderContract(ProviderFixtures):
         if finish not in self.finishes:
             pytest.skip(f"the test class declares no {finish!r} among its `finishes`")
         self.told(vendor, Answer("Par", finish=finish))
-        reply = self.run(provider, lambda it: whole(it, streamed=streamed, max_output_tokens=1, temperature=0.0))
+        reply = self.run(provider, lambda it: get_reply(it, streamed=streamed, max_output_tokens=1, temperature=0.0))
         assert (reply.text, reply.finish) == ("Par", finish)
 
     def test_calls_at_the_same_time_are_answered_each(self, subject: Subject, vendor: Vendor | None) -> None:
@@ -311,7 +312,7 @@ class LLMProviderContract(ProviderFixtures):
         self.told(vendor, *[Answer("Paris.")] * self.at_once)
 
         async def at_once(it: Subject) -> list[Reply]:
-            return await asyncio.gather(*(whole(it, streamed=bool(n % 2)) for n in range(self.at_once)))
+            return await asyncio.gather(*(get_reply(it, streamed=bool(n % 2)) for n in range(self.at_once)))
 
         assert [reply.text for reply in self.run(provider, at_once)] == ["Paris."] * self.at_once
 
@@ -319,7 +320,7 @@ class LLMProviderContract(ProviderFixtures):
         provider = self.completing(subject)
         for text in ("one", "two"):
             self.told(vendor, Answer(text))
-            assert self.run(provider, lambda it: whole(it, streamed=False)).text == text
+            assert self.run(provider, lambda it: get_reply(it, streamed=False)).text == text
         if callable(getattr(provider, "chat", None)):
             self.told(vendor, Answer("three"))
             assert provider.chat(copy.deepcopy(_PLAIN)) == "three"
@@ -333,7 +334,7 @@ class LLMProviderContract(ProviderFixtures):
             first = await anext(pieces)
             assert isinstance(first, str)
             await pieces.aclose()
-            return (await whole(it, streamed=False)).text
+            return (await get_reply(it, streamed=False)).text
 
         assert self.run(provider, left) == "after"
 
@@ -348,7 +349,7 @@ class LLMProviderContract(ProviderFixtures):
         self.told(vendor, Failure(kind))
         error = self._failure(provider, streamed=streamed)
         assert type(error).__name__ == _KINDS[kind]
-        self._check_the_key_is_nowhere(error)
+        self._assert_key_hidden(error)
 
     @_streamed
     @pytest.mark.parametrize("kind", ["rate_limited", "garbage"])
@@ -362,8 +363,8 @@ class LLMProviderContract(ProviderFixtures):
 
         async def twice(it: Subject) -> str:
             with pytest.raises(ProviderError):
-                await whole(it, streamed=streamed)
-            return (await whole(it, streamed=streamed)).text
+                await get_reply(it, streamed=streamed)
+            return (await get_reply(it, streamed=streamed)).text
 
         assert self.run(provider, twice) == "Paris."
 
@@ -411,12 +412,12 @@ class LLMProviderContract(ProviderFixtures):
         self.told(vendor, Failure("hang"), Answer("Paris."))
 
         async def cancelled(it: Subject) -> str:
-            task = asyncio.create_task(whole(it, streamed=streamed))
+            task = asyncio.create_task(get_reply(it, streamed=streamed))
             await self._until_asked(vendor)
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
-            return (await whole(it, streamed=streamed)).text
+            return (await get_reply(it, streamed=streamed)).text
 
         assert self.run(provider, cancelled) == "Paris."
 
@@ -425,9 +426,9 @@ class LLMProviderContract(ProviderFixtures):
         self.told(vendor, Failure("hang"), Answer("Paris."))
 
         async def beside(it: Subject) -> str:
-            hanging = asyncio.create_task(whole(it, streamed=False))
+            hanging = asyncio.create_task(get_reply(it, streamed=False))
             await self._until_asked(vendor)
-            answered = await whole(it, streamed=False)
+            answered = await get_reply(it, streamed=False)
             assert not hanging.done()
             hanging.cancel()
             await asyncio.gather(hanging, return_exceptions=True)
@@ -440,7 +441,7 @@ class LLMProviderContract(ProviderFixtures):
         self.told(vendor, Failure("overloaded"))
         error = self._raised(lambda: subject.chat([{"role": "user", "content": "Hello"}]))
         assert type(error).__name__ == "Overloaded"
-        self._check_the_key_is_nowhere(error)
+        self._assert_key_hidden(error)
 
     def test_the_key_is_not_shown(self, subject: Subject) -> None:
         if self.key is None:
@@ -463,7 +464,7 @@ class LLMProviderContract(ProviderFixtures):
 
         async def fails(it: Subject) -> ProviderError:
             with pytest.raises(ProviderError) as caught:
-                await whole(it, streamed=streamed)
+                await get_reply(it, streamed=streamed)
             return caught.value
 
         return self.run(provider, fails)
@@ -475,7 +476,7 @@ class LLMProviderContract(ProviderFixtures):
             call()
         return caught.value
 
-    def _check_the_key_is_nowhere(self, error: BaseException) -> None:
+    def _assert_key_hidden(self, error: BaseException) -> None:
         if self.key is None:
             return
         shown = "".join(traceback.TracebackException.from_exception(error, capture_locals=True).format())

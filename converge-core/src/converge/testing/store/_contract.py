@@ -19,7 +19,7 @@ from hypothesis import given, settings
 from converge.core.errors import CursorExpired, StoreError, VersionConflict
 from converge.core.plain import MAX_DEPTH, Plain, pack, unpack
 from converge.core.store import DELETED, MAX_KEY_BYTES, Change, Store, VersionedStore, Write
-from converge.testing._children import Call, Children, within
+from converge.testing._children import Call, Children, call_with_timeout
 from converge.testing._replica import Replica
 from converge.testing.store._model import KEYS, VALUES, run_random_histories
 
@@ -98,9 +98,7 @@ class StoreFixtures:
 
     @pytest.fixture
     def together(self, store: Store, opener: Callable[[], Store] | None) -> Iterator[list[Store]]:
-        """Return four references to the data: `store` twice, and two other objects; skips when the store is not
-        shared.
-        """
+        """Return `store` twice and two more objects on the same data. Skips the test if the store is not shared."""
         opener = self._opener_of_shared(opener)
         with opener() as third, opener() as fourth:
             yield [store, store, third, fourth]
@@ -142,7 +140,7 @@ def in_threads(work: Callable[[int], None], patience: float = 120.0) -> None:
         barrier.wait()
         work(number)
 
-    with switching_often():
+    with frequent_thread_switches():
         calls = [Call(lambda number=number: run(number)) for number in range(4)]  # type: ignore[misc]  # the default binds the loop variable
         for call in calls:
             call.ended(patience)
@@ -151,7 +149,7 @@ def in_threads(work: Callable[[int], None], patience: float = 120.0) -> None:
 
 
 @contextmanager
-def switching_often() -> Iterator[None]:
+def frequent_thread_switches() -> Iterator[None]:
     """Switch threads many times per millisecond, to expose races."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(min(before, 1e-5))
@@ -187,17 +185,17 @@ _REFUSED_VALUES: list[object] = [
 _TURNS = 60
 
 
-def _mix(stores: list[VersionedStore]) -> None:
+def _race_writers(stores: list[VersionedStore]) -> None:
     replicas = [Replica(store) for store in stores]
 
     def work(number: int) -> None:
-        chance, own = random.Random(number), f"own-{number}"
+        rng, own = random.Random(number), f"own-{number}"
         for turn in range(_TURNS):
             if turn % 2:
                 stores[number].delete(own)
             else:
                 stores[number].put(own, turn)
-            _step(stores[number], chance, [number, turn])
+            _step(stores[number], rng, [number, turn])
             replicas[number].follow()
             told = replicas[number].held.get(own)
             assert told == (None if turn % 2 else pack(turn)), "an accepted write is missing from the feed"
@@ -214,11 +212,11 @@ def _mix(stores: list[VersionedStore]) -> None:
     assert told == versions
 
 
-def _step(store: VersionedStore, chance: random.Random, value: Plain) -> None:
+def _step(store: VersionedStore, rng: random.Random, value: Plain) -> None:
     """Apply one random operation to a few keys."""
     keys = ["a", "b", "c", "d"]
-    key = chance.choice(keys)
-    kind = chance.randrange(7)
+    key = rng.choice(keys)
+    kind = rng.randrange(7)
     if kind == 0:
         store.put(key, value)
     elif kind == 1:
@@ -228,9 +226,9 @@ def _step(store: VersionedStore, chance: random.Random, value: Plain) -> None:
     elif kind == 3:
         _swap(store, key, value)
     elif kind == 4:
-        store.put_many(dict.fromkeys(chance.sample(keys, 2), value))
+        store.put_many(dict.fromkeys(rng.sample(keys, 2), value))
     elif kind == 5:
-        store.delete_many(chance.sample(keys, 2))
+        store.delete_many(rng.sample(keys, 2))
     else:
         store.compare_and_set_many([Write(each, value, 0) for each in keys])
 
@@ -246,7 +244,7 @@ def _swap(store: VersionedStore, key: str, value: Plain) -> None:
     assert version > expected
 
 
-def _live_a_little(store: Store) -> dict[str, object]:
+def _churn(store: Store) -> dict[str, object]:
     """Write, overwrite and delete enough to leave space to reclaim, and return the store's contents."""
     for number in range(60):
         store.put(f"k{number:02}", "x" * 4000)
@@ -277,12 +275,12 @@ _SLOT = 0.005  # seconds per step: the processes line up at each step, even afte
 _VALUES_TO_SEE = 30
 
 
-def _whole(key: str, value: object) -> int:
+def _check_value(key: str, value: object) -> int:
     assert value is not None, f"{key}: an existing key was not found"
     assert isinstance(value, list)
-    number, filling, again = value
+    number, padding, again = value
     assert isinstance(number, int)
-    whole = number == again and filling == "x" * (number * 7919 % 50_000)
+    whole = number == again and padding == "x" * (number * 7919 % 50_000)
     assert whole, f"{key}: read a value that was never written"
     return number
 
@@ -292,7 +290,7 @@ def _end(child: Child) -> None:
     assert child.rest() == []
 
 
-class _Told:
+class _WriteLog:
     """Tracks what killed writers reported, and what the store must therefore contain."""
 
     def __init__(self, store: Store) -> None:
@@ -316,7 +314,7 @@ class _Told:
             assert about > self._newest or not self._changes_something, "a version was used twice"
             self._newest = about
 
-    def settle(self) -> None:
+    def check_after_kill(self) -> None:
         """Check, after a kill, that the pending write is complete or absent, and that all other keys match."""
         held = {key: _mark_of(self.store.get(key)) for key in self.store.list()}
         before = {key: self.expected.get(key) for key in self._pending}
@@ -699,12 +697,12 @@ class StoreContract(StoreFixtures):
     # With concurrent threads, the feed matches the store, and reads return only values that were written.
 
     def test_threads_on_one_object_end_in_what_the_feed_tells(self, feed: VersionedStore) -> None:
-        _mix([feed] * 4)
+        _race_writers([feed] * 4)
 
     def test_threads_on_several_objects_end_in_what_the_feed_tells(
         self, feed: VersionedStore, together: list[Store]
     ) -> None:
-        _mix([store for store in together if isinstance(store, VersionedStore)])
+        _race_writers([store for store in together if isinstance(store, VersionedStore)])
 
     def test_threads_on_several_objects_have_one_winner(self, together: list[Store]) -> None:
         wins: list[str] = []
@@ -737,8 +735,8 @@ class StoreContract(StoreFixtures):
         def write(number: int) -> None:
             try:
                 for turn in range(60):
-                    filling = f"{number}" * (turn * 911 % 5000)
-                    store.put("k", [filling, filling])
+                    padding = f"{number}" * (turn * 911 % 5000)
+                    store.put("k", [padding, padding])
             finally:
                 ended.append(number)
 
@@ -755,18 +753,18 @@ class StoreContract(StoreFixtures):
 
     def test_a_sound_store_has_nothing_to_report(self, store: Store) -> None:
         assert [*store.check()] == []
-        held = _live_a_little(store)
+        held = _churn(store)
         assert [*store.check()] == []
         assert {key: store.get(key) for key in store.list()} == held
 
     def test_checking_is_no_change(self, feed: VersionedStore) -> None:
-        _live_a_little(feed)
+        _churn(feed)
         cursor, _ = feed.changes()
         assert [*feed.check()] == []
         assert feed.changes(cursor) == (cursor, [])
 
     def test_compacting_loses_nothing(self, store: Store, reopen: Callable[[Store], Store] | None) -> None:
-        held = _live_a_little(store)
+        held = _churn(store)
         for _ in range(2):
             freed = store.compact()
             assert isinstance(freed, int)
@@ -782,7 +780,7 @@ class StoreContract(StoreFixtures):
     ) -> None:
         feed.put("before", 1)
         cursor, _ = feed.changes()
-        held = _live_a_little(feed)
+        held = _churn(feed)
         versions = {key: feed.get_versioned(key) for key in held}
         newest, changes = _changes_or_expired(feed, cursor)
         feed.compact()
@@ -814,7 +812,7 @@ class StoreContract(StoreFixtures):
         assert held == expected, "writes made during compaction were lost"
 
     def test_repairing_a_sound_store_changes_nothing_or_is_refused(self, store: Store) -> None:
-        held = _live_a_little(store)
+        held = _churn(store)
         try:
             found = [*store.repair()]
         except StoreError:
@@ -941,7 +939,7 @@ class StoreContract(StoreFixtures):
             assert time.monotonic() < limit, f"after {self.patience} s the writers have shown no more than {seen}"
             assert store.list() == sorted(ways), "an existing key was not listed"
             for key in ways:
-                number = _whole(key, store.get(key))
+                number = _check_value(key, store.get(key))
                 assert number >= newest[key], f"{key}: {number} was read after {newest[key]}"
                 seen[key] += number > newest[key]
                 newest[key] = number
@@ -971,7 +969,9 @@ class StoreContract(StoreFixtures):
         child = children.start("use_after_fork")
         answers = child.hear()
         assert [use for use, text in answers.items() if text is None] == [], "these worked in the forked child"
-        assert all("fork" in text for text in answers.values()), f"name the fork: {json.dumps(answers, indent=1)}"
+        assert all("fork" in text for text in answers.values()), (
+            f"errors must say fork: {json.dumps(answers, indent=1)}"
+        )
         assert child.hear() == ["after", "before", "child"]
         child.finish()
 
@@ -982,19 +982,19 @@ class StoreContract(StoreFixtures):
     ) -> None:
         if not self.kills:
             pytest.skip("the class declares kills = 0")
-        chance, told = random.Random(7), _Told(store)
+        rng, told = random.Random(7), _WriteLog(store)
         for seed in range(self.kills):
             child = children.start("write_until_killed", seed)
-            for _ in range(chance.randrange(2, 60)):
+            for _ in range(rng.randrange(2, 60)):
                 told.hear(child.hear())
-            time.sleep(chance.uniform(0, 0.004))
+            time.sleep(rng.uniform(0, 0.004))
             child.kill()
             for line in child.rest():
                 told.hear(line)
-            within(self.patience, told.settle)
-            within(self.patience, lambda seed=seed: told.mark(seed))  # type: ignore[misc]  # binds the loop variable
+            call_with_timeout(self.patience, told.check_after_kill)
+            call_with_timeout(self.patience, lambda seed=seed: told.mark(seed))  # type: ignore[misc]  # binds the loop variable
         assert told.accepted > self.kills
-        with within(self.patience, opener) as opened:
+        with call_with_timeout(self.patience, opener) as opened:
             assert opened.list() == sorted(told.expected)
             assert {key: _mark_of(opened.get(key)) for key in told.expected} == told.expected
             assert [*opened.check()] == []
@@ -1002,15 +1002,15 @@ class StoreContract(StoreFixtures):
         assert store.get("later") == 1
 
     def test_a_writer_killed_while_it_holds_the_store_leaves_no_lock(self, store: Store, children: Children) -> None:
-        chance = random.Random(11)
+        rng = random.Random(11)
         for attempt in range(5):
             child = children.start("write_much")
             assert child.hear() == "ready"
-            time.sleep(chance.uniform(0, 0.03))
+            time.sleep(rng.uniform(0, 0.03))
             child.pause()  # if a writer blocks from here on, the child holds the lock
             waiting = Call(lambda attempt=attempt: store.put("after", attempt))  # type: ignore[misc]  # binds the loop variable
             waiting.ended(0.1)
             child.kill()  # its own child lives on with the inherited descriptors
             waiting.result(self.patience)
-            assert within(self.patience, lambda: store.get("after")) == attempt
+            assert call_with_timeout(self.patience, lambda: store.get("after")) == attempt
             _end(child)

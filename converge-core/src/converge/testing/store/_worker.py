@@ -49,14 +49,14 @@ def _report(value: object) -> None:
         line = line[os.write(1, line) :]
 
 
-def _hear() -> str:
+def _read_line() -> str:
     return sys.stdin.buffer.readline().decode().strip()
 
 
 def _go() -> float:
     """Report that this process is ready, wait for the common start time, and return it."""
     _report("ready")
-    instant = float(_hear())
+    instant = float(_read_line())
     _wait_until(instant)
     return instant
 
@@ -115,7 +115,7 @@ def serve(opener: Callable[[], Store]) -> None:
     """Call the method that each line of the input names; report that it has returned."""
     with opener() as store:
         _report("ready")
-        while line := _hear():
+        while line := _read_line():
             method, *arguments = json.loads(line)
             getattr(store, method)(*arguments)
             _report("done")
@@ -133,7 +133,7 @@ def write_and_follow(opener: Callable[[], Store], name: str, times: int) -> None
                 store.put_many({f"{name}-{number % 7}": number, "common": [name, number]})
             replica.follow()
         _report("written")
-        _hear()
+        _read_line()
         replica.follow()
         _report({key: unpack(packed) for key, packed in replica.held.items()})
 
@@ -158,12 +158,12 @@ def overwrite(opener: Callable[[], Store], key: str, how: str) -> None:
 
 def write_until_killed(opener: Callable[[], Store], seed: int) -> None:
     """Write with every method; report each effect before it begins and, with the newest version, once accepted."""
-    store, chance = opener(), random.Random(seed)
+    store, rng = opener(), random.Random(seed)
     ways = [_put, _put_if_absent, _delete]
     if isinstance(store, VersionedStore):
         ways += [_compare_and_set, _put_many, _compare_and_set_many, _delete_many]
     for number in itertools.count():
-        mark, size = [seed, number], chance.randrange(20_000)
+        mark, size = [seed, number], rng.randrange(20_000)
         effect, operate = ways[number % len(ways)](store, mark, "x" * size)
         _report(["begin", effect])
         operate()
@@ -178,41 +178,41 @@ def _key_of(mark: list[int], before: int = 0) -> str:
     return f"{mark[0]}-{mark[1] - before}"
 
 
-def _put(store: Store, mark: list[int], filling: str) -> _Step:
-    return {"hot": mark}, lambda: store.put("hot", [*mark, filling])
+def _put(store: Store, mark: list[int], padding: str) -> _Step:
+    return {"hot": mark}, lambda: store.put("hot", [*mark, padding])
 
 
-def _put_if_absent(store: Store, mark: list[int], filling: str) -> _Step:
+def _put_if_absent(store: Store, mark: list[int], padding: str) -> _Step:
     key = _key_of(mark)
-    return {key: mark}, lambda: store.put_if_absent(key, [*mark, filling])
+    return {key: mark}, lambda: store.put_if_absent(key, [*mark, padding])
 
 
-def _delete(store: Store, mark: list[int], filling: str) -> _Step:
+def _delete(store: Store, mark: list[int], padding: str) -> _Step:
     key = _key_of(mark, 1)
     return {key: None}, lambda: store.delete(key)
 
 
-def _compare_and_set(store: Store, mark: list[int], filling: str) -> _Step:
+def _compare_and_set(store: Store, mark: list[int], padding: str) -> _Step:
     assert isinstance(store, VersionedStore)
     found = store.get_versioned("swapped")
     version = found[1] if found else 0
-    return {"swapped": mark}, lambda: store.compare_and_set("swapped", [*mark, filling], version)
+    return {"swapped": mark}, lambda: store.compare_and_set("swapped", [*mark, padding], version)
 
 
-def _put_many(store: Store, mark: list[int], filling: str) -> _Step:
+def _put_many(store: Store, mark: list[int], padding: str) -> _Step:
     assert isinstance(store, VersionedStore)
-    items: dict[str, Plain] = {f"batch-{part}": [*mark, filling] for part in range(5)}
+    items: dict[str, Plain] = {f"batch-{part}": [*mark, padding] for part in range(5)}
     return dict.fromkeys(items, mark), lambda: store.put_many(items)
 
 
-def _compare_and_set_many(store: Store, mark: list[int], filling: str) -> _Step:
+def _compare_and_set_many(store: Store, mark: list[int], padding: str) -> _Step:
     assert isinstance(store, VersionedStore)
     key = _key_of(mark)
-    writes = [Write(key, [*mark, filling], 0), Write("hot", "never", 0)]
+    writes = [Write(key, [*mark, padding], 0), Write("hot", "never", 0)]
     return {key: mark}, lambda: store.compare_and_set_many(writes)
 
 
-def _delete_many(store: Store, mark: list[int], filling: str) -> _Step:
+def _delete_many(store: Store, mark: list[int], padding: str) -> _Step:
     assert isinstance(store, VersionedStore)
     keys = [f"batch-{part}" for part in range(3)]
     return dict.fromkeys(keys), lambda: store.delete_many(keys)

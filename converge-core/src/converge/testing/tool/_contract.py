@@ -66,11 +66,11 @@ class ToolFixtures:
         raise NotImplementedError("override the fixture `subject`")
 
 
-def places(tool: Tool, *, importable: bool) -> list[Isolation]:
+def isolation_modes(tool: Tool, *, importable: bool) -> list[Isolation]:
     """Return the isolation modes to test: the one that `tool` declares, or else all that it supports."""
-    said: Isolation = getattr(tool, "isolation", "auto")
-    if said != "auto":
-        return [said]
+    declared: Isolation = getattr(tool, "isolation", "auto")
+    if declared != "auto":
+        return [declared]
     first: Isolation = "inline" if inspect.iscoroutinefunction(tool.run) else "thread"
     return [first, "process"] if importable and can_isolate() else [first]
 
@@ -132,7 +132,7 @@ class ToolContract(ToolFixtures):
         assert json.loads(json.dumps(schema)) == schema
         assert schema.get("type") == "object"
         known, closed = set(schema.get("properties", {})), schema.get("additionalProperties") is False
-        for example in self._given():
+        for example in self._examples():
             assert set(schema.get("required", ())) <= set(example.params)
             assert not closed or set(example.params) <= known
 
@@ -147,53 +147,53 @@ class ToolContract(ToolFixtures):
     # Behaviour
 
     def test_each_example_gives_its_result_wherever_it_may_run(self, subject: Tool) -> None:
-        for place in places(subject, importable=self.importable):
-            for example, outcome in zip(self._given(), self._called(subject, place, self._params()), strict=True):
+        for place in isolation_modes(subject, importable=self.importable):
+            for example, outcome in zip(self._examples(), self._call_each(subject, place, self._params()), strict=True):
                 _check(example, outcome)
 
     def test_its_result_is_plain_data_where_it_runs_in_a_process(self, subject: Tool) -> None:
-        if "process" not in places(subject, importable=self.importable):
+        if "process" not in isolation_modes(subject, importable=self.importable):
             pytest.skip("the tool does not run in a process")
-        for outcome in self._called(subject, "process", self._params()):
+        for outcome in self._call_each(subject, "process", self._params()):
             assert outcome.status == "done", outcome.error
             pack(outcome.value)
 
     def test_params_that_do_not_fit_fail_and_say_why(self, subject: Tool) -> None:
         if not self.refused:
             pytest.skip("the test class gives no params that are `refused`")
-        for place in places(subject, importable=self.importable):
-            for params, outcome in zip(self.refused, self._called(subject, place, self.refused), strict=True):
+        for place in isolation_modes(subject, importable=self.importable):
+            for params, outcome in zip(self.refused, self._call_each(subject, place, self.refused), strict=True):
                 assert (outcome.status, bool(outcome.error)) == ("failed", True), params
 
     def test_a_call_that_fails_does_not_change_the_next_one(self, subject: Tool) -> None:
         if not self.refused:
             pytest.skip("the test class gives no params that are `refused`")
-        for place in places(subject, importable=self.importable):
-            calls = [params for example in self._given() for params in (self.refused[0], example.params)]
-            for example, outcome in zip(self._given(), self._called(subject, place, calls)[1::2], strict=True):
+        for place in isolation_modes(subject, importable=self.importable):
+            calls = [params for example in self._examples() for params in (self.refused[0], example.params)]
+            for example, outcome in zip(self._examples(), self._call_each(subject, place, calls)[1::2], strict=True):
                 _check(example, outcome)
 
     def test_calls_at_the_same_time_get_each_its_own_result(self, subject: Tool) -> None:
-        given = [self._given()[number % len(self._given())] for number in range(self.at_once)]
+        given = [self._examples()[number % len(self._examples())] for number in range(self.at_once)]
 
         async def at_once(place: Isolation) -> Sequence[Outcome]:
             async with calling(subject, place, self.patience) as call:
                 return await asyncio.gather(*(call(example.params) for example in given))
 
-        for place in places(subject, importable=self.importable):
+        for place in isolation_modes(subject, importable=self.importable):
             for example, outcome in zip(given, asyncio.run(at_once(place)), strict=True):
                 _check(example, outcome)
 
     def test_it_leaves_the_params_as_they_were(self, subject: Tool) -> None:
         if getattr(subject, "isolation", "auto") == "process":
             pytest.skip("the tool runs in a process, which has a copy of them")
-        for example in self._given():
+        for example in self._examples():
             params = copy.deepcopy(dict(example.params))
             asyncio.run(self._run(subject, params))
             assert params == example.params
 
     def test_a_call_that_is_cancelled_does_not_keep_the_next_one(self, subject: Tool) -> None:
-        example = self._given()[0]
+        example = self._examples()[0]
 
         async def cancelled(place: Isolation) -> Outcome:
             async with calling(subject, place, self.patience) as call:
@@ -204,24 +204,24 @@ class ToolContract(ToolFixtures):
                     await task
                 return await call(example.params)
 
-        for place in places(subject, importable=self.importable):
+        for place in isolation_modes(subject, importable=self.importable):
             _check(example, asyncio.run(cancelled(place)))
 
     def test_its_name_is_the_same_after_calls(self, subject: Tool) -> None:
         before = subject.name
-        self._called(subject, places(subject, importable=self.importable)[0], self._params())
+        self._call_each(subject, isolation_modes(subject, importable=self.importable)[0], self._params())
         assert subject.name == before
 
     # Helpers
 
-    def _given(self) -> Sequence[Example]:
+    def _examples(self) -> Sequence[Example]:
         assert self.examples, "give at least one example: examples = (Example({…}, result),)"
         return self.examples
 
     def _params(self) -> list[Mapping[str, Any]]:
-        return [example.params for example in self._given()]
+        return [example.params for example in self._examples()]
 
-    def _called(self, tool: Tool, place: Isolation, calls: Sequence[Mapping[str, Any]]) -> list[Outcome]:
+    def _call_each(self, tool: Tool, place: Isolation, calls: Sequence[Mapping[str, Any]]) -> list[Outcome]:
         """Make the calls in order and return their outcomes."""
 
         async def one_by_one() -> list[Outcome]:

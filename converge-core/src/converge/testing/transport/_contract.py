@@ -204,11 +204,11 @@ def with_agents(test: Callable[[Any, Agents], Awaitable[None]]) -> Callable[[Any
     """Run an async test in its own event loop on a new medium, without a pytest plugin."""
 
     def run(self: TransportFixtures, medium: OpenMedium) -> None:
-        async def alone() -> None:
+        async def main() -> None:
             async with medium() as opened, _stopping(Agents(opened, self.patience)) as agents:
                 await test(self, agents)
 
-        asyncio.run(alone())
+        asyncio.run(main())
 
     run.__name__, run.__qualname__, run.__doc__ = test.__name__, test.__qualname__, test.__doc__
     return run
@@ -232,14 +232,14 @@ _ENGLISH_NEWS, _SPORT = Topic("news", {"lang": "en"}), Topic("sport")
 _END = -1
 
 
-async def _heard(sender: Party, *parties: Party) -> list[list[int]]:
+async def _received_from(sender: Party, *parties: Party) -> list[list[int]]:
     """Return the numbers that `sender` has sent to each of `parties` so far. Relies on ordered delivery."""
     for party in parties:
         await sender.send(_END, party)
     return [await party.until(_END) for party in parties]
 
 
-async def _try(party: Party, message: Message) -> None:
+async def _try_send(party: Party, message: Message) -> None:
     """Send a message that the transport is allowed to reject."""
     with suppress(Undeliverable, ValueError):
         await party.post(message)
@@ -323,7 +323,7 @@ def _start(children: Children, task: str, identity: Identity | None = None, *arg
     return children.start(task, identity.public_key.hex(), identity.private_key.hex(), *arguments)
 
 
-async def _out(call: Callable[[], _T]) -> Any:  # noqa: ANN401  # any value from a child
+async def _in_thread(call: Callable[[], _T]) -> Any:  # noqa: ANN401  # any value from a child
     """Run `call` in a thread and return its result."""
     return await asyncio.get_running_loop().run_in_executor(None, call)
 
@@ -431,14 +431,14 @@ class TransportContract(TransportFixtures):
         alice, bob, carol = await agents.start(3)
         await alice.send(1, bob)
         await alice.send(2, carol)
-        assert await _heard(alice, bob, carol) == [[1], [2]]
+        assert await _received_from(alice, bob, carol) == [[1], [2]]
 
     @with_agents
     async def test_a_direct_message_goes_to_its_recipient_only_whatever_its_topics(self, agents: Agents) -> None:
         alice, bob, carol = await agents.start(3)
         await carol.subscribe(_ENGLISH_NEWS)
         await alice.send(1, bob, [_ENGLISH_NEWS])
-        assert await _heard(alice, bob, carol) == [[1], []]
+        assert await _received_from(alice, bob, carol) == [[1], []]
 
     @with_agents
     async def test_an_agent_can_write_to_itself(self, agents: Agents) -> None:
@@ -462,7 +462,7 @@ class TransportContract(TransportFixtures):
         for recipient in ("*", "#", f"./{bob.id}", f"{bob.id}\0", "a b\r\n", "名前", "x" * MAX_TEXT_BYTES):
             with pytest.raises(Undeliverable):
                 await alice.post(Message(recipient=recipient, payload={"n": 1}).sign(alice.identity))
-        assert await _heard(alice, bob) == [[]]
+        assert await _received_from(alice, bob) == [[]]
 
     @with_agents
     async def test_send_many_returns_each_error_and_sends_the_rest_in_order(self, agents: Agents) -> None:
@@ -488,7 +488,7 @@ class TransportContract(TransportFixtures):
         await carol.subscribe(_SPORT)
         await alice.send(1, topics=[_ENGLISH_NEWS])
         await alice.send(2, topics=[_SPORT])
-        assert await _heard(alice, bob, carol, dave) == [[1], [2], []]
+        assert await _received_from(alice, bob, carol, dave) == [[1], [2], []]
 
     @with_agents
     async def test_a_message_with_two_topics_comes_once_to_who_subscribed_to_both(self, agents: Agents) -> None:
@@ -497,7 +497,7 @@ class TransportContract(TransportFixtures):
         await bob.subscribe(_SPORT)
         await carol.subscribe(_SPORT)
         await alice.send(1, topics=[_ENGLISH_NEWS, _SPORT])
-        assert await _heard(alice, bob, carol) == [[1], [1]]
+        assert await _received_from(alice, bob, carol) == [[1], [1]]
 
     @with_agents
     async def test_a_subscription_is_to_exactly_one_topic(self, agents: Agents) -> None:
@@ -505,13 +505,13 @@ class TransportContract(TransportFixtures):
         await bob.subscribe(_ENGLISH_NEWS)
         for other in (Topic("news"), Topic("news", {"lang": "de"}), Topic("news", {"lang": "en"}, "2"), Topic("News")):
             await alice.send(1, topics=[other])
-        assert await _heard(alice, bob) == [[]]
+        assert await _received_from(alice, bob) == [[]]
 
     @with_agents
     async def test_a_topic_without_subscribers_is_no_error_and_reaches_nobody(self, agents: Agents) -> None:
         alice, bob = await agents.start(2)
         await alice.send(1, topics=[_ENGLISH_NEWS])
-        assert await _heard(alice, bob) == [[]]
+        assert await _received_from(alice, bob) == [[]]
 
     @with_agents
     async def test_who_unsubscribed_gets_no_more(self, agents: Agents) -> None:
@@ -523,13 +523,13 @@ class TransportContract(TransportFixtures):
         await bob.unsubscribe(_SPORT)
         assert bob.transport.subscriptions == set()
         await alice.send(2, topics=[_ENGLISH_NEWS])
-        assert await _heard(alice, bob) == [[]]
+        assert await _received_from(alice, bob) == [[]]
 
     @with_agents
     async def test_a_broadcast_reaches_everybody_but_its_sender(self, agents: Agents) -> None:
         alice, bob, carol = await agents.start(3)
         await alice.send(1)
-        assert await _heard(alice, alice, bob, carol) == [[], [1], [1]]
+        assert await _received_from(alice, alice, bob, carol) == [[], [1], [1]]
 
     @with_agents
     async def test_a_topic_message_does_not_come_back_to_its_sender(self, agents: Agents) -> None:
@@ -537,13 +537,13 @@ class TransportContract(TransportFixtures):
         await alice.subscribe(_ENGLISH_NEWS)
         await bob.subscribe(_ENGLISH_NEWS)
         await alice.send(1, topics=[_ENGLISH_NEWS])
-        assert await _heard(alice, alice, bob) == [[], [1]]
+        assert await _received_from(alice, alice, bob) == [[], [1]]
 
     @with_agents
     async def test_a_broadcast_with_nobody_else_there_is_no_error(self, agents: Agents) -> None:
         (alice,) = await agents.start(1)
         await alice.send(1)
-        assert await _heard(alice, alice) == [[]]
+        assert await _received_from(alice, alice) == [[]]
 
     @with_agents
     async def test_messages_of_one_sender_arrive_in_order_whatever_they_are(self, agents: Agents) -> None:
@@ -729,7 +729,7 @@ class TransportContract(TransportFixtures):
     @with_agents
     async def test_an_unsigned_message_is_refused(self, agents: Agents) -> None:
         alice, bob = await agents.start(2)
-        await _try(alice, Message(sender=alice.id, recipient=bob.id, payload={"n": 1}))
+        await _try_send(alice, Message(sender=alice.id, recipient=bob.id, payload={"n": 1}))
         await alice.send(_END, bob)
         assert await bob.checked_until(_END) == []
         if self.carries_unsigned:
@@ -742,8 +742,8 @@ class TransportContract(TransportFixtures):
         body, signature = wire.split(honest.to_bytes())
         stolen = wire.split(alice.message(2, bob).to_bytes())[1]
         for field in (signature[:-1] + bytes([signature[-1] ^ 1]), stolen, bytes(64)):
-            await _try(mallory, Message.from_bytes(wire.join(body, field)))
-            await _try(alice, Message.from_bytes(wire.join(body, field)))
+            await _try_send(mallory, Message.from_bytes(wire.join(body, field)))
+            await _try_send(alice, Message.from_bytes(wire.join(body, field)))
         await mallory.send(_END, bob)
         assert await bob.checked_until(_END) == []
         await alice.post(honest)
@@ -755,7 +755,7 @@ class TransportContract(TransportFixtures):
     @with_agents
     async def test_a_message_in_the_name_of_another_is_refused(self, agents: Agents) -> None:
         alice, bob, mallory = await agents.start(3)
-        await _try(mallory, Message(sender=alice.id, recipient=bob.id, payload={"n": 1}))
+        await _try_send(mallory, Message(sender=alice.id, recipient=bob.id, payload={"n": 1}))
         await mallory.send(_END, bob)
         assert await bob.checked_until(_END) == []
 
@@ -764,7 +764,7 @@ class TransportContract(TransportFixtures):
         alice, bob = await agents.start(2)
         message = alice.message(1, bob)
         for _ in range(4):
-            await _try(alice, message)
+            await _try_send(alice, message)
         await alice.send(_END, bob)
         assert await bob.checked_until(_END) == [1]
         assert {*self.refusals(bob)} <= {"replayed"}
@@ -776,7 +776,7 @@ class TransportContract(TransportFixtures):
         for timestamp, ttl in ((0, None), (now + 600_000, None), (now - 1000, 1)):
             headers: dict[str, str | int] = {} if ttl is None else {"ttl_ms": ttl}
             message = Message(recipient=bob.id, payload={"n": 1}, timestamp=timestamp, headers=headers)
-            await _try(alice, message.sign(alice.identity))
+            await _try_send(alice, message.sign(alice.identity))
         await alice.send(_END, bob)
         assert await bob.checked_until(_END) == []
 
@@ -848,7 +848,7 @@ class TransportContract(TransportFixtures):
         """A message whose sender is not the hash of its key does not pass, whatever the connection says."""
         alice, bob = await agents.start(2)
         other = Identity.generate()
-        await _try(alice, Message(recipient=bob.id, payload={"n": 1}).sign(other).evolve(sender=alice.id))
+        await _try_send(alice, Message(recipient=bob.id, payload={"n": 1}).sign(other).evolve(sender=alice.id))
         await alice.send(_END, bob)
         assert await bob.checked_until(_END) == []
 
@@ -1029,7 +1029,7 @@ class TransportContract(TransportFixtures):
         async with self._children(agents) as children:
             (alice,) = await agents.start(1)
             echo, other = _start(children, "echo"), _start(children, "echo")
-            ids = [await _out(child.hear) for child in (echo, other)]
+            ids = [await _in_thread(child.hear) for child in (echo, other)]
             for number in range(20):
                 await alice.post(Message(recipient=ids[0], payload={"n": number}).sign(alice.identity))
             answers = [await alice.checked() for _ in range(20)]
@@ -1041,7 +1041,7 @@ class TransportContract(TransportFixtures):
             assert {answer.sender for answer in both if answer is not None} == {*ids}
             for child in (echo, other):
                 child.say("stop")
-                await _out(child.finish)
+                await _in_thread(child.finish)
 
     @with_agents
     async def test_a_killed_receiver_gets_again_what_it_had_not_acknowledged(self, agents: Agents) -> None:
@@ -1053,10 +1053,10 @@ class TransportContract(TransportFixtures):
             possible = {0}  # the messages that the next process may start with
             for life in range(3):
                 child = _start(children, "hold", bob)
-                recipient = await _out(child.hear)
+                recipient = await _in_thread(child.hear)
                 for number in range(10 * life, 10 * life + 10):
                     await alice.post(Message(recipient=recipient, payload={"n": number}).sign(alice.identity))
-                said = [await _out(child.hear) for _ in range(9)]
+                said = [await _in_thread(child.hear) for _ in range(9)]
                 child.kill()
                 said += child.rest()
                 received = [number for what, number in said if what == "received"]
@@ -1076,7 +1076,7 @@ class TransportContract(TransportFixtures):
         async with self._children(agents) as children:
             bob, carol = await agents.start(2)
             child = _start(children, "send", None, bob.id)
-            sent = [await _out(child.hear) for _ in range(20)]
+            sent = [await _in_thread(child.hear) for _ in range(20)]
             child.kill()
             sent += child.rest()
             received = [await bob.checked() for _ in sent]

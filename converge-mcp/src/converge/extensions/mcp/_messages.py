@@ -80,7 +80,7 @@ def printable(line: bytes, limit: int = 500) -> str:
     return f"{shown}… ({len(line)} bytes)" if len(line) > limit else shown
 
 
-MAX_ERROR_LETTERS = 4_000
+MAX_ERROR_CHARS = 4_000
 
 
 def value_of(result: mcp_types.CallToolResult) -> Plain:
@@ -92,7 +92,7 @@ def value_of(result: mcp_types.CallToolResult) -> Plain:
     """
     if result.is_error:
         text = "\n".join(block.text for block in result.content if isinstance(block, mcp_types.TextContent)).strip()
-        raise MCPToolError(text[:MAX_ERROR_LETTERS] or "the server reported a failure without a reason")
+        raise MCPToolError(text[:MAX_ERROR_CHARS] or "the server reported a failure without a reason")
     only_text = all(isinstance(block, mcp_types.TextContent) for block in result.content)
     if result.structured_content is not None and only_text:
         return _checked(result.structured_content)  # the text repeats it, for other clients

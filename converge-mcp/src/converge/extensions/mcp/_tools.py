@@ -87,10 +87,10 @@ class MCPToolsOptions:
 
 
 MAX_TOOLS: Final = 1_000
-MAX_NAME_LETTERS: Final = 128
+MAX_NAME_CHARS: Final = 128
 """The maximum length of a tool's name, as MCP recommends."""
 
-MAX_DESCRIPTION_LETTERS: Final = 8_000
+MAX_DESCRIPTION_CHARS: Final = 8_000
 MAX_SCHEMA_BYTES: Final = 64 * 1024
 _MAX_PAGES: Final = 100
 _log = logging.getLogger(__name__)
@@ -98,7 +98,7 @@ _log = logging.getLogger(__name__)
 
 @frozen(eq=False)
 class MCPTool:
-    """A tool of an MCP server, as listed when the connection was first opened.
+    """A tool of an MCP server, as it was when the server was first asked.
 
     `description` and `parameters` (the JSON schema) come from the server: show them to a model as data, and trust them
     as much as the server. `run` raises `MCPToolError` when the server reports a failure, `MCPServerUnavailable` when
@@ -188,12 +188,12 @@ class MCPTools:
     def _tool(self, tool: mcp_types.Tool) -> MCPTool | None:
         """Return the wrapped tool, or log a warning and return None if it is unusable."""
         name, schema = self._options.prefix + tool.name, tool.input_schema
-        if not tool.name or len(name) > MAX_NAME_LETTERS or not name.isprintable():
-            problem = f"its name must have 1 to {MAX_NAME_LETTERS} printable characters"
+        if not tool.name or len(name) > MAX_NAME_CHARS or not name.isprintable():
+            problem = f"its name must have 1 to {MAX_NAME_CHARS} printable characters"
         elif len(json.dumps(schema)) > MAX_SCHEMA_BYTES:
             problem = f"its schema is larger than {MAX_SCHEMA_BYTES} bytes"
         else:
-            described = self._options.descriptions.get(tool.name, tool.description or "")[:MAX_DESCRIPTION_LETTERS]
+            described = self._options.descriptions.get(tool.name, tool.description or "")[:MAX_DESCRIPTION_CHARS]
             return MCPTool(
                 name=name,
                 description="".join(each if each.isprintable() or each in "\n\t" else " " for each in described),

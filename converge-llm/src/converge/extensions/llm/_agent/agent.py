@@ -128,8 +128,8 @@ class LLMAgent(Agent):
     """An agent that does its tasks with a language model, and answers messages with it.
 
     It claims the tasks that fit its pools and capabilities, one at a time, and asks the model to do them: the request
-    is the objective of the task, its inputs as data, and the agent's tools. The model ends the task by giving a result
-    or why it cannot do it. `result` is the type of the results (a class, any type hint, or a JSON schema); a task can
+    is the objective of the task, its inputs as data, and the agent's tools. The model ends the task with a result or
+    a reason for failing. `result` is the type of the results (a class, any type hint, or a JSON schema); a task can
     bring a JSON schema of its own in `outputs`. An unusable reply is corrected at most `corrections` times, and then
     the task fails with the reason. Other decisions are offered to the model if `rules` list them.
 

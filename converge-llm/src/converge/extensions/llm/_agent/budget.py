@@ -80,9 +80,7 @@ class Budget:
 
 @frozen
 class Exhausted:
-    """The budget that is used up, and the seconds until the next call is possible (None: it does not reset over
-    time).
-    """
+    """The budget that is used up, and the seconds until the next call is possible (None: waiting will not help)."""
 
     budget: str
     again_in_sec: float | None

@@ -38,11 +38,11 @@ class CallClock:
         since = self._waiting_since
         return (self._clock() if since is None else since) - self._started - self._waited
 
-    def stop(self) -> None:
+    def pause(self) -> None:
         """Pause the clock."""
         self._waiting_since = self._clock()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resume the clock."""
         if self._waiting_since is not None:
             self._waited, self._waiting_since = self._waited + self._clock() - self._waiting_since, None
@@ -71,13 +71,13 @@ class Turns:
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
         """Wait for a turn, and hold it in the block."""
-        await self._take()
+        await self._acquire()
         try:
             yield
         finally:
-            self._give_back()
+            self._release()
 
-    async def _take(self) -> None:
+    async def _acquire(self) -> None:
         with self._lock:
             if self._free:
                 self._free -= 1
@@ -94,18 +94,18 @@ class Turns:
                 )
         clock = _clock.get()
         if clock is not None:
-            clock.stop()
+            clock.pause()
         try:
             await asyncio.wrap_future(turn)
         except BaseException:
             if not turn.cancel():  # the turn was granted at the same moment
-                self._give_back()
+                self._release()
             raise
         finally:
             if clock is not None:
-                clock.go_on()
+                clock.resume()
 
-    def _give_back(self) -> None:
+    def _release(self) -> None:
         with self._lock:
             while self._waiting:
                 turn = self._waiting.popleft()

@@ -250,7 +250,7 @@ class VendorProvider(Provider):
 
     async def _ask(self, request: Request) -> Reply:
         if not self._stops_only_streams:
-            return self._signed(self._parse(self._body(await self._send(request, stream=False))))
+            return self._with_server(self._parse(self._body(await self._send(request, stream=False))))
         async with aclosing(self._pieces(request)) as pieces:
             async for piece in pieces:
                 if isinstance(piece, Reply):
@@ -265,13 +265,13 @@ class VendorProvider(Provider):
                 reply = self._parse(self._body(whole))
                 if reply.text:
                     yield reply.text
-                yield self._signed(reply)
+                yield self._with_server(reply)
                 return
             async for event in events:
                 piece = parser.add(self._body(event))
                 if piece:
                     yield piece
-        yield self._signed(parser.reply())
+        yield self._with_server(parser.reply())
 
     async def _send(self, request: Request, *, stream: bool) -> Any:  # noqa: ANN401  # a response of the library
         """Send `request` and return the response. Options that the server rejects are dropped, now and later."""
@@ -292,9 +292,7 @@ class VendorProvider(Provider):
                 return response
 
     def _prepared(self, request: Request) -> Request:
-        """Return `request` with the limits of this provider, and without what other vendors attached to its
-        messages.
-        """
+        """Return `request` with this provider's limits, and without the `extra` data of other vendors."""
         limit = self.max_output_tokens if request.max_output_tokens is None else request.max_output_tokens
         messages = request.messages
         if self.context_tokens is not None:
@@ -308,7 +306,7 @@ class VendorProvider(Provider):
             )
         return evolve(request, messages=messages, max_output_tokens=limit)
 
-    def _signed(self, reply: Reply) -> Reply:
+    def _with_server(self, reply: Reply) -> Reply:
         """Return `reply` with the originating server recorded in `extra`."""
         return reply if reply.extra is None else evolve(reply, extra={**reply.extra, "server": self._server})
 

@@ -91,7 +91,7 @@ def provider_error(error: Exception, *, asked: str, key: str | None, begun: bool
             return error_in_reply(body["error"], asked=asked, key=key)
         return BadReply(f"{asked}: the reply cannot be read ({type(error).__name__}): {text}", status=status)
     if status is not None and status >= 300:
-        said = _one_line(_words(getattr(error, "body", None) or _response_text(error)), key)
+        said = _one_line(_error_message(getattr(error, "body", None) or _response_text(error)), key)
         return _by_status(status, error, f"{asked}: HTTP {status}: {said or text}")
     all_names = names | _names(cause)
     if all_names & _UNSENDABLE:  # the text may quote a header, and with it the key in another spelling
@@ -115,7 +115,7 @@ def error_in_reply(error: object, *, asked: str, key: str | None) -> ProviderErr
     given = error if isinstance(error, dict) else {}
     inner = given.get("error")
     given = given | inner if isinstance(inner, dict) else given
-    text = f"{asked}: {_one_line(_words(error), key)}"
+    text = f"{asked}: {_one_line(_error_message(error), key)}"
     codes = [str(given.get(name) or "") for name in ("code", "status", "type")]
     status = next((int(code) for code in codes if re.fullmatch("[45][0-9][0-9]", code)), None)
     if status is not None:
@@ -241,7 +241,7 @@ def _response_text(error: BaseException) -> str:
     return text if isinstance(text, str) else ""
 
 
-def _words(body: object) -> str:
+def _error_message(body: object) -> str:
     """Return the message in an error body: plain text, HTML, or a common JSON format."""
     body = _decoded(body)
     for _ in range(4):

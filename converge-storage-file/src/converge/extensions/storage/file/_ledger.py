@@ -240,7 +240,7 @@ class Ledger:
         """
         self._recovered = False
         names = {ROOT: self._folder.names()} | self._folder.names_by_shard()
-        if self._durable and (not self._folder.is_at_its_path() or self._went_back(names)):
+        if self._durable and (not self._folder.is_at_its_path() or self._was_rolled_back(names)):
             self._folder.is_replaced = True
             self._folder.require_usable()
         for place in temporaries(names):
@@ -444,7 +444,7 @@ class Ledger:
             self._durable = self._journal.newest
         return finished
 
-    def _went_back(self, names: Mapping[str, Sequence[str]]) -> bool:
+    def _was_rolled_back(self, names: Mapping[str, Sequence[str]]) -> bool:
         """Return whether the folder was rolled back. Neither a crash nor a damaged journal looks like that."""
         with suppress(JournalDamaged, Irregular):
             data = self._folder.read(JOURNAL) or b""

@@ -107,7 +107,7 @@ class Maintenance:
         if not counter:
             reason = "the version counters are missing; repair the store to continue after its newest record"
             yield self._found(".next-…", reason, self._recover)
-        if reason := self._damage_of_journal(counter):
+        if reason := self._journal_problem(counter):
             reason += "; the next write begins a new one, and earlier cursors expire"
             yield self._found(JOURNAL, reason, partial(self._remove_journal, counter))
 
@@ -124,7 +124,7 @@ class Maintenance:
                     reason = f"a record of this name belongs in the sub-folder {identity[0]}, and is not read here"
                     yield self._found(place, reason, partial(self._remove_stray, place, blocking=False))
 
-    def _damage_of_journal(self, counter: int) -> str:
+    def _journal_problem(self, counter: int) -> str:
         try:
             data = self._folder.read(JOURNAL)
             if data is None:
@@ -153,8 +153,8 @@ class Maintenance:
             else:
                 return False
             if key is None:
-                told = (found for _, found in journal.since(journal.floor) if found and place_of(found) == place)
-                key = next(told, None)
+                keys = (found for _, found in journal.since(journal.floor) if found and place_of(found) == place)
+                key = next(keys, None)
             aside = self._aside(place)
             if key is not None:
                 self._ledger.remove(key, aside)
@@ -175,7 +175,7 @@ class Maintenance:
 
     def _remove_journal(self, counter: int) -> bool:
         with self._locked():
-            if not self._damage_of_journal(counter):
+            if not self._journal_problem(counter):
                 return False
             if self._folder.exists(JOURNAL):
                 self._ledger.set_aside(JOURNAL, self._aside(JOURNAL))

@@ -39,7 +39,7 @@ class FileStore(VersionedStore):
 
     Any number of threads, store objects and processes of one host may use one folder at once. A write that returned
     survives a power cut, if the disk honours a flush. A `changes` cursor stays valid for at least `remembered_writes`
-    writes, unless the journal is lost in a power cut. The records are spread over up to 256 sub-folders. Other files in
+    writes, unless the journal is lost in a power cut. The records are stored in up to 256 sub-folders. Other files in
     the folder are left alone.
 
     Raises `OSError` for system errors, `StoreCorruption` for a damaged record, `StoreFolderError` (a ValueError) when

@@ -37,7 +37,7 @@ class _Failed(click.ClickException):
         super().__init__(" ".join(str(error).split()) or type(error).__name__)
 
 
-class _Misused(_Failed):
+class _UsageError(_Failed):
     """An error in the command line or in a file, as one line with exit code 2."""
 
     exit_code = 2
@@ -83,7 +83,7 @@ def hub(
         )
         watched = None if http is None else HttpServer(_routes(made), Address.parse(http), public=http_public)
     except (ConvergeError, ValueError, OSError) as error:
-        raise _Misused(error) from error
+        raise _UsageError(error) from error
     try:
         asyncio.run(_run(made, watched, as_json))
     except OSError as error:

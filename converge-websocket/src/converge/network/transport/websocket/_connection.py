@@ -27,7 +27,7 @@ MAX_QUEUED_PACKETS: Final = 16
 WRITE_LIMIT_BYTES: Final = 32 * 1024
 """A connection counts as blocked when more bytes wait in its write buffer."""
 
-_LULL_SEC: Final = 0.0001
+_IDLE_SEC: Final = 0.0001
 
 
 class DirectConnection(Connection):
@@ -111,7 +111,7 @@ class Writer:
     def _write_soon(self) -> None:
         if self._is_scheduled or self._blocked.is_set() or self._is_over:
             return
-        if self._loop.time() - self._wrote_at > _LULL_SEC and not self._more_comes():
+        if self._loop.time() - self._wrote_at > _IDLE_SEC and not self._more_comes():
             self._write()
         else:
             self._is_scheduled = True

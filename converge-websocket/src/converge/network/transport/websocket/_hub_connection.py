@@ -118,9 +118,7 @@ class Gate(Generic[_C]):
         return None
 
     def surplus(self) -> _C | None:
-        """Return the oldest unauthenticated connection if there are too many of them, or too many in total; else
-        None.
-        """
+        """Return the oldest unauthenticated connection if their limit or the total is exceeded, else None."""
         limits = self._limits
         if len(self._unauthenticated) > limits.max_unauthenticated or len(self._addresses) > limits.max_connections:
             return next(iter(self._unauthenticated), None)
