@@ -88,7 +88,9 @@ def test_an_app_follows_the_retention_beside_it_and_refuses_rules_that_it_cannot
 
     @app.agent
     async def kept_sec() -> float:
-        return app._client.speaker().context.node._retention.completed_tasks_sec
+        retention = app._client.speaker().context.node._retention
+        assert retention is not None
+        return retention.completed_tasks_sec
 
     assert app.run(kept_sec.ask()) == 5
     (tmp_path / "converge.toml").write_text('approvals.needed_for = ["SubmitTask"]')
