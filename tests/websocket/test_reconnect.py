@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import pytest
 
 from converge.core.identity import Identity
 from converge.core.message import Message
 from converge.core.topic import Topic
-from converge.network.errors import Undeliverable
+from converge.network.errors import TransportClosed, Undeliverable
 from converge.network.transport.websocket import HubRefused, HubUnreachable, WebSocketHub, WebSocketTransport
+from converge.network.transport.websocket._session import Session
 from tests.websocket.conftest import ALICE, BOB, Agents, all_of, to, until, within
 
 if TYPE_CHECKING:
@@ -217,3 +218,39 @@ async def test_another_hub_in_its_place_is_not_talked_to(agents: Agents, caplog:
         await until(lambda: refused in caplog.text)  # not seen in `connections`: it is over between two looks
         await until(lambda: impostor.metrics()["connections"] == 0)
         assert (bob.connected, impostor.peers) == (False, frozenset())
+
+
+async def test_subscriptions_that_change_while_connecting_reach_the_hub(
+    hub: WebSocketHub, agents: Agents, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    alice, bob = await agents(hub, ALICE), await agents(hub, BOB)
+    old, new, request = Topic("old"), Topic("new"), Session.request
+    await bob.subscribe(old)
+    await bob.stop()
+
+    async def change_meanwhile(session: Session, *arguments: Any) -> object:
+        monkeypatch.undo()
+        await bob.subscribe(new)
+        await bob.unsubscribe(old)
+        return await request(session, *arguments)
+
+    monkeypatch.setattr(Session, "request", change_meanwhile)
+    await bob.start()
+    for topic in (old, new):
+        await alice.send(Message(topics=[topic]).sign(ALICE))
+    assert (await bob.receive(30)).topics == (new,)
+
+
+async def test_no_call_keeps_waiting_after_a_stop_or_a_failed_start(hub: WebSocketHub, agents: Agents) -> None:
+    async with Proxy(hub) as proxy:
+        alice = await agents(proxy.uri, ALICE)
+    await until(lambda: not alice.connected)
+    sending = asyncio.create_task(alice.send(to(BOB, ALICE)))
+    await asyncio.sleep(0)
+    await alice.stop()
+    with pytest.raises(TransportClosed):
+        await sending
+    with pytest.raises(HubUnreachable):
+        await alice.start()
+    with pytest.raises(TransportClosed):
+        await alice.receive(1)

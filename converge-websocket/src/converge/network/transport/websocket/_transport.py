@@ -34,6 +34,7 @@ _FIRST_PAUSE_SEC = 0.1
 _MAX_PAUSE_SEC = 30.0
 _FINAL = {CloseCode.UNAUTHENTICATED, CloseCode.FORBIDDEN, CloseCode.REPLACED}  # reconnecting would not help
 _random = secrets.SystemRandom()
+_STOPPED = "the transport was stopped; start() it again"
 _log = logging.getLogger(__name__)
 
 
@@ -136,7 +137,12 @@ class WebSocketTransport(Transport):
             )
         self._inbox, self._outbox = Inbox(*self._limits), Outbox(*self._limits, MAX_PACKET_BYTES)
         self._ended = None
-        running = await self._first_connection(self._inbox, self._outbox)
+        self._online.clear()
+        try:
+            running = await self._first_connection(self._inbox, self._outbox)
+        except BaseException:
+            self._close_queues()
+            raise
         self._runner = asyncio.create_task(
             self._keep_connected(running, self._inbox, self._outbox), name="converge-websocket"
         )
@@ -147,15 +153,22 @@ class WebSocketTransport(Transport):
         inbox, outbox = self._inbox, self._outbox
         if runner is None or inbox is None or outbox is None:
             return
-        inbox.close("the transport was stopped; start() it again")
+        inbox.close(_STOPPED)
         try:
             await self._flush(outbox)
         finally:
             runner.cancel()
             await asyncio.wait({runner})
-            self._inbox = self._outbox = None
+            self._close_queues()
             self._count("messages_lost", len(outbox.take_all()) + outbox.reconnected())
             self._count("dropped_at_stop", inbox.dropped)
+
+    def _close_queues(self) -> None:
+        """Make `send` and `receive` raise `TransportClosed`, including the calls that are waiting."""
+        if self._inbox is not None:
+            self._inbox.end(_STOPPED)
+        self._inbox = self._outbox = None
+        self._online.set()
 
     async def _flush(self, outbox: Outbox) -> None:
         session = self._session
@@ -221,7 +234,7 @@ class WebSocketTransport(Transport):
             async with asyncio.timeout(self._timeout):
                 while self._session is None:
                     if self._ended is not None or self._outbox is None:
-                        raise TransportClosed(self._ended or "the transport was stopped; start() it again")
+                        raise TransportClosed(self._ended or _STOPPED)
                     await self._online.wait()
                 return self._session
         except TimeoutError:
@@ -328,9 +341,8 @@ class WebSocketTransport(Transport):
         outbox.use_window(protocol.terms.max_message_bytes + PACKET_OVERHEAD, *protocol.terms[1:])
         running = asyncio.create_task(session.run(), name="converge-websocket-session")
         try:
-            if self.subscriptions:
-                async with asyncio.timeout(timeout):
-                    await session.request("subscribe", [topic.wire_fields for topic in self.subscriptions])
+            async with asyncio.timeout(timeout):
+                await self._restore_subscriptions(session)
         except TimeoutError:
             await _cancel(running)
             raise HubUnreachable(self._address.uri, f"timed out after {timeout:g} s") from None
@@ -340,6 +352,15 @@ class WebSocketTransport(Transport):
         self._session = session
         self._online.set()
         return running
+
+    async def _restore_subscriptions(self, session: Session) -> None:
+        """Send the subscriptions to the hub, and then any changes that were made while it replied."""
+        sent: set[Topic] = set()
+        while sent != (wanted := set(self.subscriptions)):
+            for operation, topics in (("unsubscribe", sent - wanted), ("subscribe", wanted - sent)):
+                if topics:
+                    await session.request(operation, [topic.wire_fields for topic in topics])
+            sent = wanted
 
     async def _keep_connected(self, running: asyncio.Task[int], inbox: Inbox, outbox: Outbox) -> None:
         """Reconnect whenever the connection ends, until the hub says not to."""
