@@ -11,6 +11,7 @@ import mcp_types
 import pytest
 from mcp.server.lowlevel.server import Server
 from starlette.applications import Starlette
+from starlette.middleware.gzip import GZipMiddleware
 
 from converge.extensions.mcp import MCPServerUnavailable, MCPTool, MCPTools
 from converge.mcp_server._http import serve_http
@@ -24,6 +25,15 @@ class JsonServer(Server[dict[str, Any]]):
 
     def streamable_http_app(self, **options: Any) -> Starlette:
         return super().streamable_http_app(**options, json_response=True)
+
+
+class GzipServer(JsonServer):
+    """Compresses its responses if the client accepts that."""
+
+    def streamable_http_app(self, **options: Any) -> Starlette:
+        app = super().streamable_http_app(**options)
+        app.add_middleware(GZipMiddleware)
+        return app
 
 
 def server(kind: type[Server[dict[str, Any]]] = Server) -> Server[dict[str, Any]]:
@@ -59,7 +69,7 @@ def by_name(tools: list[MCPTool]) -> dict[str, MCPTool]:
     return {tool.name: tool for tool in tools}
 
 
-@pytest.mark.parametrize("kind", [Server, JsonServer])
+@pytest.mark.parametrize("kind", [Server, JsonServer, GzipServer])
 async def test_calls_carry_the_headers_and_one_that_is_too_large_fails_alone(kind: type[Any]) -> None:
     SEEN.clear()
     async with (

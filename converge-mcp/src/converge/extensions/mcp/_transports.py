@@ -171,7 +171,11 @@ class _LimitedTransport(httpx2.AsyncBaseTransport):
         self._inner, self._limit, self._last_words = inner, limit, last_words
 
     async def handle_async_request(self, request: httpx2.Request) -> httpx2.Response:
+        request.headers["accept-encoding"] = "identity"  # a small compressed response could expand to any size
         response = await self._inner.handle_async_request(request)
+        if response.headers.get("content-encoding", "identity") != "identity":
+            await response.aclose()
+            raise httpx2.ReadError("the response is compressed, although that was not requested")
         is_session_lost = response.status_code == 404 and "mcp-session-id" in request.headers
         if response.is_error and request.method == "POST" and not is_session_lost:
             return await _with_status(response, self._last_words)
