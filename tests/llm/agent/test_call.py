@@ -49,3 +49,8 @@ async def test_the_wait_for_a_turn_is_not_limited_but_the_call_is() -> None:
     assert (await waiting).text == "Hello."
     with pytest.raises(CallFailed, match="timed out"):
         await call(Busy(lambda _: asyncio.sleep(60, "late")), request, agent_id="a", timeout_sec=0.05)
+
+
+def test_a_subclass_of_rejected_is_neither_retried_nor_charged() -> None:
+    failed = CallFailed.from_error(ContextFull("full"))
+    assert (failed.is_rejected, failed.spent) == (True, False)

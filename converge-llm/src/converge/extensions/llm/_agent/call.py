@@ -47,13 +47,12 @@ class CallFailed(ConvergeError, RuntimeError):
         retry_after: float | None = None,
         spent: bool = True,
         status: int | None = None,
+        is_rejected: bool = False,
     ) -> None:
         super().__init__(text)
         self.reason, self.retry_after, self.spent = reason, retry_after, spent
         self.is_transient = reason in _TRANSIENT or reason == "store" or status in _OF_THE_ACCOUNT
-        self.is_rejected = not self.is_transient and (
-            status in _OF_THE_REQUEST or (not status and reason == "Rejected")
-        )
+        self.is_rejected = not self.is_transient and (status in _OF_THE_REQUEST or (not status and is_rejected))
 
     @classmethod
     def from_error(cls, error: BaseException) -> CallFailed:
@@ -66,12 +65,14 @@ class CallFailed(ConvergeError, RuntimeError):
             text = f"{reason}: {error!s:.500}"
         except Exception:  # noqa: BLE001  # the text of a provider's error may raise too
             text = reason
+        is_rejected = any(kind.__name__ == "Rejected" for kind in type(error).__mro__)
         status = getattr(error, "status", None)
         return cls(
             reason,
             text,
             retry_after=retry_after,
-            spent=reason not in _TRANSIENT and reason != "Rejected",
+            spent=reason not in _TRANSIENT and not is_rejected,
+            is_rejected=is_rejected,
             status=status if isinstance(status, int) else None,
         )
 

@@ -67,8 +67,6 @@ class Offer:
     """The agent's name of each tool, by the name of its function."""
     left_out: tuple[str, ...] = ()
     """The tools for which there was no room."""
-    size: int = 0
-    """Bytes in a prompt."""
 
 
 def make_offer(decisions: Collection[str], tools: Iterable[Tool], room: int) -> Offer:
@@ -88,7 +86,7 @@ def make_offer(decisions: Collection[str], tools: Iterable[Tool], room: int) -> 
         specs.append(spec)
         taken.add(spec.name)
         names[spec.name] = tool.name
-    return Offer(tuple(specs), names, tuple(left_out), sum(map(_size, specs)))
+    return Offer(tuple(specs), names, tuple(left_out))
 
 
 @frozen
@@ -163,7 +161,8 @@ def _decision_spec(name: str) -> ToolSpec:
 def _tool_spec(tool: Tool, taken: Collection[str]) -> ToolSpec:
     description, parameters = "", dict(_ANY_OBJECT)
     try:
-        description = str(getattr(tool, "description", None) or inspect.getdoc(type(tool)) or "")
+        own = getattr(tool, "description", None)
+        description = (inspect.getdoc(type(tool)) or "") if own is None else str(own)
         given = getattr(tool, "parameters", None)
         if isinstance(given, dict):
             json.dumps(given)

@@ -99,7 +99,7 @@ class RecordingProvider(Provider):
 
     @property
     def takes_schema(self) -> bool:
-        """Whether the provider supports structured output; in a replay, as it was recorded."""
+        """Whether the provider supports structured output; without a provider, as it was recorded."""
         return self._header.get("takes_schema") is True if self.provider is None else takes_schema(self.provider)
 
     def __repr__(self) -> str:
