@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import click
 
+from converge.cli._options import json_option
 from converge.cli._output import console, print_json, printable
 from converge.plugins import KINDS, PluginError, default_manager
 
@@ -22,7 +23,6 @@ _T = TypeVar("_T")
 _COLOURS: Final = {"ok": "green", "installed": "green", "disabled": "yellow"}
 
 _kind = click.option("--kind", type=click.Choice(KINDS), help="Only plugins of this kind.")
-_as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON for scripts.")
 
 
 @click.group()
@@ -32,7 +32,7 @@ def plugins() -> None:
 
 @plugins.command("list")
 @_kind
-@_as_json
+@json_option
 def list_plugins(kind: str | None, as_json: bool) -> None:
     """Show the installed plugins. Nothing is imported."""
     found = _report_plugin_errors(lambda: default_manager().list(kind))
@@ -44,7 +44,7 @@ def list_plugins(kind: str | None, as_json: bool) -> None:
 
 @plugins.command("check")
 @_kind
-@_as_json
+@json_option
 @click.option(
     "--timeout",
     type=click.FloatRange(min=0, min_open=True),

@@ -13,6 +13,7 @@ import click
 from attrs import asdict, frozen
 
 from converge.application._store_names import named_store, same_data
+from converge.cli._options import json_option
 from converge.cli._output import print_json, printable, readable_json
 from converge.core.errors import StoreCorruption, StoreError
 from converge.core.plain import pack, to_json
@@ -46,7 +47,6 @@ _name = click.argument("name", metavar="[STORE]", default=_DEFAULT, envvar="CONV
 _prefix = click.option(
     "--prefix", default="", metavar="P", callback=_checked_prefix, help="Only keys that start with P."
 )
-_as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON for scripts.")
 
 
 @click.group()
@@ -75,7 +75,7 @@ def store() -> None:
 @_name
 @_prefix
 @click.option("--long", "-l", is_flag=True, help="Also show version, size in bytes as msgpack, and type.")
-@_as_json
+@json_option
 def _ls(name: str, prefix: str, long: bool, as_json: bool) -> None:
     """Print the keys, sorted, one per line.
 
@@ -153,7 +153,7 @@ def _copy(
 @store.command("check")
 @_name
 @click.option("--repair", is_flag=True, help="Move damaged records aside, so that the rest can be used.")
-@_as_json
+@json_option
 def _check(name: str, repair: bool, as_json: bool) -> None:
     """Read all records and print the damaged ones.
 
