@@ -16,6 +16,7 @@ from converge.app import App
 from converge.app._client import in_event_loop
 from converge.application.application import Application
 from converge.application.config import load_config
+from converge.coordination.delegation import DelegationProtocol
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
 from converge.core._store.notices import as_of_now
@@ -29,6 +30,7 @@ from converge.core.store import VersionedStore
 from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
 from converge.plugins import default_manager
+from converge.runtime.executor import StandardExecutor
 from tests.core.coordination.conftest import ManualClock
 
 Fault = Callable[[Callable[[], object]], object]
@@ -213,6 +215,27 @@ def test_an_update_is_never_made_twice() -> None:
     with pytest.raises(OutcomeUnknown):
         update(store, "k", append)
     assert store.get("k") == "xxxy"
+
+
+def test_an_equal_value_does_not_confirm_the_update_of_a_counter() -> None:
+    store = Remote()
+
+    def another_writer_counts(_: object) -> None:
+        store.server.put("count", 1)
+        raise OutcomeUnknown
+
+    store.faults = [answered, another_writer_counts]
+    with pytest.raises(OutcomeUnknown):
+        update(store, "count", lambda _: 1, is_counter=True)
+
+
+@pytest.mark.parametrize(("fault", "is_retried"), [(unreachable, True), (request_lost, False)])
+async def test_a_delegation_is_retried_only_if_it_was_certainly_not_stored(fault: Fault, is_retried: bool) -> None:
+    store = Remote()
+    executor = StandardExecutor("a", delegation_protocol=DelegationProtocol(store))
+    store.faults = [fault] * 10
+    (outcome,) = await executor.execute([Delegate("b", ["read"])])
+    assert (outcome.status, outcome.is_temporary) == ("failed", is_retried)
 
 
 def test_after_an_outage_holders_have_time_to_renew() -> None:

@@ -6,6 +6,7 @@ import gc
 import pickle
 import sys
 import threading
+import time
 import weakref
 from typing import TYPE_CHECKING
 
@@ -168,6 +169,7 @@ def test_store_errors_carry_their_data_through_pickle() -> None:
 class CheckThenPut(FourMethodStore):
     def put_if_absent(self, key: str, value: Plain) -> bool:
         absent = self.get(key) is None
+        time.sleep(0.001)  # as a round trip would; a busy machine may not switch threads here otherwise
         if absent:
             self.put(key, value)
         return absent
