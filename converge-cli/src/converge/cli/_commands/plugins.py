@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import click
 
+from converge.cli._options import json_option
 from converge.cli._output import console, print_json, printable
 from converge.plugins import KINDS, PluginError, default_manager
 
@@ -22,7 +23,6 @@ _T = TypeVar("_T")
 _COLOURS: Final = {"ok": "green", "installed": "green", "disabled": "yellow"}
 
 _kind = click.option("--kind", type=click.Choice(KINDS), help="Only plugins of this kind.")
-_as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON for scripts.")
 
 
 @click.group()
@@ -32,10 +32,10 @@ def plugins() -> None:
 
 @plugins.command("list")
 @_kind
-@_as_json
+@json_option
 def list_plugins(kind: str | None, as_json: bool) -> None:
     """Show the installed plugins. Nothing is imported."""
-    found = _or_one_line(lambda: default_manager().list(kind))
+    found = _report_plugin_errors(lambda: default_manager().list(kind))
     if as_json:
         print_json([_plain(plugin) for plugin in found])
     else:
@@ -44,7 +44,7 @@ def list_plugins(kind: str | None, as_json: bool) -> None:
 
 @plugins.command("check")
 @_kind
-@_as_json
+@json_option
 @click.option(
     "--timeout",
     type=click.FloatRange(min=0, min_open=True),
@@ -57,7 +57,7 @@ def check_plugins(kind: str | None, as_json: bool, timeout: float) -> None:
 
     The exit code is 1 when one of them does not work; disabled plugins are not counted.
     """
-    results = _or_one_line(lambda: _check(kind, timeout, progress=not as_json))
+    results = _report_plugin_errors(lambda: _check(kind, timeout, progress=not as_json))
     if as_json:
         outcomes = [
             {"status": each.status, "detail": each.detail, "seconds": round(each.seconds, 3)} for each in results
@@ -84,7 +84,7 @@ def new_plugin(ctx: click.Context, kind: Kind, name: str) -> None:
         files = render(kind, name)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="NAME") from None
-    taken = [plugin.name for plugin in _or_one_line(lambda: default_manager().list(kind))]
+    taken = [plugin.name for plugin in _report_plugin_errors(lambda: default_manager().list(kind))]
     if kind == "command" and isinstance(root := ctx.find_root().command, click.Group):
         taken += root.list_commands(ctx)
     if name in taken:
@@ -106,7 +106,7 @@ def new_plugin(ctx: click.Context, kind: Kind, name: str) -> None:
     click.echo(f'Created {folder}. Install and test it:\n  cd {folder}\n  pip install -e ".[test]"\n  pytest && mypy')
 
 
-def _or_one_line(action: Callable[[], list[_T]]) -> list[_T]:
+def _report_plugin_errors(action: Callable[[], list[_T]]) -> list[_T]:
     try:
         return action()
     except PluginError as error:  # a malformed list of disabled plugins
@@ -114,7 +114,7 @@ def _or_one_line(action: Callable[[], list[_T]]) -> list[_T]:
 
 
 def _check(kind: str | None, timeout: float, *, progress: bool) -> list[CheckResult]:
-    """The results in the order of the list, with a progress bar on a terminal's stderr meanwhile."""
+    """Return the results in listing order, showing a progress bar on stderr if it is a terminal."""
     from rich.progress import Progress
 
     manager = default_manager()

@@ -1,5 +1,5 @@
-"""The contract of tools: what an author declares, and the tests."""
-# these are tests, shipped to authors: the name of a test is its sentence
+"""The tool contract: settings, fixtures and tests."""
+# These tests ship to plugin authors; their names serve as documentation.
 
 from __future__ import annotations
 
@@ -35,30 +35,30 @@ __all__ = ["Example", "ToolContract"]
 ANY: Final = object()
 
 
-"""The result of an example that is another one each time."""
+"""Matches any result, for examples whose result varies."""
 
 
 @frozen
 class Example:
-    """Params that fit, and what the tool returns for them; without a result, only that it returns one is tested."""
+    """Valid params and the expected result. Without a result, the call only has to succeed."""
 
     params: Mapping[str, Any]
     result: object = ANY
 
 
 class ToolFixtures:
-    """What the author of a tool gives and declares."""
+    """The settings and fixtures that a tool's author overrides."""
 
     examples: ClassVar[Sequence[Example]] = ()
-    """One at least. The tool is called with them many times, so take what harms nobody."""
+    """At least one is required. Each is called many times, so choose harmless ones."""
     refused: ClassVar[Sequence[Mapping[str, Any]]] = ()
-    """Params that do not fit: the call fails, and says why. Without any, that test is skipped."""
+    """Invalid params, for which the call must fail with a reason. If empty, those tests are skipped."""
     importable: ClassVar[bool] = True
     """Whether the tool can run in a process; see "Where a tool runs" in the page on tools."""
     at_once: ClassVar[int] = 8
-    """So many calls are made at the same time."""
+    """The number of concurrent calls."""
     patience: ClassVar[float] = 30.0
-    """After how many seconds a call is taken for blocked."""
+    """Seconds to wait before a call is considered blocked."""
 
     @pytest.fixture
     def subject(self) -> Tool:
@@ -66,11 +66,11 @@ class ToolFixtures:
         raise NotImplementedError("override the fixture `subject`")
 
 
-def places(tool: Tool, *, importable: bool) -> list[Isolation]:
-    """Where `tool` may run: where it says, or wherever it can when it says nothing."""
-    said: Isolation = getattr(tool, "isolation", "auto")
-    if said != "auto":
-        return [said]
+def isolation_modes(tool: Tool, *, importable: bool) -> list[Isolation]:
+    """Return the isolation modes to test: the one that `tool` declares, or else all that it supports."""
+    declared: Isolation = getattr(tool, "isolation", "auto")
+    if declared != "auto":
+        return [declared]
     first: Isolation = "inline" if inspect.iscoroutinefunction(tool.run) else "thread"
     return [first, "process"] if importable and can_isolate() else [first]
 
@@ -82,14 +82,14 @@ class Caller:
         self._executor, self._name = executor, name
 
     async def __call__(self, params: Mapping[str, Any]) -> Outcome:
-        """What becomes of a call."""
+        """Call the tool and return the outcome."""
         (outcome,) = await self._executor.execute([InvokeTool(self._name, copy.deepcopy(dict(params)))])
         return outcome
 
 
 @asynccontextmanager
 async def calling(tool: Tool, isolation: Isolation, patience: float) -> AsyncIterator[Caller]:
-    """A caller of `tool` where `isolation` says. What takes longer than `patience` seconds is a `TimeoutError`."""
+    """Yield a caller that runs `tool` with `isolation`. Calls time out after `patience` seconds."""
     registry = ToolRegistry()
     registry.register(tool)
     (name,) = registry.list_names()
@@ -107,9 +107,9 @@ def _check(example: Example, outcome: Outcome) -> None:
 
 
 class ToolContract(ToolFixtures):
-    """Every promise of `converge.core.tools.Tool`, as tests. What a tool declares to lack is skipped."""
+    """Tests every guarantee of `converge.core.tools.Tool`, skipping features declared unsupported."""
 
-    # Every promise of `converge.core.tools.Tool`, as tests. What a tool declares to lack is skipped.
+    # Metadata
 
     # what it says of itself
 
@@ -127,12 +127,12 @@ class ToolContract(ToolFixtures):
     def test_its_parameters_are_a_schema_that_the_examples_fit(self, subject: Tool) -> None:
         schema = getattr(subject, "parameters", None)
         if schema is None:
-            pytest.skip("the tool has no `parameters`, which a language model would be told")
-        assert isinstance(getattr(subject, "description", None), str), "a tool with parameters has a description too"
+            pytest.skip("the tool has no `parameters` to show to a language model")
+        assert isinstance(getattr(subject, "description", None), str), "a tool with parameters needs a description"
         assert json.loads(json.dumps(schema)) == schema
         assert schema.get("type") == "object"
         known, closed = set(schema.get("properties", {})), schema.get("additionalProperties") is False
-        for example in self._given():
+        for example in self._examples():
             assert set(schema.get("required", ())) <= set(example.params)
             assert not closed or set(example.params) <= known
 
@@ -140,60 +140,60 @@ class ToolContract(ToolFixtures):
         if self.importable:
             assert ToolReference.of(subject).resolve().name == subject.name
         else:
-            assert getattr(subject, "isolation", "auto") != "process", "it says that it runs in a process"
+            assert getattr(subject, "isolation", "auto") != "process", "a process tool must be importable"
             with pytest.raises(ToolNotImportable):
                 ToolReference.of(subject)
 
-    # what it does
+    # Behaviour
 
     def test_each_example_gives_its_result_wherever_it_may_run(self, subject: Tool) -> None:
-        for place in places(subject, importable=self.importable):
-            for example, outcome in zip(self._given(), self._called(subject, place, self._params()), strict=True):
+        for place in isolation_modes(subject, importable=self.importable):
+            for example, outcome in zip(self._examples(), self._call_each(subject, place, self._params()), strict=True):
                 _check(example, outcome)
 
     def test_its_result_is_plain_data_where_it_runs_in_a_process(self, subject: Tool) -> None:
-        if "process" not in places(subject, importable=self.importable):
+        if "process" not in isolation_modes(subject, importable=self.importable):
             pytest.skip("the tool does not run in a process")
-        for outcome in self._called(subject, "process", self._params()):
+        for outcome in self._call_each(subject, "process", self._params()):
             assert outcome.status == "done", outcome.error
             pack(outcome.value)
 
     def test_params_that_do_not_fit_fail_and_say_why(self, subject: Tool) -> None:
         if not self.refused:
             pytest.skip("the test class gives no params that are `refused`")
-        for place in places(subject, importable=self.importable):
-            for params, outcome in zip(self.refused, self._called(subject, place, self.refused), strict=True):
+        for place in isolation_modes(subject, importable=self.importable):
+            for params, outcome in zip(self.refused, self._call_each(subject, place, self.refused), strict=True):
                 assert (outcome.status, bool(outcome.error)) == ("failed", True), params
 
     def test_a_call_that_fails_does_not_change_the_next_one(self, subject: Tool) -> None:
         if not self.refused:
             pytest.skip("the test class gives no params that are `refused`")
-        for place in places(subject, importable=self.importable):
-            calls = [params for example in self._given() for params in (self.refused[0], example.params)]
-            for example, outcome in zip(self._given(), self._called(subject, place, calls)[1::2], strict=True):
+        for place in isolation_modes(subject, importable=self.importable):
+            calls = [params for example in self._examples() for params in (self.refused[0], example.params)]
+            for example, outcome in zip(self._examples(), self._call_each(subject, place, calls)[1::2], strict=True):
                 _check(example, outcome)
 
     def test_calls_at_the_same_time_get_each_its_own_result(self, subject: Tool) -> None:
-        given = [self._given()[number % len(self._given())] for number in range(self.at_once)]
+        given = [self._examples()[number % len(self._examples())] for number in range(self.at_once)]
 
         async def at_once(place: Isolation) -> Sequence[Outcome]:
             async with calling(subject, place, self.patience) as call:
                 return await asyncio.gather(*(call(example.params) for example in given))
 
-        for place in places(subject, importable=self.importable):
+        for place in isolation_modes(subject, importable=self.importable):
             for example, outcome in zip(given, asyncio.run(at_once(place)), strict=True):
                 _check(example, outcome)
 
     def test_it_leaves_the_params_as_they_were(self, subject: Tool) -> None:
         if getattr(subject, "isolation", "auto") == "process":
             pytest.skip("the tool runs in a process, which has a copy of them")
-        for example in self._given():
+        for example in self._examples():
             params = copy.deepcopy(dict(example.params))
             asyncio.run(self._run(subject, params))
             assert params == example.params
 
     def test_a_call_that_is_cancelled_does_not_keep_the_next_one(self, subject: Tool) -> None:
-        example = self._given()[0]
+        example = self._examples()[0]
 
         async def cancelled(place: Isolation) -> Outcome:
             async with calling(subject, place, self.patience) as call:
@@ -204,25 +204,25 @@ class ToolContract(ToolFixtures):
                     await task
                 return await call(example.params)
 
-        for place in places(subject, importable=self.importable):
+        for place in isolation_modes(subject, importable=self.importable):
             _check(example, asyncio.run(cancelled(place)))
 
     def test_its_name_is_the_same_after_calls(self, subject: Tool) -> None:
         before = subject.name
-        self._called(subject, places(subject, importable=self.importable)[0], self._params())
+        self._call_each(subject, isolation_modes(subject, importable=self.importable)[0], self._params())
         assert subject.name == before
 
-    # what the tests share
+    # Helpers
 
-    def _given(self) -> Sequence[Example]:
+    def _examples(self) -> Sequence[Example]:
         assert self.examples, "give at least one example: examples = (Example({…}, result),)"
         return self.examples
 
     def _params(self) -> list[Mapping[str, Any]]:
-        return [example.params for example in self._given()]
+        return [example.params for example in self._examples()]
 
-    def _called(self, tool: Tool, place: Isolation, calls: Sequence[Mapping[str, Any]]) -> list[Outcome]:
-        """What becomes of calls, one after the other."""
+    def _call_each(self, tool: Tool, place: Isolation, calls: Sequence[Mapping[str, Any]]) -> list[Outcome]:
+        """Make the calls in order and return their outcomes."""
 
         async def one_by_one() -> list[Outcome]:
             async with calling(tool, place, self.patience) as call:

@@ -34,6 +34,7 @@ _FIRST_PAUSE_SEC = 0.1
 _MAX_PAUSE_SEC = 30.0
 _FINAL = {CloseCode.UNAUTHENTICATED, CloseCode.FORBIDDEN, CloseCode.REPLACED}  # reconnecting would not help
 _random = secrets.SystemRandom()
+_STOPPED = "the transport was stopped; start() it again"
 _log = logging.getLogger(__name__)
 
 
@@ -53,8 +54,8 @@ class WebSocketTransport(Transport):
     """Connects an agent with all others that are connected to the hub at `uri`.
 
     Delivery is at most once, in order for each sender. An agent can send only its own messages, signed or not. `send`
-    returns when the message is queued for the connection; queued messages travel together. Sending to an agent that is
-    not connected raises `Undeliverable`. While the agent is busy or the connection is broken, `send` waits, at most
+    returns when the message is queued for the connection; queued messages are sent in batches. Sending to an agent that
+    is not connected raises `Undeliverable`. While the agent is busy or the connection is broken, `send` waits, at most
     `connect_timeout_sec`. Messages that the hub has not confirmed when a connection breaks are counted as
     `messages_lost` and not sent again, although some may have arrived; so are those that the hub could not deliver,
     which are also counted as `lost_<reason>`.
@@ -64,9 +65,9 @@ class WebSocketTransport(Transport):
     raises `InsecureConnection`. With it, the certificate need not be verified, because the proof is bound to it. `ca`,
     a PEM file to trust, or `ssl_context` configure TLS.
 
-    A broken connection is made again after growing, random pauses, with the same subscriptions. If another connection
+    The transport reconnects with exponential backoff and jitter, and restores its subscriptions. If another connection
     of the same agent replaced this one, or the hub does not allow the agent, the transport ends: `receive` and `send`
-    raise `TransportClosed`. For one event loop.
+    raise `TransportClosed`. Use it from one event loop.
     """
 
     converge_options: ClassVar[type[WebSocketOptions]] = WebSocketOptions
@@ -91,12 +92,12 @@ class WebSocketTransport(Transport):
         self._identity: Identity | None = None
         if identity is not None:
             self.bind_identity(identity)
-        self._inbox: Inbox | None = None  # from start to stop, as the outbox
+        self._inbox: Inbox | None = None  # set between start and stop, like the outbox
         self._outbox: Outbox | None = None
         self._session: Session | None = None  # None while there is no connection
         self._online = asyncio.Event()  # set while there is a session, and at the end
         self._runner: asyncio.Task[None] | None = None
-        self._ended: str | None = None  # why there will be no connection any more
+        self._ended: str | None = None  # why the transport has ended for good
 
     @property
     def waiting(self) -> int:
@@ -114,7 +115,7 @@ class WebSocketTransport(Transport):
         return self._address.hub_id if self._session is None else self._session.hub_id
 
     def bind_identity(self, identity: Identity) -> None:
-        """Use `identity` to authenticate, unless there is one already; `IdentityError` if it is another agent's."""
+        """Authenticate with `identity` unless one is already set. Raises `IdentityError` if it is another agent's."""
         if identity.fingerprint != self.agent_id:
             raise IdentityError(f"the identity of {identity.fingerprint} cannot connect as {self.agent_id}")
         if self._identity is None:
@@ -136,26 +137,38 @@ class WebSocketTransport(Transport):
             )
         self._inbox, self._outbox = Inbox(*self._limits), Outbox(*self._limits, MAX_PACKET_BYTES)
         self._ended = None
-        running = await self._first_connection(self._inbox, self._outbox)
+        self._online.clear()
+        try:
+            running = await self._first_connection(self._inbox, self._outbox)
+        except BaseException:
+            self._close_queues()
+            raise
         self._runner = asyncio.create_task(
             self._keep_connected(running, self._inbox, self._outbox), name="converge-websocket"
         )
 
     async def stop(self) -> None:
-        """Send what waits, for at most a second, and disconnect. What was not sent or received is counted."""
+        """Flush queued messages for up to a second, then disconnect. Unsent and unread messages are counted."""
         runner, self._runner = self._runner, None
         inbox, outbox = self._inbox, self._outbox
         if runner is None or inbox is None or outbox is None:
             return
-        inbox.close("the transport was stopped; start() it again")
+        inbox.close(_STOPPED)
         try:
             await self._flush(outbox)
         finally:
             runner.cancel()
             await asyncio.wait({runner})
-            self._inbox = self._outbox = None
+            self._close_queues()
             self._count("messages_lost", len(outbox.take_all()) + outbox.reconnected())
             self._count("dropped_at_stop", inbox.dropped)
+
+    def _close_queues(self) -> None:
+        """Make `send` and `receive` raise `TransportClosed`, including the calls that are waiting."""
+        if self._inbox is not None:
+            self._inbox.end(_STOPPED)
+        self._inbox = self._outbox = None
+        self._online.set()
 
     async def _flush(self, outbox: Outbox) -> None:
         session = self._session
@@ -167,7 +180,7 @@ class WebSocketTransport(Transport):
                 await outbox.drained.wait()
                 await session.request("leave")
         except (TimeoutError, HubUnreachable) as error:
-            _log.info("%s stops with messages unsent: %s", self.agent_id, str(error) or "timed out")
+            _log.info("%s is stopping with unsent messages: %s", self.agent_id, str(error) or "timed out")
 
     # -- messages
 
@@ -204,7 +217,7 @@ class WebSocketTransport(Transport):
         if message.sender != self.agent_id:
             raise Undeliverable(
                 message.recipient,
-                f"its sender is {message.sender!r}, and through a hub an agent sends messages of its own only, here "
+                f"its sender is {message.sender!r}, but through a hub an agent can send only its own messages, here "
                 f"those of {self.agent_id!r}",
             )
         try:
@@ -216,12 +229,12 @@ class WebSocketTransport(Transport):
         return frame
 
     async def _connection(self, recipient: str | None) -> Session:
-        """The open connection, or the next one."""
+        """Return the open connection, or the next one."""
         try:
             async with asyncio.timeout(self._timeout):
                 while self._session is None:
                     if self._ended is not None or self._outbox is None:
-                        raise TransportClosed(self._ended or "the transport was stopped; start() it again")
+                        raise TransportClosed(self._ended or _STOPPED)
                     await self._online.wait()
                 return self._session
         except TimeoutError:
@@ -229,7 +242,7 @@ class WebSocketTransport(Transport):
             raise Undeliverable(recipient, reason) from None
 
     async def _until_reachable(self, session: Session, recipient: str) -> None:
-        """Return when `recipient` is connected and not busy, or when the inbox is full, so that the hub cannot say."""
+        """Wait until `recipient` is connected and not busy, or until a full inbox blocks the hub's replies."""
         while session.is_reading:
             if recipient not in session.known:
                 await self._look_up(session, recipient)
@@ -252,7 +265,7 @@ class WebSocketTransport(Transport):
             )
 
     async def _present(self, session: Session, agent_ids: list[str]) -> list[str] | None:
-        """The agents that are connected; None if the inbox is full, so that there is no reply."""
+        """Return the connected agents, or None if a full inbox blocks the reply."""
         try:
             async with asyncio.timeout(self._timeout):
                 found = await session.request_unless_full("present", agent_ids)
@@ -270,7 +283,7 @@ class WebSocketTransport(Transport):
                     outbox.room.clear()
                     await outbox.room.wait()
         except TimeoutError:
-            reason = f"the hub has accepted nothing for {self._timeout:g} s, and {len(outbox)} messages wait already"
+            reason = f"the hub has accepted nothing for {self._timeout:g} s, and {len(outbox)} messages are queued"
             raise Undeliverable(recipient, reason) from None
 
     # -- topics and agents
@@ -281,7 +294,7 @@ class WebSocketTransport(Transport):
         await self._update_subscription("subscribe", topic)
 
     async def unsubscribe(self, topic: Topic) -> None:
-        """Stop receiving `topic`; no error if it is not subscribed."""
+        """Stop receiving `topic`. Does nothing if it is not subscribed."""
         self.subscriptions.discard(topic)
         await self._update_subscription("unsubscribe", topic)
 
@@ -302,7 +315,7 @@ class WebSocketTransport(Transport):
         self._require_started()
         found = await self._present(self._session or await self._connection(None), list(agent_ids))
         if found is None:
-            raise Undeliverable(None, "the inbox is full, and the answer would come behind it; receive first")
+            raise Undeliverable(None, "the inbox is full, which blocks the hub's reply; receive first")
         return set(found)
 
     # -- the connection
@@ -328,9 +341,8 @@ class WebSocketTransport(Transport):
         outbox.use_window(protocol.terms.max_message_bytes + PACKET_OVERHEAD, *protocol.terms[1:])
         running = asyncio.create_task(session.run(), name="converge-websocket-session")
         try:
-            if self.subscriptions:
-                async with asyncio.timeout(timeout):
-                    await session.request("subscribe", [topic.wire_fields for topic in self.subscriptions])
+            async with asyncio.timeout(timeout):
+                await self._restore_subscriptions(session)
         except TimeoutError:
             await _cancel(running)
             raise HubUnreachable(self._address.uri, f"timed out after {timeout:g} s") from None
@@ -340,6 +352,15 @@ class WebSocketTransport(Transport):
         self._session = session
         self._online.set()
         return running
+
+    async def _restore_subscriptions(self, session: Session) -> None:
+        """Send the subscriptions to the hub, and then any changes that were made while it replied."""
+        sent: set[Topic] = set()
+        while sent != (wanted := set(self.subscriptions)):
+            for operation, topics in (("unsubscribe", sent - wanted), ("subscribe", wanted - sent)):
+                if topics:
+                    await session.request(operation, [topic.wire_fields for topic in topics])
+            sent = wanted
 
     async def _keep_connected(self, running: asyncio.Task[int], inbox: Inbox, outbox: Outbox) -> None:
         """Reconnect whenever the connection ends, until the hub says not to."""
@@ -385,7 +406,7 @@ class WebSocketTransport(Transport):
     def _end(self, reason: str, inbox: Inbox) -> None:
         _log.warning("%s: %s", self.agent_id, reason)
         self._ended = reason
-        self._online.set()  # wakes those who wait for a connection
+        self._online.set()  # wake senders waiting for a connection
         inbox.end(reason)
 
     def _count(self, name: str, number: int) -> None:
@@ -400,5 +421,5 @@ async def _cancel(task: asyncio.Task[int]) -> None:
 
 def _too_large(recipient: str | None, size: int, most: int) -> Undeliverable:
     return Undeliverable(
-        recipient, f"it takes {size} bytes and the hub takes {most}; put large data in a store and send its key"
+        recipient, f"it has {size} bytes; the hub's limit is {most}; put large data in a store and send its key"
     )
