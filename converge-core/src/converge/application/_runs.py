@@ -42,7 +42,7 @@ __all__ = ["LEASE_SEC", "LeaseThread", "RunLease"]
 LEASE_SEC = 20.0
 _RENEW_SEC = LEASE_SEC / 4
 _POLL_SEC = 0.5
-_LONG_AGO_SEC = 86_400.0  # more than the clocks of two hosts differ
+_STALE_SEC = 86_400.0  # more than the clocks of two hosts differ
 _PREFIX, _END = "run:", ":end"
 _log = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ class _Seen(NamedTuple):
 class RunLease:
     """The record of one run of `config` in `store`. `lock` names the lock of its state folder, which it holds.
 
-    For one thread. Methods raise what the store raises, and can be called again then.
+    Not thread-safe. Store errors propagate, and the call can then be retried.
     """
 
     def __init__(self, store: Store, config: Config, lock: str, clock: Clock | None = None) -> None:
@@ -95,11 +95,11 @@ class RunLease:
         self._warnings: set[str] = set()
 
     def acquire(self) -> bool:
-        """Whether the agents may start; if not, ask again soon. `AlreadyRunning` when they run elsewhere."""
+        """Try to take the lease, and return False to be called again. Raises `AlreadyRunning` if another run has it."""
         if not self._first_version:
             self._first_version = self._store.compare_and_set(self._key, self._stamped(), 0)
         self._read()
-        dead = [key for key, seen in self._seen.items() if self._clock.time() - seen.record.renewed_at > _LONG_AGO_SEC]
+        dead = [key for key, seen in self._seen.items() if self._clock.time() - seen.record.renewed_at > _STALE_SEC]
         for key, (other, written, at) in self._rivals().items():
             if written > self._first_version:
                 if other.order:
@@ -116,7 +116,7 @@ class RunLease:
         return True
 
     def keep(self) -> bool:
-        """Renew the lease if it is due. False when the job is finished, `AlreadyRunning` when another run took over."""
+        """Renew the lease if due. Return False if the job is finished; raise `AlreadyRunning` after a takeover."""
         self._read()
         for other, _, _ in self._rivals().values():
             if other.order > self._record.order:
@@ -212,7 +212,7 @@ class LeaseThread:
         self._thread.start()
 
     def release(self, *, finished: bool) -> None:
-        """As `RunLease.release`, once the agents have stopped. Blocks; after a signal only briefly."""
+        """Like `RunLease.release`, once the agents have stopped. Blocks; after a signal only briefly."""
         self._finished = finished
         self._stop.set()
         self._thread.join(None if finished else 4 * _POLL_SEC)

@@ -36,12 +36,10 @@ OnOutput = Callable[[str, bool], None]
 _STOP_TIMEOUT_SEC = 15.0
 _MAX_STARTS = 3  # of a process that has never started
 _MAX_PAUSE_SEC = 10.0  # before a restart
-_LONG_LIFE_SEC = 60.0  # after which the pauses are short again
-_HANGING_CHECKS = (
-    120  # without an answer, until the process is restarted: long after others have taken over the tasks of its agents
-)
+_BACKOFF_RESET_SEC = 60.0  # uptime after which the backoff resets
+_HANGING_CHECKS = 120  # missed checks before a restart: long after others have taken over its agents' tasks
 _STACK_TIMEOUT_SEC = 0.5
-_LAST_WORDS_SEC = 0.5  # for output that is not read yet when a process has ended
+_DRAIN_OUTPUT_SEC = 0.5  # for output that is not read yet when a process has ended
 _MAX_LINE_BYTES = 1024 * 1024
 _MAX_LAST_LINE = 300
 _log = logging.getLogger(__name__)
@@ -66,8 +64,8 @@ async def run(
     `on_output` gets the lines that children print, `on_listening` the URL of `/health`. `on_start` is called when no
     other run has these agents, before they start.
 
-    Raises `ConfigError` and `PluginError` for what is wrong with the configuration, `AlreadyRunning` when another run
-    has these agents, `AgentFailed` or `ProcessFailed` when agents cannot run.
+    Raises `ConfigError` and `PluginError` for an invalid configuration, `AlreadyRunning` when another run has these
+    agents, `AgentFailed` or `ProcessFailed` when agents cannot run.
     """
     check(config)
     plugins = ConfiguredPlugins(config)
@@ -111,7 +109,7 @@ async def run(
 async def _while_leased(
     lease: LeaseThread, run_agents: Callable[[asyncio.Event], Awaitable[bool]], stop: asyncio.Event
 ) -> bool:
-    """Run the agents once `lease` is acquired, until it ends or `stop` is set; whether the job is finished."""
+    """Run the agents once `lease` is acquired, until it ends or `stop` is set. Return whether the job finished."""
     acquired, ended = asyncio.wrap_future(lease.acquired), asyncio.wrap_future(lease.ended)
     stopped, either, finished = asyncio.create_task(stop.wait()), asyncio.Event(), False
     ended.add_done_callback(lambda _: either.set())
@@ -138,7 +136,7 @@ def _print_line(line: str, is_error: bool) -> None:
 
 @define(eq=False)
 class _Supervisor:
-    """Runs the processes. `options` makes those of one from its number and its descriptors."""
+    """Runs the processes. `options` builds each one's options from its number and descriptors."""
 
     _config: Config
     _options: Callable[..., ChildOptions]
@@ -147,7 +145,7 @@ class _Supervisor:
     _stopping: asyncio.Event = field(factory=asyncio.Event)
 
     async def report(self) -> Report:
-        """The report of the run."""
+        """Return the report of the run."""
         self._metrics.gauge("converge_processes", sum(process.child is not None for process in self._processes))
         expected = [process for process in self._processes if not process.is_done]
         answers = await asyncio.gather(*(process.report() for process in expected))
@@ -155,7 +153,7 @@ class _Supervisor:
         return merge_reports(dict(zip(numbers, answers, strict=True)), self._metrics.collect())
 
     async def run(self, stop: asyncio.Event) -> bool:
-        """As `run` of this module."""
+        """Like `run` of this module."""
         stopped: asyncio.Task[object] = asyncio.create_task(stop.wait())
         running: dict[asyncio.Task[object], int] = {
             asyncio.create_task(self._keep_running(process)): process.number for process in self._processes
@@ -180,7 +178,7 @@ class _Supervisor:
                 await process.close()
 
     def _processes_to_wait_for(self) -> set[int]:
-        """The processes of the agents that `until` names, or all: each ends by itself when these agents have ended."""
+        """Return the processes of the agents that `until` names, or all: each exits once these agents have ended."""
         names = [agent.name for agent in self._config.agents for _ in range(agent.count)]
         until, count = self._config.run.until, self._config.run.processes
         return {n % count for n, name in enumerate(names) if name == until or until not in names}
@@ -188,8 +186,8 @@ class _Supervisor:
     async def _keep_running(self, process: _Process) -> None:
         """Run one process until it ends by itself, and start it again when it dies.
 
-        Only one that cannot start ends the run. What kills it later may be a single bad task, which is no reason to
-        leave all the others undone.
+        Only a process that cannot start ends the run. A later crash may be due to one bad task, which should not keep
+        the others from being done.
         """
         now, failures = asyncio.get_running_loop().time, 0
         while not self._stopping.is_set():
@@ -200,7 +198,7 @@ class _Supervisor:
                 return
             if code == EXIT_CONFIG and not process.has_started:
                 raise ConfigError(self._config.file.name, f"process {process.number} cannot run it; its error is above")
-            failures = 1 if now() - began > _LONG_LIFE_SEC else failures + 1
+            failures = 1 if now() - began > _BACKOFF_RESET_SEC else failures + 1
             if not process.has_started and failures >= _MAX_STARTS:
                 raise ProcessFailed(process.ended(code, f"before its agents had started, {failures} times in a row"))
             pause = backoff(failures, _MAX_PAUSE_SEC)
@@ -213,30 +211,30 @@ class _Supervisor:
 
 @define(eq=False)
 class _Process:
-    """One process of the run, through all its lives. `on_output` gets what it prints."""
+    """One process of the run, across restarts. `on_output` gets what it prints."""
 
     number: int
     _on_output: OnOutput
     child: asyncio.subprocess.Process | None = None
-    """The present life, if there is one."""
+    """The running child process, if any."""
     has_started: bool = False
     """Whether its agents have started at least once."""
     is_done: bool = False
-    """Whether it has ended as it should."""
+    """Whether it has exited normally."""
     _state: str = ""  # what `/health` says while there is no report
-    _last_line: str = ""  # that this life has written to standard error
+    _last_line: str = ""  # of the current child's standard error
     _client: ReportClient | None = None
     _outputs: set[asyncio.Task[None]] = field(factory=set)
 
     async def report(self) -> Report | str:
-        """Its report, or why there is none."""
+        """Return its report, or why there is none."""
         if self._client is not None:
             with suppress(TimeoutError, EOFError, OSError, ValueError):
                 return await self._client.ask()
         return self._state
 
     def ended(self, code: int, what: str) -> str:
-        """Note that it has ended, and how it goes on. Returns that as a sentence."""
+        """Record the exit and what happens next, and return that as a sentence."""
         signals = {number.value: number.name for number in signal.Signals}
         how = f"signal {signals.get(-code, -code)}" if code < 0 else f"exit code {code}"
         last = f"; its last line was: {self._last_line}" if self._last_line else ""
@@ -266,7 +264,7 @@ class _Process:
             lifeline.close()
 
     async def close(self) -> None:
-        """Stop reading the output of what its agents have started and left behind."""
+        """Stop reading the output of subprocesses that its agents left behind."""
         for output in self._outputs:
             output.cancel()
         if self._outputs:
@@ -321,12 +319,12 @@ class _Process:
             transport.close()
 
     async def _wait(self, child: asyncio.subprocess.Process, lifeline: socket.socket) -> int:
-        """Wait for the end of this life; returns the exit code."""
+        """Wait for the child to exit, and return its exit code."""
         starting = asyncio.create_task(_has_begun(lifeline))
         watching = asyncio.create_task(self._watch(child, starting, lifeline))
         code = await child.wait()
         watching.cancel()
-        await asyncio.wait({starting, watching, *self._outputs}, timeout=_LAST_WORDS_SEC)
+        await asyncio.wait({starting, watching, *self._outputs}, timeout=_DRAIN_OUTPUT_SEC)
         if starting.done() and starting.result() and code != EXIT_NOT_STARTED:
             self.has_started = True
         starting.cancel()
@@ -335,7 +333,7 @@ class _Process:
     async def _watch(
         self, child: asyncio.subprocess.Process, starting: asyncio.Task[bool], lifeline: socket.socket
     ) -> None:
-        """Ask the process again and again whether it goes on; end it when it has not answered for too long."""
+        """Ping the process periodically, and kill it if it is unresponsive for too long."""
         if not await asyncio.shield(starting):
             return
         self._state, checks = "does not answer", 0
@@ -356,14 +354,14 @@ class _Process:
         child.kill()
 
     async def _blocked(self, child: asyncio.subprocess.Process, lifeline: socket.socket, checks: int) -> str:
-        """Note what keeps the process from answering. Returns that as a line, and the stack below it."""
+        """Record where the process is blocked. Return a summary line, followed by the stack."""
         stack = await _stack(child, lifeline)
         self._state = f"has not answered for {checks * CHECK_INTERVAL_SEC:.0f} s{place_in(stack)}"
         return f"{self._state}\n{stack}"
 
 
 async def _has_begun(lifeline: socket.socket) -> bool:
-    """Whether the process has come to the start of its agents; False when it has ended before."""
+    """Return True once the process starts its agents, or False if it exits first."""
     try:
         return await asyncio.get_running_loop().sock_recv(lifeline, 1) != b""
     except ConnectionError:
@@ -371,7 +369,7 @@ async def _has_begun(lifeline: socket.socket) -> bool:
 
 
 async def _stack(child: asyncio.subprocess.Process, lifeline: socket.socket) -> str:
-    """The stack of the main thread of `child`, latest call first; empty if it is not even able to tell that."""
+    """Return the stack of the main thread of `child`, latest call first; empty if it does not respond."""
     stack = b""
     with suppress(TimeoutError, OSError):
         child.send_signal(STACK_SIGNAL)

@@ -36,7 +36,7 @@ MAX_REQUESTS: Final = 100
 
 _MAX_VALUES: Final = 50_000
 _STORE_TIMEOUT_SEC: Final = 30.0
-_OF_FUNCTIONS: Final = ("max_retries", "max_attempts", "retry_backoff_sec", "timeout_sec", "claim_ttl_sec")
+_FUNCTION_CONSTRAINTS: Final = ("max_retries", "max_attempts", "retry_backoff_sec", "timeout_sec", "claim_ttl_sec")
 _PARAMETERS: Final = {"GET": ("wait",), "POST": ("wait", "pool", "priority")}
 _log = logging.getLogger(__name__)
 
@@ -51,13 +51,13 @@ def submit_call(tasks: TaskManager, discovery: DiscoveryService, task: Task) -> 
         agents = discovery.query(DiscoveryQuery(capabilities=task.required_capabilities), refresh_from_store=True)
         offered = (each for agent in agents for each in agent.capabilities if each.name == task.objective)
         published = next((each.constraints for each in offered if each.constraints), {})
-        defaults = {name: value for name, value in published.items() if name in _OF_FUNCTIONS}
+        defaults = {name: value for name, value in published.items() if name in _FUNCTION_CONSTRAINTS}
     task.constraints = defaults | task.constraints
     tasks.submit(task)
 
 
 def describe_task(view: StoreView, record: TaskRecord) -> dict[str, Plain]:
-    """All about a task, as the API and `--json` return it."""
+    """Describe a task as the API and `--json` return it."""
     task, reason = record.to_task(), view.why(record)
     progress = ("result", "error", "attempt", "assigned_to", "submitted_by")
     request = ("objective", "inputs", "constraints", "pool_id", "priority", "required_capabilities", "depends_on")
@@ -72,7 +72,7 @@ def describe_task(view: StoreView, record: TaskRecord) -> dict[str, Plain]:
 
 
 class TaskApi:
-    """`POST /tasks/NAME` and `GET /tasks/ID` on `store`, for clients that have `token`. For one event loop."""
+    """`POST /tasks/NAME` and `GET /tasks/ID` on `store`, for clients that have `token`. Use it from one event loop."""
 
     def __init__(self, store: Store, token: str) -> None:
         from converge.network.discovery import DiscoveryService  # as above
@@ -83,7 +83,7 @@ class TaskApi:
         self._slots = asyncio.Semaphore(MAX_REQUESTS)
 
     async def handle(self, request: Request) -> Response:
-        """The answer to a request whose path is the name or the id."""
+        """Handle a request whose path is a task name or id."""
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
         if scheme.lower() != "bearer" or not hmac.compare_digest(token.encode(), self._token):
             return _error(401, "send the header Authorization: Bearer TOKEN", ("WWW-Authenticate", "Bearer"))
@@ -162,12 +162,12 @@ class TaskApi:
         return _json(202 if task.is_open else 200, to_json(described), location)
 
     async def openapi(self) -> Response:
-        """The description of this API, in OpenAPI 3.1."""
+        """Return the description of this API, in OpenAPI 3.1."""
         return _json(200, _openapi())
 
 
 def _wait_of(request: Request) -> float:
-    """The seconds to wait for the result. `ValueError` for a parameter that is wrong or unknown."""
+    """Return the seconds to wait for the result. Raises `ValueError` for a parameter that is wrong or unknown."""
     known = _PARAMETERS[request.method]
     if unknown := request.query.keys() - known:
         raise ValueError(f"unknown parameter {min(unknown)!r}; {request.method} takes {', '.join(known)}")

@@ -79,7 +79,7 @@ _log = logging.getLogger(__name__)
 
 
 def check(config: Config, plugins: PluginManager | None = None) -> None:
-    """Raise a `ConfigError` or a `PluginError` for what is wrong with `config`, as far as it shows without a start.
+    """Raise `ConfigError` or `PluginError` for any problem in `config` that can be found without running it.
 
     Imports the plugins that the configuration names and the user's own agent classes. `plugins` as for `Application`.
     """
@@ -101,7 +101,7 @@ def check(config: Config, plugins: PluginManager | None = None) -> None:
 
 
 def log_as_configured(config: Config) -> None:
-    """Send the log of this process where `[log]` says; `ConfigError` when that cannot be written."""
+    """Send the log of this process where `[log]` says. Raises `ConfigError` when that cannot be written."""
     log = config.log
     file = None if log.file is None else config.folder / log.file
     try:
@@ -111,7 +111,7 @@ def log_as_configured(config: Config) -> None:
 
 
 def create_pools(config: Config, pools: PoolManager) -> None:
-    """Create the `[[pools]]` that are missing; `ConfigError` when one exists with other settings."""
+    """Create the `[[pools]]` that are missing. Raises `ConfigError` when one exists with other settings."""
     for index, pool in enumerate(config.pools):
         spec = {
             "id": pool.id,
@@ -209,7 +209,7 @@ class Application:
             return await self._wait_for_end(runtimes, stop)
 
     async def _open_shared(self, stack: AsyncExitStack) -> _Shared:
-        """Open the store and what stands on it; `stack` closes them."""
+        """Open the store and the services that use it; `stack` closes them."""
         config = self._config
         store = await stack.enter_async_context(in_thread(self._plugins.open_store))
         tasks, pools = await stack.enter_async_context(in_thread(partial(self._managers, store)))
@@ -281,7 +281,7 @@ class Application:
         )
 
     def _has_ended(self, name: str) -> None:
-        """Let all agents end when the last one of `until` has. They are told at once, as the event loop may be busy."""
+        """Stop all agents once the last `until` agent has ended. Does so directly, as the event loop may be busy."""
         if name in self._until:
             self._until.remove(name)
             if not self._until:
@@ -354,13 +354,13 @@ class Application:
 
 
 def pool_limiters(config: Config, store: Store) -> dict[str, Limiter]:
-    """The limiters of the pools that have limits. Members in all processes on `store` share them."""
+    """Return the limiters of the pools that have limits. Members in all processes on `store` share them."""
     limits = {pool.id: pool.limits for pool in config.pools if pool.limits is not None}
     return {pool: SharedLimiter(given, f"pool {pool}", store) for pool, given in limits.items()}
 
 
 def limits_of(member: Member, config: Config, pools: Mapping[str, Limiter]) -> DecisionLimits | None:
-    """The limits of an agent: its entry's, or else those of `[limits]`, and its pools'. None when it has none."""
+    """Return the limits of an agent: its entry's, or else those of `[limits]`, and its pools'. None if it has none."""
     own = config.limits if member.config.limits is None else member.config.limits
     limiters = [pools[name] for name in member.config.pools if name in pools]
     if own != Limits():
@@ -369,7 +369,7 @@ def limits_of(member: Member, config: Config, pools: Mapping[str, Limiter]) -> D
 
 
 def _start_groups(members: Iterable[Member]) -> Iterator[list[Member]]:
-    """The members in their order, in groups that start together.
+    """Yield the members in their order, in groups that start together.
 
     Each group is of one `[[agents]]` entry: agents of a later entry may rely on those of the earlier ones.
     """
@@ -423,7 +423,7 @@ async def reporting(tasks: TaskManager, on_progress: OnProgress) -> AsyncIterato
 
 @asynccontextmanager
 async def in_thread(make: Callable[[], AbstractContextManager[_T]]) -> AsyncIterator[_T]:
-    """A context that is made, entered and left in a thread: a store, or what uses one."""
+    """Create, enter and exit a blocking context manager, such as a store, in a thread."""
     stack = ExitStack()
     entering = asyncio.ensure_future(call_in_thread("converge-open", lambda: stack.enter_context(make())))
     try:

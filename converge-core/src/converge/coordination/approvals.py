@@ -45,7 +45,7 @@ DEFAULT_APPROVAL_TIMEOUT_SEC = 86_400.0
 MAX_WAITING = 100
 """How many decisions of one agent may wait at the same time."""
 MAX_DECISION_BYTES = 262_144
-"""The largest decision, encoded."""
+"""The maximum encoded size of a decision."""
 
 _PREFIX = "approval:"
 _MAX_ABOUT = 200
@@ -57,15 +57,15 @@ class Approvals:
 
     Each is a record under `approval:<id>`; docs/approvals.md shows its states. One denial is final. An answer that
     comes too late raises `ApprovalRefused`, and one about an unknown id `UnknownApproval`. Anyone who can write to the
-    store can answer; the name given in `by` is stored and not checked. Safe between threads, and between processes on a
-    store that they share.
+    store can answer; the name given in `by` is stored and not checked. Safe to use from multiple threads, and from
+    processes that share the store.
     """
 
     def __init__(self, store: Store | None = None, *, clock: Clock | None = None) -> None:
         self._clock: Clock = SystemClock() if clock is None else clock
         self._records = Records(store, _PREFIX, ApprovalRecord, UnknownApproval)
         self._follower = Follower(self._records.store, _PREFIX)
-        self._open: dict[str, ApprovalRecord] = {}  # says where to look; the store decides
+        self._open: dict[str, ApprovalRecord] = {}  # only an index; the store is authoritative
         self._lock = threading.Lock()
 
     @property
@@ -74,7 +74,7 @@ class Approvals:
         return self._records.store.blocking
 
     def approve(self, approval_id: str, *, by: str, reason: str | None = None) -> ApprovalRecord:
-        """Allow the decision. When as many people have as it `needs`, its agent executes it once."""
+        """Approve the decision. Once it has all the approvals it `needs`, its agent executes it once."""
         return self._answer(approval_id, approve=True, by=by, reason=reason)
 
     def deny(self, approval_id: str, *, by: str, reason: str | None = None) -> ApprovalRecord:
@@ -82,16 +82,16 @@ class Approvals:
         return self._answer(approval_id, approve=False, by=by, reason=reason)
 
     def get(self, approval_id: str) -> ApprovalRecord | None:
-        """The record as the store holds it now; None when there is none."""
+        """Return the record from the store, or None if there is none."""
         return self._records.find(approval_id)
 
     def waiting(self) -> list[ApprovalRecord]:
-        """The decisions that wait for an answer, oldest first."""
+        """Return the decisions that wait for an answer, oldest first."""
         now = self._clock.time()
         return [one for one in self.all() if one.standing is ApprovalState.WAITING and not one.is_overdue(now)]
 
     def all(self) -> list[ApprovalRecord]:
-        """All records that are kept, including those that have ended, oldest first."""
+        """Return all records that are kept, including those that have ended, oldest first."""
         store, found = self._records.store, []
         for key, (value, _) in store.get_many(store.list(_PREFIX)).items():
             record = None if value is None else self._readable(key, value)
@@ -143,14 +143,14 @@ class Approvals:
         return approval_id
 
     def of_agent(self, agent_id: str) -> list[ApprovalRecord]:
-        """The requests of the agent that have not ended, or whose end it does not know yet, oldest first."""
+        """Return the agent's requests that are open or whose result it has not seen yet, oldest first."""
         with self._lock:
             self._follow()
             mine = [record for record in self._open.values() if record.agent_id == agent_id]
         return sorted(mine, key=lambda record: (record.asked_at, record.id))
 
     def due(self) -> set[str]:
-        """The agents that have to act on an answer or a deadline, as of the last `poll`."""
+        """Return the agents that have to act on an answer or a deadline, as of the last `poll`."""
         now = self._clock.time()
         records = self._open.copy().values()  # without the lock, which is held while the store is read
         return {record.agent_id for record in records if record.is_due(now)}
@@ -161,15 +161,15 @@ class Approvals:
             self._follow()
 
     def expire(self, approval_id: str) -> ApprovalRecord:
-        """The record, EXPIRED if it was not answered, or not executed, in time."""
+        """Mark the record EXPIRED if it was not answered or executed in time, and return it."""
         return self._records.change(approval_id, lambda record: record.expired(self._clock.time()))
 
     def withdraw(self, approval_id: str, why: str) -> ApprovalRecord:
-        """The record, EXPIRED for this reason if it was still open."""
+        """Mark the record EXPIRED with the reason `why` if it is still open, and return it."""
         return self._records.change(approval_id, lambda record: record.withdrawn(why, self._clock.time()))
 
     def start(self, approval_id: str, agent_id: str) -> ApprovalRecord:
-        """Store that the agent is about to execute the decision; `ApprovalRefused` unless it is APPROVED.
+        """Record that the agent is about to execute the decision. Raises `ApprovalRefused` unless it is APPROVED.
 
         Only one call succeeds among all processes, and only that caller may execute the decision.
         """
@@ -181,7 +181,7 @@ class Approvals:
         return self._records.change(approval_id, lambda record: record.done(agent_id, outcome, error, now))
 
     def tell(self, approval_id: str, agent_id: str) -> ApprovalRecord:
-        """Store that the agent knows that the decision was denied or has expired."""
+        """Record that the agent was told that the decision was denied or has expired."""
         return self._records.change(approval_id, lambda record: record.told_to(agent_id))
 
     def _answer(self, approval_id: str, *, approve: bool, by: str, reason: str | None) -> ApprovalRecord:

@@ -60,13 +60,13 @@ class Delegation:
 class DelegationProtocol:
     """Delegations in `store`, or in memory without one.
 
-    The delegatee may delegate a part of what it has further, which makes a chain of at most 8 links: with the same or a
+    The delegatee may delegate part of its scope in turn, which makes a chain of at most 8 links: with the same or a
     narrower scope, not for longer, and not back to an agent in the chain. Only the delegator of a link can revoke it,
     which also ends everything that was delegated further. A call that is not allowed raises `DelegationRefused`, and
     one about a delegation that does not exist `UnknownDelegation`.
 
     Whether the principal itself may do something is not known here; `allows` only says whether it was delegated. Safe
-    between threads, and between processes on a store that they share. `clock` tells the time for expiry.
+    to use from multiple threads, and from processes that share the store. `clock` is used for expiry.
     """
 
     def __init__(self, store: Store | None = None, *, clock: Clock | None = None) -> None:
@@ -74,7 +74,7 @@ class DelegationProtocol:
         self._records = Records(store, _PREFIX, DelegationRecord, UnknownDelegation)
         self._follower = Follower(self._records.store, _PREFIX)
         self._delegatees: dict[str, str] = {}  # by delegation id
-        self._ids: dict[str, set[str]] = {}  # by delegatee; says where to look, the records decide
+        self._ids: dict[str, set[str]] = {}  # by delegatee; only an index, the records are authoritative
         self._lock = threading.Lock()
 
     @property
@@ -92,13 +92,13 @@ class DelegationProtocol:
         expires_at: float | None = None,
         delegation_id: str | None = None,
     ) -> str:
-        """The id of a new delegation by `delegator_id`, whose identity the caller has checked.
+        """Create a delegation by `delegator_id`, whose identity the caller has checked, and return its id.
 
         `scope` is a list of action names, or a dict of them with limits (None: no limit). With `parent_id` it delegates
         a part of that delegation, which the delegator must have, and ends with it at the latest. `expires_at` is a Unix
         time (None: with the parent, or never). With a `delegation_id`, making the same delegation again returns the id;
-        if the delegation differs, the call raises `DelegationRefused`. `ValueError` or `TypeError` for arguments that
-        are not valid.
+        if the delegation differs, the call raises `DelegationRefused`. `ValueError` or `TypeError` for invalid
+        arguments.
         """
         chain = [] if parent_id is None else self._chain(self._records.get(parent_id))
         record = DelegationRecord.made(
@@ -118,7 +118,7 @@ class DelegationProtocol:
         return record.id
 
     def revoke(self, delegation_id: str, *, agent_id: str | None = None) -> bool:
-        """Revoke the delegation, and with it everything that was delegated further; False when it was revoked before.
+        """Revoke the delegation and all that derive from it. Return False if it was already revoked.
 
         `agent_id` must be its delegator; None is an administrator.
         """
@@ -133,12 +133,12 @@ class DelegationProtocol:
         return revoked[0]
 
     def get(self, delegation_id: str) -> Delegation | None:
-        """The delegation with this id and whether it is active now; None when there is none."""
+        """Return the delegation with this id and whether it is active now, or None if there is none."""
         record = self._records.find(delegation_id)
         return None if record is None else self._view(record)
 
     def held_by(self, agent_id: str) -> list[Delegation]:
-        """The active delegations to `agent_id`, sorted by id. The cost grows with those to it that are not revoked."""
+        """Return the active delegations to `agent_id`, sorted by id. The cost grows with its unrevoked ones."""
         with self._lock:
             self._follow()
             ids = sorted(self._ids.get(agent_id, ()))
@@ -146,7 +146,7 @@ class DelegationProtocol:
         return [one for one in found if one is not None and one.active and one.delegatee_id == agent_id]
 
     def allows(self, agent_id: str, action: str, *, on_behalf_of: str, amount: Amount | None = None) -> bool:
-        """Whether an active delegation allows `agent_id` to do `action` in the name of the principal `on_behalf_of`.
+        """Return whether an active delegation allows `agent_id` to do `action` for the principal `on_behalf_of`.
 
         If the action has a limit, `amount` is required and must not exceed it; earlier uses are not counted. A
         delegation that cannot be read allows nothing.
@@ -156,7 +156,7 @@ class DelegationProtocol:
         )
 
     def _readable(self, delegation_id: str) -> Delegation | None:
-        """The delegation; None, with a warning, when a record of its chain cannot be read."""
+        """Return the delegation; None, with a warning, when a record of its chain cannot be read."""
         try:
             return self.get(delegation_id)
         except ForeignRecord as error:
@@ -192,7 +192,7 @@ class DelegationProtocol:
                 del self._ids[delegatee]
 
     def _chain(self, record: DelegationRecord) -> list[DelegationRecord]:
-        """The record, its parent and so on, up to one link more than a chain may have.
+        """Return the record, its parent and so on, up to one link more than a chain may have.
 
         The links are read one after the other. That is safe because a revocation is final and a parent is older than
         its child: if no link was revoked when it was read, the whole chain was active when the first one was read.

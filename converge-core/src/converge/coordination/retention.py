@@ -91,15 +91,15 @@ class Sweeper:
         self._listed_at = -math.inf
 
     def save(self) -> None:
-        """Write `retention` to the store now, rather than at the first step. Raises what the store raises."""
+        """Write `retention` to the store now, rather than at the first step. Store errors propagate."""
         if self._unsaved is not None:
             self._store.put(_TIMES, asdict(self._unsaved))
             self._unsaved = None
 
     def step(self) -> bool:
-        """Delete at most some hundred records; whether there is more to do now. Raises what the store raises.
+        """Delete up to a few hundred records, and return whether more are due. Store errors propagate.
 
-        A process that dies in the middle loses nothing that is to be kept.
+        A crash in the middle never loses records that should be kept.
         """
         self.save()
         if not self._has_turn():
@@ -116,10 +116,10 @@ class Sweeper:
             raise ValueError(f"the record {_TIMES} is invalid; start a run with [retention] to replace it") from error
 
     def _has_turn(self) -> bool:
-        """Whether no other process has had its turn within the last minute.
+        """Return whether no other process has had its turn within the last minute.
 
-        A host whose clock is ahead by years would delete everything. So when time has made a jump, nobody has the next
-        turn, and a host with a right clock can set the time back: until the other clock is set, nobody deletes.
+        A host whose clock is ahead by years would delete everything. So after a time jump nobody gets the next turn,
+        and a host with a correct clock can reset the time. Nothing is deleted until the wrong clock is fixed.
         """
         now = self._clock.time()
         found: Any = self._store.get_versioned(_TURN)

@@ -1,4 +1,4 @@
-"""Values of hinted types as plain data, and back: for the parameters of tools, and for functions that do tasks.
+"""Converting typed values to plain data and back, for tool parameters and task functions.
 
 msgspec does the work, and is imported when it is first needed. It knows scalars, bytes, datetimes, enums, UUIDs,
 decimals, dataclasses, attrs classes, Structs, TypedDicts and containers of them; this module adds paths and pydantic
@@ -40,7 +40,7 @@ def check_parameters(function: Callable[..., object], *, hinted: bool) -> None:
 
 
 def hints_of(function: Callable[..., object]) -> dict[str, Any]:
-    """The type hints of `function`, resolved; `TypeError` for a name that does not exist where it is defined."""
+    """Return the resolved type hints of `function`. Raises `TypeError` for an undefined name."""
     try:
         return typing.get_type_hints(function, include_extras=True)
     except NameError as error:
@@ -50,9 +50,9 @@ def hints_of(function: Callable[..., object]) -> dict[str, Any]:
 
 
 class ValueType:
-    """How values with one type hint are stored. `TypeError` for a hint whose values cannot be."""
+    """Converts values of one type hint for storage. Raises `TypeError` if such values cannot be stored."""
 
-    def __init__(self, hint: Any) -> None:  # noqa: ANN401  # a hint is no class
+    def __init__(self, hint: Any) -> None:  # noqa: ANN401  # a hint is not a class
         import msgspec
 
         self._hint = Any if hint is object else hint
@@ -67,10 +67,10 @@ class ValueType:
         )
 
     def to_plain(self, value: object) -> Plain:
-        """`value` as plain data; `TypeError` if it does not have this type, or cannot be stored.
+        """Return `value` as plain data. Raises `TypeError` if it does not have this type, or cannot be stored.
 
-        Where the hint does not say what a value is (`Any`, `dict`), it has to be plain data already: nobody could turn
-        it back into what it was.
+        Where the hint does not say what a value is (`Any`, `dict`), it has to be plain data already: its type could not
+        be restored.
         """
         import msgspec
 
@@ -88,7 +88,7 @@ class ValueType:
         return cast("Plain", data)
 
     def from_plain(self, data: Plain) -> Any:  # noqa: ANN401  # what the hint says
-        """The value that `to_plain` gave as `data`; `TypeError` for data that does not fit.
+        """Restore a value from the output of `to_plain`. Raises `TypeError` if `data` does not match.
 
         JSON is accepted too: bytes may be base64.
         """
@@ -101,7 +101,7 @@ class ValueType:
 
 
 def decode_custom(kind: Any, data: Any) -> Any:  # noqa: ANN401  # for msgspec's `dec_hook`
-    """An instance of a class that msgspec does not know."""
+    """Return an instance of a class that msgspec does not know."""
     if _is_model(kind):
         return data if isinstance(data, kind) else kind.model_validate(data)
     if _is_path(kind) and isinstance(data, str | PurePath):
@@ -110,7 +110,7 @@ def decode_custom(kind: Any, data: Any) -> Any:  # noqa: ANN401  # for msgspec's
 
 
 def schema_of_custom(kind: Any) -> dict[str, Any]:  # noqa: ANN401  # for msgspec's `schema_hook`
-    """The JSON schema of a class that msgspec does not know; `NotImplementedError` if it has none."""
+    """Return the JSON schema of a class that msgspec does not know. Raises `NotImplementedError` if it has none."""
     if _is_model(kind):
         return cast("dict[str, Any]", kind.model_json_schema())
     if _is_path(kind):
@@ -140,7 +140,7 @@ def _encode_custom(value: Any) -> object:  # noqa: ANN401  # for msgspec's `enc_
 
 
 def _is_model(kind: object) -> bool:
-    """Whether this is a model class of pydantic, which need not be installed."""
+    """Return whether this is a model class of pydantic, which need not be installed."""
     return isinstance(kind, type) and hasattr(kind, "model_validate") and hasattr(kind, "model_dump")
 
 
@@ -149,7 +149,7 @@ def _is_path(kind: object) -> bool:
 
 
 def _why_unusable(part: Any) -> str | None:  # noqa: ANN401  # a type of `msgspec.inspect`
-    """Why values that have this type somewhere cannot be stored; None if they can."""
+    """Return why values that have this type somewhere cannot be stored, or None if they can."""
     kind = getattr(part, "cls", None)
     if type(part).__name__ == "CustomType" and not (_is_model(kind) or _is_path(kind)):
         return f"{getattr(kind, '__qualname__', kind)} cannot be stored"
@@ -161,7 +161,7 @@ def _why_unusable(part: Any) -> str | None:  # noqa: ANN401  # a type of `msgspe
 
 
 def _parts(info: Any, seen: set[int]) -> Iterator[Any]:  # noqa: ANN401  # a type of `msgspec.inspect`
-    """`info`, and the types that it is made of."""
+    """Yield `info`, and the types that it is made of."""
     import msgspec
 
     if id(info) in seen:  # a class that has itself as a field

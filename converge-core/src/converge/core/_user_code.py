@@ -1,4 +1,4 @@
-"""Calling code that users and plugins wrote, so that neither what it raises nor that it hangs ends the runtime."""
+"""Calling user and plugin code so that an exception or a hang cannot stop the runtime."""
 
 from __future__ import annotations
 
@@ -64,11 +64,10 @@ if hasattr(os, "register_at_fork"):  # not on Windows
 
 
 async def call_user_code(call: Callable[_P, object], *args: _P.args, **kwargs: _P.kwargs) -> object:
-    """What `call` returns; an awaitable is awaited.
+    """Call `call` and return its result, awaiting it if necessary.
 
-    Raises only an `Exception`, or the `CancelledError` of whoever cancels the caller: SystemExit, KeyboardInterrupt
-    and a CancelledError that nobody asked for become `CallFailed`. A child process that the call has forked ends where
-    the call does.
+    Raises only an `Exception`, or `CancelledError` if the caller is cancelled: SystemExit, KeyboardInterrupt and any
+    other CancelledError become `CallFailed`. A child process that the call has forked exits when the call returns.
     """
     forks, task = _forks, None
     try:
@@ -104,7 +103,7 @@ def _is_current(task: asyncio.Task[Any] | None) -> bool:
 
 
 def _end_fork(error: BaseException | None) -> NoReturn:
-    """End this process, a fork that would go on as a second runtime, with the exit code that Python gives `error`."""
+    """Exit this forked child before it becomes a second runtime, with Python's usual exit code for `error`."""
     code = 0 if error is None else 1
     if isinstance(error, SystemExit) and (error.code is None or isinstance(error.code, int)):
         code = error.code or 0
@@ -116,7 +115,7 @@ def _end_fork(error: BaseException | None) -> NoReturn:
 
 
 async def call_directly(call: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
-    """What the plain function `call` returns, called at once; SystemExit and the like become `CallFailed`."""
+    """Call the synchronous `call` and return its result. SystemExit and the like become `CallFailed`."""
     try:
         return call(*args, **kwargs)
     except BaseException as error:
@@ -128,7 +127,7 @@ async def call_directly(call: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwa
 async def call_with_timeout(
     seconds: float | None, what: str, call: Callable[_P, object], *args: _P.args, **kwargs: _P.kwargs
 ) -> object:
-    """As `call_user_code`, cancelled after `seconds` (None: no limit) with a `TimeoutError` that names `what`.
+    """Like `call_user_code`, cancelled after `seconds` (None: no limit) with a `TimeoutError` that names `what`.
 
     A call that ignores the cancellation is abandoned after `GRACE_SEC` and logged.
     """
@@ -144,7 +143,7 @@ async def call_with_timeout(
 
 
 async def call_in_thread(name: str, call: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
-    """What `call` returns or raises, run in a daemon thread of its own with the caller's context variables.
+    """Run `call` in its own daemon thread, with the caller's context variables, and return its result.
 
     A call that hangs costs one thread and nothing else. Cancelling ends the wait only: Python cannot end a thread.
     SystemExit and the like become `CallFailed`.
@@ -178,14 +177,14 @@ async def call_in_thread(name: str, call: Callable[_P, _T], *args: _P.args, **kw
 
 
 async def cancel_all(tasks: Collection[asyncio.Task[Any]], seconds: float) -> None:
-    """Cancel `tasks` and wait up to `seconds` for their end; one that ignores it is abandoned and logged."""
+    """Cancel `tasks` and wait up to `seconds` for them; one that ignores it is abandoned and logged."""
     for task in tasks:
         task.cancel()
     await wait_cancelled(tasks, seconds)
 
 
 async def wait_cancelled(tasks: Collection[asyncio.Task[Any]], seconds: float) -> None:
-    """As `cancel_all`, for tasks that were just cancelled: a second cancellation would interrupt their cleanup."""
+    """Like `cancel_all`, for tasks that were just cancelled: a second cancellation would interrupt their cleanup."""
     ended, left = await asyncio.wait(tasks, timeout=seconds)
     for task in left:
         _log.error("%r ignores cancellation and is abandoned", task.get_coro())
@@ -202,7 +201,7 @@ def undo_cancel() -> None:
 
 
 def as_exception(error: BaseException) -> Exception:
-    """`error` itself if an ordinary handler can catch it, else a `CallFailed` that describes it."""
+    """Return `error` if an ordinary handler can catch it, else a `CallFailed` that describes it."""
     if isinstance(error, Exception) and not isinstance(error, StopIteration):
         return error
     failed = CallFailed(f"it raised {describe(error)}")
@@ -211,32 +210,32 @@ def as_exception(error: BaseException) -> Exception:
 
 
 def describe(error: BaseException) -> str:
-    """The type and the text of `error`, even when its `__str__` raises."""
+    """Return the type and the text of `error`, even when its `__str__` raises."""
     text = error_text(error)
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 
 def describe_import(error: BaseException) -> str:
-    """As `describe`, with the line of the user's own code that raised `error` when it was imported."""
+    """Like `describe`, with the line of the user's own code that raised `error` when it was imported."""
     own = [frame for frame in extract_tb(error.__traceback__) if _is_own(frame)]
     place = f" ({os.path.relpath(own[-1].filename)}, line {own[-1].lineno})" if own else ""
     return describe(error) + place
 
 
 def traceback_of(error: BaseException) -> str:
-    """The traceback of `error` for the log: only the lines of the user's own code, unless the level there is DEBUG."""
+    """Format the traceback of `error` for the log. It shows only the user's own code, except at level DEBUG."""
     trace = TracebackException.from_exception(error)
     origin = (trace.__cause__ or trace) if isinstance(error, CallFailed) else trace
     if any(map(_is_own, origin.stack)) and not _log.isEnabledFor(logging.DEBUG):
-        _leave_libraries_out(trace)
+        _drop_library_frames(trace)
     return "".join(trace.format()).rstrip()
 
 
-def _leave_libraries_out(trace: TracebackException) -> None:
+def _drop_library_frames(trace: TracebackException) -> None:
     trace.stack[:] = filter(_is_own, trace.stack)
     for other in (trace.__cause__, trace.__context__, *(trace.exceptions or ())):
         if other is not None:
-            _leave_libraries_out(other)
+            _drop_library_frames(other)
 
 
 def _is_own(frame: FrameSummary) -> bool:
@@ -249,7 +248,7 @@ def _libraries() -> tuple[str, ...]:
 
 
 def backoff(failures: int, most: float) -> float:
-    """Seconds to wait after that many failures in a row: 0.1, 0.2, 0.4, …, at most `most`."""
+    """Return the seconds to wait after that many failures in a row: 0.1, 0.2, 0.4, …, at most `most`."""
     return min(_FIRST_BACKOFF_SEC * 2.0 ** min(failures, 30), most)
 
 

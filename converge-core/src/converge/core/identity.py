@@ -1,12 +1,12 @@
-"""Who an agent is: an Ed25519 key pair (RFC 8032) whose public half names it.
+"""Agent identities: Ed25519 key pairs (RFC 8032), identified by their public key.
 
-The arithmetic is PyNaCl's when that is installed (`converge-core[fast]`; it verifies twice as fast), else that of
-`cryptography`. Both reject malleable signatures (S >= L). Where the two differ, or accept more than what the owner of
-one private key could have signed, this module rejects for both:
+Uses PyNaCl if it is installed (`converge-core[fast]`; it verifies twice as fast), otherwise `cryptography`. Both reject
+malleable signatures (S >= L). Where the two differ, or accept more than what the owner of one private key could have
+signed, this module rejects for both:
 
 - public keys with y >= p: RFC 8032 section 5.1.3 rejects them too, and they would give one key two fingerprints;
 - public keys of small order, under which one signature fits many messages;
-- signatures whose R is of small order, which no signer makes who follows RFC 8032.
+- signatures whose R is of small order, which an RFC 8032 signer never produces.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ __all__ = [
 ]
 
 ED25519_BACKEND = "pynacl" if _has_pynacl else "cryptography"
-"""Whose arithmetic is used."""
+"""The library that signs and verifies."""
 
 KEY_BYTES = 32
 """The length of an Ed25519 key."""
@@ -85,17 +85,17 @@ class Identity:
 
     @classmethod
     def generate(cls) -> Self:
-        """A new identity from the operating system's random generator."""
+        """Generate an identity with the operating system's random generator."""
         return cls._from_private_key(secrets.token_bytes(KEY_BYTES))
 
     @classmethod
     def from_public_key(cls, public_key: bytes) -> Self:
-        """An identity that can verify but not sign."""
+        """Return an identity that can verify but not sign."""
         return cls(public_key)
 
     @classmethod
     def load(cls, path: str | os.PathLike[str], password: str | bytes | None = None) -> Self:
-        """The identity in a PEM file that `save` wrote, or in any other PKCS #8 file with an Ed25519 key.
+        """Load an identity from a PEM file written by `save`, or from any PKCS #8 file with an Ed25519 key.
 
         Raises `IdentityError` naming the file when it belongs to another user (except root), when group or others have
         any permission on it, when the password is wrong, missing or not needed, or when there is no Ed25519 private key
@@ -133,7 +133,7 @@ class Identity:
         return self._fingerprint
 
     def sign(self, data: bytes) -> bytes:
-        """The bare Ed25519 signature over `data`, 64 bytes. Thread-safe.
+        """Return the bare Ed25519 signature over `data`, 64 bytes. Thread-safe.
 
         Begin `data` with a prefix that names its purpose, so that a signature cannot be reused for another one. Raises
         `SigningError` when there is no private key, `TypeError` unless `data` is bytes.
@@ -145,7 +145,7 @@ class Identity:
         return self._key.sign(data)
 
     def evolve(self, *, public_key: bytes | None = None, **changes: bytes | str | None) -> Self:
-        """A copy with `public_key`, `private_key` or `fingerprint` changed, checked like a new one.
+        """Return a copy with `public_key`, `private_key` or `fingerprint` changed, checked like a new one.
 
         Another public key drops the private key unless that is given too; `private_key=None` always drops it.
         """
@@ -203,12 +203,12 @@ def check_public_key(public_key: bytes) -> None:
 
 @lru_cache(maxsize=4096)
 def fingerprint_of(public_key: bytes) -> str:
-    """The agent id that belongs to `public_key`: its SHA-256 as 64 lower-case hex digits."""
+    """Return the agent id that belongs to `public_key`: its SHA-256 as 64 lower-case hex digits."""
     return hashlib.sha256(public_key).hexdigest()
 
 
 def verify_signature(public_key: bytes, signature: bytes, data: bytes) -> bool:
-    """Whether the owner of `public_key` made `signature` over `data`; False for unsafe keys. Thread-safe.
+    """Return whether the owner of `public_key` made `signature` over `data`; False for unsafe keys. Thread-safe.
 
     Raises `TypeError` unless signature and data are bytes.
     """
@@ -260,7 +260,7 @@ class _PrivateKey:
 
 @lru_cache(maxsize=4096)
 def _verifier(public_key: bytes) -> Callable[[bytes, bytes], bool]:
-    """The function that checks signatures under `public_key`; `IdentityError` for an unsafe key."""
+    """Return the function that checks signatures under `public_key`. Raises `IdentityError` for an unsafe key."""
     check_public_key(public_key)
     if ED25519_BACKEND == "pynacl":
         from nacl.bindings import crypto_sign_open

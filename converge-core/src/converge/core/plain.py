@@ -42,7 +42,7 @@ __all__ = [
 ]
 
 Plain: TypeAlias = Union[bool, int, float, str, bytes, "list[Plain]", "dict[str, Plain]", None]
-"""What a value may be made of."""
+"""The type of plain data."""
 
 Json: TypeAlias = Union[bool, int, float, str, "list[Json]", "dict[str, Json]", None]
 """What `json.dumps` accepts."""
@@ -69,9 +69,9 @@ _NATIVE_TYPES_ONLY = (
 )
 # The first bytes of msgpack values (github.com/msgpack/msgpack/blob/master/spec.md)
 _CONTAINERS = bytes([*range(0x80, 0xA0), *range(0xDC, 0xE0)])
-_BYTES_AND_EXTENSIONS = bytes([*range(0xC4, 0xCA), *range(0xD4, 0xD9)])
-_ORDINARY = bytes({*range(256)} - {*_CONTAINERS} - {*_BYTES_AND_EXTENSIONS})
-_ORDINARY_OR_EXTENSIONS = bytes({*range(256)} - {*_CONTAINERS, 0xC4, 0xC5, 0xC6})
+_BYTES = bytes(range(0xC4, 0xC7))
+_EXTENSIONS = bytes([*range(0xC7, 0xCA), *range(0xD4, 0xD9)])
+_ORDINARY = bytes({*range(256)} - {*_CONTAINERS, *_BYTES, *_EXTENSIONS})
 _LARGE = re.compile(rb"\xcf[\x80-\xff]")  # an unsigned integer of 64 bits whose highest bit is set
 
 
@@ -135,7 +135,7 @@ def check_text(value: object, where: str, *, empty: bool = False) -> None:
 
 
 def check_count(value: object, where: str) -> None:
-    """Raise `TypeError` or `ValueError` unless `value` is an int (and no bool) from 0 to `MAX_INT`."""
+    """Raise `TypeError` or `ValueError` unless `value` is an int (not a bool) from 0 to `MAX_INT`."""
     if type(value) is not int:
         raise TypeError(f"{where} must be an int, not {type(value).__name__}")
     if not 0 <= value <= MAX_INT:
@@ -143,31 +143,31 @@ def check_count(value: object, where: str) -> None:
 
 
 def pack(value: object, where: str = "$") -> bytes:
-    """`value` as msgpack in shortest forms; `TypeError` with the path of what is not plain data."""
+    """Encode `value` as minimal msgpack. Raises `TypeError` with the path of anything that is not plain data."""
     try:
         packed = ormsgpack.packb(value, option=_NATIVE_TYPES_ONLY)
     except TypeError:
         check(value, where)  # its error has the path
         raise
-    if _may_not_be_plain(packed):  # most often because a float may have any byte; look for the real thing
-        may_have_bytearray = _may_not_be_plain(packed, _ORDINARY_OR_EXTENSIONS)
-        if (may_have_bytearray or _has_extensions(packed)) and not _has_plain_types(value, packed):
+    if marks := _suspicious_bytes(packed):  # most often those of a float, which may have any byte
+        needs_walk = marks.strip(_EXTENSIONS) or _has_extensions(packed)
+        if needs_walk and not _has_plain_types(value, packed):
             check(value, where)
     return packed
 
 
 def repack(value: object) -> bytes:
-    """`pack` for values that were checked or decoded before. It checks nothing, and may raise other errors."""
+    """Like `pack` for values that were checked or decoded before. It checks nothing, and may raise other errors."""
     return ormsgpack.packb(value, option=_NATIVE_TYPES_ONLY)
 
 
 def unpack(data: bytes) -> Any:  # noqa: ANN401  # the shape is the writer's
-    """The value in `data`; `ValueError` when it is not exactly one msgpack value of plain data."""
+    """Decode `data`. Raises `ValueError` unless it is exactly one msgpack value of plain data."""
     try:
         value = msgpack.unpackb(data, raw=False, strict_map_key=True, max_ext_len=0)
     except ValueError:
         raise
-    except Exception as error:  # noqa: BLE001  # msgpack has error classes that are no ValueError
+    except Exception as error:  # noqa: BLE001  # msgpack has error classes that are not ValueErrors
         raise ValueError(f"not msgpack: {type(error).__name__}: {error}") from None
     try:
         check_packed(value, data)
@@ -177,12 +177,12 @@ def unpack(data: bytes) -> Any:  # noqa: ANN401  # the shape is the writer's
 
 
 def unpack_own(packed: bytes) -> Any:  # noqa: ANN401  # as above
-    """The value in bytes that this process packed itself; nothing is checked."""
+    """Decode bytes that this process packed itself, without any checks."""
     return ormsgpack.unpackb(packed)
 
 
 def same(one: Plain, other: Plain) -> bool:
-    """Whether a store returns equal values for both: a tuple equals a list, and NaN equals NaN."""
+    """Return whether a store returns equal values for both: a tuple equals a list, and NaN equals NaN."""
     if one == other:
         return True
     if isinstance(one, dict) and isinstance(other, dict):
@@ -193,28 +193,32 @@ def same(one: Plain, other: Plain) -> bool:
 
 
 def copied(value: Plain) -> Plain:
-    """A copy that shares no list and no dict with `value`."""
+    """Return a copy that shares no list and no dict with `value`."""
+    if type(value) in _SCALAR_TYPES:
+        return value
     if isinstance(value, dict):
         return {key: copied(item) for key, item in value.items()}
     return [copied(item) for item in value] if isinstance(value, list | tuple) else value
 
 
 def check_packed(value: object, packed: bytes, where: str = "$") -> None:
-    """`check` for a value that the msgpack libraries read from `packed` or wrote as it; faster in most cases."""
-    if _may_not_be_plain(packed) and not _has_plain_types(value, packed):
+    """Like `check`, but usually faster, for a value that was decoded from or encoded as `packed`."""
+    if _suspicious_bytes(packed) and not _has_plain_types(value, packed):
         check(value, where)
 
 
-def _may_not_be_plain(packed: bytes, ordinary: bytes = _ORDINARY) -> bool:
-    """Whether msgpack that the libraries accepted may hold something else than plain data; True means: look closer.
+def _suspicious_bytes(packed: bytes) -> bytes:
+    """Return the bytes of valid msgpack that may start a value which is not plain data. Empty if it is certainly plain.
 
-    They accept a bytearray, bytes as a key, extensions, integers from 2**63 up, and deep nesting. Each of these begins
+    The libraries accept a bytearray, bytes as a key, extensions, integers from 2**63 up, and deep nesting. Each starts
     with a byte that is rare in text and small numbers, so searching the bytes saves a walk over most values.
     """
-    marks = packed.translate(None, ordinary)
-    if len(marks) > MAX_DEPTH or marks.translate(None, _CONTAINERS):
-        return True
-    return 0xCF in packed and _LARGE.search(packed) is not None
+    marks = packed.translate(None, _ORDINARY)
+    if len(marks) > MAX_DEPTH:
+        return marks
+    if 0xCF in packed and _LARGE.search(packed):
+        return b"\xcf"
+    return marks.translate(None, _CONTAINERS)
 
 
 def _has_extensions(packed: bytes) -> bool:
@@ -226,7 +230,7 @@ def _has_extensions(packed: bytes) -> bool:
 
 
 def _has_plain_types(value: object, packed: bytes) -> bool:
-    """Whether `value`, which belongs to `packed`, is certainly plain data; False means: use `check`.
+    """Return whether `value`, which belongs to `packed`, is certainly plain data; False means: use `check`.
 
     Most suspicious bytes are those of a float. Testing the types of each level at once costs a fifth of `check`.
     """
@@ -250,14 +254,14 @@ def _has_plain_types(value: object, packed: bytes) -> bool:
 
 
 def sorted_copy(value: Any) -> Any:  # noqa: ANN401  # any plain data
-    """A deep copy of plain data with the keys of all dicts in the order of their code points."""
+    """Return a deep copy of plain data with the keys of all dicts in the order of their code points."""
     if isinstance(value, dict):
         return {key: sorted_copy(value[key]) for key in sorted(value)}
     return [sorted_copy(item) for item in value] if isinstance(value, list | tuple) else value
 
 
 def to_json(value: Any) -> Any:  # noqa: ANN401  # Plain in, Json out; the shape is the caller's
-    """`value`, which is plain data, as data that `json.dumps(…, allow_nan=False)` accepts."""
+    """Convert plain data to a form that `json.dumps(…, allow_nan=False)` accepts."""
     if isinstance(value, dict):
         encoded = {key: to_json(item) for key, item in value.items()}
         return {"$dict": encoded} if _looks_tagged(encoded) else encoded
@@ -271,7 +275,7 @@ def to_json(value: Any) -> Any:  # noqa: ANN401  # Plain in, Json out; the shape
 
 
 def from_json(value: object, where: str = "$", depth: int = 0) -> Plain:
-    """The plain data that `to_json` wrote as `value`; `ValueError` with the path of what it cannot have written."""
+    """Convert the output of `to_json` back to plain data. Raises `ValueError` with the path of invalid input."""
     if value is None or isinstance(value, bool | int | float | str):
         return value
     if depth > MAX_DEPTH:

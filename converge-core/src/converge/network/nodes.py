@@ -23,7 +23,7 @@ __all__ = ["AgentStatus", "NodeDirectory", "NodeRecord"]
 
 _PREFIX = "node:"
 _KEPT_LIFETIMES = 10  # a process that was paused finds its record again when it goes on
-_REMOVED_AT_ONCE = 16
+_DELETE_BATCH_SIZE = 16
 
 _log = logging.getLogger(__name__)
 
@@ -44,7 +44,7 @@ _texts = validators.deep_iterable(_text, validators.instance_of(tuple))
 
 @frozen
 class AgentStatus:
-    """What one agent of a process is and does: `task_id` since `since` (Unix seconds), or nothing when it is None.
+    """An agent and its current work: `task_id` (None if idle), held from `since` (Unix seconds).
 
     `idle_since`, in Unix seconds, is set when it holds the task and shows no sign of working on it.
     """
@@ -70,7 +70,7 @@ def _statuses(value: object) -> object:
 
 @frozen
 class NodeRecord:
-    """One process: where it runs, since when (Unix seconds), which version of converge-core, and its agents.
+    """One process: its host, start time (Unix seconds), converge-core version and agents.
 
     It counts as running for `ttl_sec` seconds after `renewed_at`, which `NodeDirectory.write` sets.
     """
@@ -89,12 +89,12 @@ class NodeRecord:
     ttl_sec: float = field(default=60.0, validator=[_check_seconds, validators.gt(0)])
 
     def to_plain(self) -> dict[str, Plain]:
-        """The record as it is stored."""
+        """Return the record as it is stored."""
         return asdict(self)
 
     @classmethod
     def from_plain(cls, value: object) -> Self:
-        """The record that `to_plain` returned `value` for. Fields that a newer version has added are ignored.
+        """Create a record from the output of `to_plain`. Fields added by newer versions are ignored.
 
         Raises `ValueError` that names the field when one is missing or wrong.
         """
@@ -128,11 +128,11 @@ class _Observed:
 class NodeDirectory:
     """The processes whose heartbeat can be seen in `store`, kept up to date by its change feed.
 
-    A process is alive for `ttl_sec` after its last heartbeat. How old a heartbeat is, the wall clock tells, but it is
-    never older than the last look at the store that did not show it yet. So wrong clocks matter only until the second
-    look: after that, a process is alive while its record changes, and dead when it has not changed for `ttl_sec`.
+    A process is alive for `ttl_sec` after its last heartbeat. A heartbeat's age comes from the wall clock, capped at
+    the time since the previous read of the store. So clock skew matters only until the second read: after that, a
+    process is alive while its record changes, and dead when it has not changed for `ttl_sec`.
 
-    Safe between threads. Each method may read the store, and costs little when nothing has changed there.
+    Thread-safe. Each method may read the store, and costs little when nothing has changed there.
     """
 
     def __init__(self, store: Store, clock: Clock | None = None) -> None:
@@ -140,7 +140,7 @@ class NodeDirectory:
         self._clock: Clock = SystemClock() if clock is None else clock
         self._follower = Follower(self._store, _PREFIX)
         self._observed: dict[str, _Observed] = {}
-        self._last_look = -math.inf
+        self._last_read = -math.inf
         self._lock = threading.Lock()
 
     @property
@@ -149,10 +149,10 @@ class NodeDirectory:
         return self._store.blocking
 
     def write(self, record: NodeRecord) -> NodeRecord:
-        """Store `record` as the heartbeat of this moment; the record with its `renewed_at`.
+        """Store `record` as the current heartbeat, and return it with `renewed_at` set.
 
         Call it more often than `ttl_sec`, e.g. three times. Also deletes a few records of processes that died long ago.
-        Raises what the store raises.
+        Store errors propagate.
         """
         record = evolve(record, renewed_at=self._clock.time())
         self._store.put(_PREFIX + record.id, record.to_plain())
@@ -165,21 +165,23 @@ class NodeDirectory:
                 if now - observed.seen_at > _KEPT_LIFETIMES * observed.record.ttl_sec
             ]
         if old:
-            self._store.delete_many(old[:_REMOVED_AT_ONCE])  # if one comes back now, its next heartbeat writes it again
+            self._store.delete_many(
+                old[:_DELETE_BATCH_SIZE]
+            )  # if one comes back now, its next heartbeat writes it again
         return record
 
     def remove(self, node_id: str) -> None:
-        """Delete the record of a process that stops; an unknown id is no error."""
+        """Delete the record of a process that stops; an unknown id is ignored."""
         self._store.delete(_PREFIX + node_id)
 
     def nodes(self) -> list[NodeRecord]:
-        """The records of the processes that are alive, sorted by id."""
+        """Return the records of the processes that are alive, sorted by id."""
         with self._lock:
             self._refresh()
             return [self._observed[node_id].record for node_id in sorted(self._alive())]
 
     def is_alive(self, node_id: str) -> bool:
-        """Whether the process of this id is alive."""
+        """Return whether the process of this id is alive."""
         with self._lock:
             self._refresh()
             return node_id in self._alive()
@@ -190,8 +192,8 @@ class NodeDirectory:
 
     def _refresh(self) -> None:
         now = self._clock.monotonic()
-        all_of_them, changes = self._follower.poll()
-        if all_of_them:
+        is_complete, changes = self._follower.poll()
+        if is_complete:
             present = {change.key for change in changes}
             self._observed = {key: one for key, one in self._observed.items() if _PREFIX + key in present}
         for key, value, version in changes:
@@ -200,7 +202,7 @@ class NodeDirectory:
                 self._observed.pop(node_id, None)
             elif node_id not in self._observed or self._observed[node_id].version != version:
                 self._observe(node_id, version, value, now)
-        self._last_look = now
+        self._last_read = now
 
     def _observe(self, node_id: str, version: int, value: object, now: float) -> None:
         try:
@@ -210,5 +212,5 @@ class NodeDirectory:
         except ValueError as error:
             _log.warning("ignoring the record of node %r: %s", node_id, error)
             return
-        age = min(max(0.0, self._clock.time() - record.renewed_at), now - self._last_look)
+        age = min(max(0.0, self._clock.time() - record.renewed_at), now - self._last_read)
         self._observed[node_id] = _Observed(record, version, now, now + record.ttl_sec - age)

@@ -1,4 +1,4 @@
-"""How a dispute is decided: models of governance, each a pure function of a context.
+"""Governance models, which resolve disputes. Each is a pure function of a context.
 
 The context is a mapping. A missing key and None both mean "not given", and a model ignores the keys that it does not
 use:
@@ -73,25 +73,23 @@ class GovernanceModel(ABC):
 
     @abstractmethod
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
-        """The option that wins, or None for no decision. An exception counts as None."""
+        """Return the option that wins, or None for no decision. An exception counts as None."""
 
     def extra_options(self) -> Mapping[str, tuple[Option, ...]]:
-        """By agent id, options that the agent can always vote for besides those of the ballot, such as a veto."""
+        """Return options that agents can vote for in any ballot, such as a veto, by agent id."""
         return {}
 
 
 @frozen
 class Verdict:
-    """What a governance model decided: an option, or None for no decision; `failure` says why the model failed."""
+    """A governance model's result: an option, or None for no decision; `failure` says why the model failed."""
 
     option: Option | None = None
     failure: str | None = None
 
 
 def decide(model: GovernanceModel, context: Mapping[str, object]) -> Verdict:
-    """What `model` decides. When it raises or returns something that is not an option, that is logged, and nothing is
-    decided.
-    """
+    """Return the verdict of `model`. An exception or an invalid option is logged, and means no decision."""
     try:
         answer: object = model.resolve_dispute(context)
         if not inspect.isawaitable(answer):
@@ -111,7 +109,7 @@ class UnrestoredGovernance(GovernanceModel):
     reason: str
 
     def resolve_dispute(self, context: Mapping[str, object]) -> None:
-        """None."""
+        """Log a warning and return None."""
         _log.warning(
             "nothing is decided: the governance model %r was not restored (%s); register it under converge.governance",
             self.name, self.reason,
@@ -120,7 +118,7 @@ class UnrestoredGovernance(GovernanceModel):
 
 @frozen
 class DemocraticGovernance(GovernanceModel):
-    """The option with more than half of the votes cast.
+    """Chooses the option with more than half of the votes cast.
 
     Without such an option, `tie_breaker` decides if it is among the options with the most votes.
     """
@@ -128,11 +126,11 @@ class DemocraticGovernance(GovernanceModel):
     converge_options: ClassVar[type[NoOptions]] = NoOptions
 
     def to_options(self) -> dict[str, str]:
-        """No options."""
+        """Return an empty dict: there are no options."""
         return {}
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
-        """The winner, else `fallback`, else None."""
+        """Return the winner, else `fallback`, else None."""
         return _first(_majority(context), _fallback(context))
 
 
@@ -145,7 +143,7 @@ class DictatorialOptions:
 
 @frozen
 class DictatorialGovernance(GovernanceModel):
-    """What the leader voted for, whatever the others did. Without the leader's vote, nothing is decided.
+    """Chooses the option that the leader voted for. Without the leader's vote, there is no decision.
 
     `votes` must be a mapping, since a list does not say which vote is the leader's.
     """
@@ -159,11 +157,11 @@ class DictatorialGovernance(GovernanceModel):
         check_agent_id(type(self).__name__, "leader_id", value)
 
     def to_options(self) -> dict[str, str]:
-        """The leader's id."""
+        """Return the leader's id."""
         return {"leader_id": self.leader_id}
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
-        """The leader's option, else `fallback`, else None."""
+        """Return the leader's option, else `fallback`, else None."""
         votes = _given(context, "votes", {})
         if not isinstance(votes, Mapping):
             raise PolicyContextError("votes", "does not say who voted; a leader needs a mapping agent id -> option")
@@ -173,7 +171,7 @@ class DictatorialGovernance(GovernanceModel):
 
 @frozen
 class BicameralGovernance(GovernanceModel):
-    """The option that has more than half of the votes in each of two chambers.
+    """Chooses the option that has more than half of the votes in each of two chambers.
 
     `chamber_a_votes` and `chamber_b_votes` have the form of `votes`. When the chambers have majorities for different
     options, `tie_breaker` decides if it is one of them. When a chamber has no majority, nothing is decided.
@@ -182,11 +180,11 @@ class BicameralGovernance(GovernanceModel):
     converge_options: ClassVar[type[NoOptions]] = NoOptions
 
     def to_options(self) -> dict[str, str]:
-        """No options."""
+        """Return an empty dict: there are no options."""
         return {}
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
-        """The common majority, else `fallback`, else None."""
+        """Return the common majority, else `fallback`, else None."""
         first, second = (
             strict_majority(tally(_given(context, key, ()), key)) for key in ("chamber_a_votes", "chamber_b_votes")
         )
@@ -207,7 +205,7 @@ class VetoOptions:
 
 @frozen
 class VetoGovernance(GovernanceModel):
-    """As `DemocraticGovernance`, but one agent can veto: then nothing is decided, whatever the majority.
+    """Like `DemocraticGovernance`, but one agent can veto: then nothing is decided, whatever the majority.
 
     The veto is `veto_exercised=True` in the context, or the agent's vote for `VETO` when `votes` is a mapping. Voting
     for another option is not a veto.
@@ -222,16 +220,16 @@ class VetoGovernance(GovernanceModel):
         check_agent_id(type(self).__name__, "veto_agent_id", value)
 
     def to_options(self) -> dict[str, str]:
-        """The id of the agent that may veto."""
+        """Return the id of the agent that may veto."""
         return {"veto_agent_id": self.veto_agent_id}
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
-        """The majority's option unless vetoed, else `fallback`, else None."""
+        """Return the majority's option unless vetoed, else `fallback`, else None."""
         winner, fallback = _majority(context), _fallback(context)
         return fallback if self._vetoed(context) else _first(winner, fallback)
 
     def extra_options(self) -> Mapping[str, tuple[Option, ...]]:
-        """`VETO` for the agent that may veto, so that the agent that opens a ballot cannot prevent a veto."""
+        """Return `VETO` for the veto agent, so that a ballot's choice of options cannot prevent a veto."""
         return {self.veto_agent_id: (VETO,)}
 
     def _vetoed(self, context: Mapping[str, object]) -> bool:
@@ -244,7 +242,7 @@ class VetoGovernance(GovernanceModel):
 
 @frozen
 class EmpiricalGovernance(GovernanceModel):
-    """The option with the most evidence: the greatest sum of the weights of its votes.
+    """Chooses the option with the most evidence: the greatest sum of the weights of its votes.
 
     `weights` has the form of `votes`: a list of the same length, or a mapping agent id -> weight, in which a missing
     agent has weight 0. Not given: every vote weighs 1. A weight is finite and not negative. Sums that differ by less
@@ -254,11 +252,11 @@ class EmpiricalGovernance(GovernanceModel):
     converge_options: ClassVar[type[NoOptions]] = NoOptions
 
     def to_options(self) -> dict[str, str]:
-        """No options."""
+        """Return an empty dict: there are no options."""
         return {}
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
-        """The option with the most evidence, else `fallback`, else None."""
+        """Return the option with the most evidence, else `fallback`, else None."""
         votes, fallback = _given(context, "votes", ()), _fallback(context)
         tally(votes)
         evidence: dict[Hashable, tuple[Option, list[float]]] = {}
@@ -278,7 +276,7 @@ class QuorumOptions:
 
 @frozen
 class QuorumGovernance(GovernanceModel):
-    """The option with a majority of the votes, if enough of the electorate voted.
+    """Chooses the option with a majority of the votes, if enough of the electorate voted.
 
     At least `quorum` of the electorate must vote (above 0, at most 1), and the option needs more than `majority` of the
     votes cast (at least 0.5, below 1). Both are taken as the decimal that was written, so that 0.1 of 30 is 3.
@@ -304,11 +302,11 @@ class QuorumGovernance(GovernanceModel):
             )
 
     def to_options(self) -> dict[str, float]:
-        """The two shares."""
+        """Return `quorum` and `majority`."""
         return {"quorum": self.quorum, "majority": self.majority}
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
-        """The option with the majority if there is a quorum, else `fallback`, else None."""
+        """Return the option with the majority if there is a quorum, else `fallback`, else None."""
         votes, fallback = _given(context, "votes", ()), _fallback(context)
         counted = tally(votes)
         electors = _electors(context, votes, counted)
@@ -343,7 +341,7 @@ def _first(decided: Option | None, fallback: Option | None) -> Option | None:
 
 
 def _majority(context: Mapping[str, object]) -> Option | None:
-    """The option of more than half of the votes, else the casting vote for a leading option, else None."""
+    """Return the option of more than half of the votes, else the casting vote for a leading option, else None."""
     counts, casting = tally(_given(context, "votes", ())), _option(context, "tie_breaker")
     winner = strict_majority(counts)
     if winner is None and any(_are_same(casting, leader) for leader in leaders(counts)):
@@ -352,7 +350,7 @@ def _majority(context: Mapping[str, object]) -> Option | None:
 
 
 def _electors(context: Mapping[str, object], votes: object, counted: Tally) -> int:
-    """The size of the electorate; `PolicyContextError` when the votes do not fit it."""
+    """Return the size of the electorate. Raises `PolicyContextError` when the votes do not fit it."""
     electorate = _given(context, "electorate", None)
     if isinstance(electorate, int) and not isinstance(electorate, bool) and electorate >= 0:
         electors = electorate
@@ -378,7 +376,7 @@ def _decimal(share: float) -> Fraction:
 
 
 def _weighed(votes: object, weights: object) -> Iterable[tuple[Option, float]]:
-    """Each vote with its weight."""
+    """Return each vote with its weight."""
     if isinstance(votes, Mapping):
         if weights is None:
             return [(option, 1.0) for option in votes.values()]
@@ -403,7 +401,7 @@ def _weight(value: object, which: str) -> float:
 
 
 def _exact_sum(weights: Iterable[float]) -> Fraction:
-    """An exact sum: it does not depend on the order of the votes and cannot overflow."""
+    """Return an exact sum: it does not depend on the order of the votes and cannot overflow."""
     from fractions import Fraction
 
     return sum(map(Fraction, weights), Fraction(0))

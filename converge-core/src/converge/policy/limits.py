@@ -44,10 +44,10 @@ def _check_count(limit: object, attribute: Attribute[Any], value: object) -> Non
 class Limit:
     """A rate (`per_second` or `per_minute`, with a `burst`), a budget (`total`, per `window_sec`), or both.
 
-    A rate allows at most `burst` at once, and at most `burst` + rate * time in any time. By default the burst is what
+    A rate allows at most `burst` at once, and at most `burst` + rate * time in any period. By default the burst is what
     the rate allows in its second or minute, at least 1. A `total` without a window is for the life of the process. A
     window begins with the first use after the last one ended, so a span across two windows can see twice the total.
-    Raises `PolicyOptionError` (ValueError) for values that make no sense.
+    Raises `PolicyOptionError` (ValueError) for invalid values.
     """
 
     per_second: float | None = field(default=None, validator=_check_positive)
@@ -68,7 +68,7 @@ class Limit:
             raise PolicyOptionError("Limit", "total", "is missing; give per_second, per_minute or total")
 
     def meters(self) -> list[_RateMeter | _BudgetMeter]:
-        """New meters that count by this limit."""
+        """Create the meters that enforce this limit."""
         meters: list[_RateMeter | _BudgetMeter] = []
         for rate, seconds, unit in ((self.per_second, 1, "second"), (self.per_minute, 60, "minute")):
             if rate is not None:
@@ -97,7 +97,7 @@ class Limits:
     claims: Limit | None = None
 
     def by_name(self) -> dict[str, Limit]:
-        """The limits by the names that `take` uses: `messages`, or `tools.NAME`."""
+        """Return the limits by the names that `take` uses: `messages`, or `tools.NAME`."""
         named = {each.name: getattr(self, each.name) for each in fields(Limits)}
         found = {name: limit for name, limit in named.items() if isinstance(limit, Limit)}
         return found | {f"tools.{name}": limit for name, limit in self.tools.items()}
@@ -109,7 +109,7 @@ class Meter(Protocol):
     text: str
 
     def wait(self, now: float) -> float:
-        """The seconds from `now` until one more is allowed: 0 when it is allowed now, infinity for never."""
+        """Return the seconds from `now` until one more is allowed: 0 when it is allowed now, infinity for never."""
 
     def take(self, now: float) -> None:
         """Count one. Only after `wait` returned 0 for the same `now`."""
@@ -125,7 +125,7 @@ class _RateMeter:
         self._tokens, self._at = float(burst), -math.inf
 
     def wait(self, now: float) -> float:
-        """As `Meter`."""
+        """See `Meter`."""
         if now > self._at:
             self._tokens = min(self._burst, self._tokens + (now - self._at) * self._rate)
             self._at = now
@@ -133,11 +133,11 @@ class _RateMeter:
         return 0.0 if missing <= _ROUNDING else self._at - now + missing / self._rate
 
     def take(self, now: float) -> None:
-        """As `Meter`."""
+        """See `Meter`."""
         self._tokens = max(0.0, self._tokens - 1)
 
     def used(self, now: float) -> float:
-        """How much is used up at `now`."""
+        """Return how much is used up at `now`."""
         self.wait(now)
         return self._burst - self._tokens
 
@@ -146,7 +146,7 @@ class _RateMeter:
         self._tokens, self._at = max(0.0, self._burst - used), now
 
     def state(self) -> list[Plain]:
-        """The count as plain data, for `restore`."""
+        """Return the count as plain data, for `restore`."""
         return [self._tokens, self._at]
 
     def restore(self, state: list[Plain]) -> None:
@@ -155,7 +155,7 @@ class _RateMeter:
 
 
 class _BudgetMeter:
-    """A total for each window of `window_sec` seconds, or for ever. A clock that goes back begins no new window."""
+    """A total for each window of `window_sec` seconds, or forever. A clock that goes back begins no new window."""
 
     def __init__(self, total: int, window_sec: float | None) -> None:
         self.text = f"{total} in all" if window_sec is None else f"{total} in {window_sec:g} s"
@@ -164,17 +164,17 @@ class _BudgetMeter:
         self.key = f"budget {float(self._window_sec)!r}"  # the count does not depend on the total
 
     def wait(self, now: float) -> float:
-        """As `Meter`."""
+        """See `Meter`."""
         return 0.0 if now >= self._ends or self._used < self._total else self._ends - now
 
     def take(self, now: float) -> None:
-        """As `Meter`."""
+        """See `Meter`."""
         if now >= self._ends:
             self._used, self._ends = 0, now + self._window_sec
         self._used += 1
 
     def used(self, now: float) -> float:
-        """How much is used up at `now`."""
+        """Return how much is used up at `now`."""
         return self._used if now < self._ends else 0
 
     def start_with(self, used: float, now: float) -> None:
@@ -182,7 +182,7 @@ class _BudgetMeter:
         self._used, self._ends = math.ceil(used), now + self._window_sec
 
     def state(self) -> list[Plain]:
-        """The count as plain data, for `restore`."""
+        """Return the count as plain data, for `restore`."""
         return [self._used, self._ends]
 
     def restore(self, state: list[Plain]) -> None:
@@ -192,7 +192,7 @@ class _BudgetMeter:
 
 
 def _stored_meter(key: str) -> _RateMeter | _BudgetMeter:
-    """A meter that continues the count with this key, for a limit of another configuration."""
+    """Return a meter that continues the count with this key, for a limit of another configuration."""
     match key.split():
         case ["rate", rate, burst]:
             return _RateMeter(float(rate), int(burst), key)
@@ -209,7 +209,7 @@ def _number(value: Plain) -> float:
 
 @frozen
 class Exceeded:
-    """The limit that refuses: its name, its owner, its text, and in how many seconds it allows one more."""
+    """An exceeded limit: its name, owner and description, and the seconds until it allows another use."""
 
     limit: str
     scope: str
@@ -218,7 +218,7 @@ class Exceeded:
     wait_sec: float
 
     def __str__(self) -> str:
-        """The text that the agent gets."""
+        """Return the text that the agent gets."""
         when = f"possible again in {self.wait_sec:.3g} s" if self.wait_sec > 0 else "possible again in the next one"
         if math.isinf(self.wait_sec):
             when = "never again in this process"
@@ -239,11 +239,11 @@ class Limiter:
         self._meters: dict[str, list[Meter]] = {name: [*limit.meters()] for name, limit in limits.by_name().items()}
 
     def meters(self, names: Iterable[str]) -> list[tuple[str, Meter]]:
-        """The meters of those limits in `names` that exist."""
+        """Return the meters of those limits in `names` that exist."""
         return [(name, meter) for name in names for meter in self._meters.get(name, ())]
 
     def now(self) -> float:
-        """The time of its clock."""
+        """Return the current time of the limiter's clock."""
         now = self._clock()
         if not math.isfinite(now):
             raise ValueError(
@@ -255,7 +255,7 @@ class Limiter:
 def take(limiters: Iterable[Limiter], names: Sequence[str]) -> Exceeded | None:
     """Count one for each of `names` with all `limiters`. If one of them refuses, count nothing and return why.
 
-    When several refuse, the result is the one with the longest wait. Whatever a clock raises, nothing is counted.
+    When several refuse, the result is the one with the longest wait. If a clock raises, nothing is counted.
     """
     found = [(limiter, limiter.meters(names)) for limiter in limiters]
     with _lock:
@@ -271,7 +271,7 @@ def take(limiters: Iterable[Limiter], names: Sequence[str]) -> Exceeded | None:
 
 
 class _Reserved:
-    """What this process has taken from the shared record and not used yet; a `Meter`."""
+    """A `Meter` for the quota that this process has reserved and not used yet."""
 
     def __init__(self, limit: Limit) -> None:
         self.text = ", ".join(meter.text for meter in limit.meters())
@@ -279,7 +279,7 @@ class _Reserved:
         self.wait_sec = 0.0
 
     def wait(self, now: float) -> float:
-        """0 while something is left, else the wait that the record gave, at least a millisecond."""
+        """Return 0 while something is left, else the wait that the record gave, at least a millisecond."""
         return 0.0 if self.left > 0 else max(self.wait_sec, 1e-3)
 
     def take(self, now: float) -> None:
@@ -319,7 +319,7 @@ class SharedLimiter(Limiter):
         return self._store.blocking
 
     def reserve(self, counts: Mapping[str, int]) -> None:
-        """Take from the record what `counts` of each limit need and this process does not have, as far as allowed."""
+        """Top up this process's reservations from the shared record to `counts`, as far as the limits allow."""
         with _lock:
             wanted = {
                 name: count - self._reserved[name].left
@@ -346,7 +346,7 @@ class SharedLimiter(Limiter):
                 self._reserved[name].wait_sec = wait_sec
 
     def _take_from(self, record: dict[str, Any], name: str, count: int, now: float) -> tuple[int, float]:
-        """How many of `count` the record allows now, and the wait for one more; changes `record`."""
+        """Return how many of `count` the record allows now, and the wait for one more; changes `record`."""
         limit = self._limits_by_name[name]
         own = {meter.key: meter for meter in limit.meters()}
         entry = record[name] if isinstance(record.get(name), dict) else {}

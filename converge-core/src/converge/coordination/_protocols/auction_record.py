@@ -1,4 +1,4 @@
-"""The state machine of an auction, pure: a stored record goes in, the next one comes out.
+"""The pure state machine of an auction: each transition takes a stored record and returns the next.
 
 OPEN --bid--> OPEN          sealed: one bid per agent is kept; English: it becomes the highest bid
 OPEN --bid--> SOLD          Dutch: the first bid that reaches the price
@@ -23,13 +23,13 @@ from converge.core.plain import MAX_INT, Plain, same
 __all__ = ["MAX_BIDDERS", "MAX_CONTENT_BYTES", "MAX_HISTORY", "AuctionRecord", "AuctionResult", "AuctionType", "Bid"]
 
 MAX_BIDDERS = 1_000
-"""The most bids of a sealed auction: its record holds all of them."""
+"""The maximum number of bids in a sealed auction, whose record holds all of them."""
 
 MAX_HISTORY = 100
-"""The latest bids that the record of an English auction keeps."""
+"""The number of recent bids that the record of an English auction keeps."""
 
 MAX_CONTENT_BYTES = 16 * 1024
-"""The largest content of a bid, encoded."""
+"""The maximum encoded size of a bid's content."""
 
 _OPEN, _SOLD, _UNSOLD = "open", "sold", "unsold"
 
@@ -66,7 +66,7 @@ _AMOUNTS = ("reserve_price", "start_price", "min_increment", "decrement", "inter
 
 @frozen(kw_only=True)
 class AuctionRules:
-    """What does not change about an auction; see `BiddingProtocol`. `ValueError` for rules that are not valid."""
+    """The fixed rules of an auction; see `BiddingProtocol`. Raises `ValueError` for invalid rules."""
 
     type: AuctionType
     seller: str | None = None
@@ -103,29 +103,29 @@ class AuctionRules:
 
     @classmethod
     def of(cls, **rules: Any) -> AuctionRules:
-        """The rules as a caller gives them: `bidders` is any iterable, in any order."""
+        """Create rules from a caller's arguments. `bidders` may be any iterable, in any order."""
         amounts = {name: amount_of(rules[name], name) for name in _AMOUNTS if rules[name] is not None}
         bidders = None if rules["bidders"] is None else sorted(agent_ids(rules["bidders"], "bidders"))
         return cls(**{**rules, **amounts, "bidders": bidders})
 
     def to_plain(self) -> dict[str, Plain]:
-        """The rules as the store takes them."""
+        """Return the rules as plain data."""
         return asdict(self, recurse=False) | {"type": self.type.value}
 
     def differing(self, other: AuctionRules) -> list[str]:
-        """The names of the rules in which two auctions differ."""
+        """Return the names of the rules in which two auctions differ."""
         return [rule.name for rule in fields(AuctionRules) if getattr(self, rule.name) != getattr(other, rule.name)]
 
     def beats(self, one: Amount, other: Amount) -> bool:
-        """Whether a bid of `one` is better for the seller than a bid of `other`."""
+        """Return whether a bid of `one` is better for the seller than a bid of `other`."""
         return one < other if self.reverse else one > other
 
     def meets_reserve(self, amount: Amount) -> bool:
-        """Whether the seller sells at this amount."""
+        """Return whether the seller sells at this amount."""
         return self.reserve_price is None or not self.beats(self.reserve_price, amount)
 
     def price_after(self, seconds: float) -> Amount | None:
-        """The price of a Dutch auction this long after it was opened; None when it has no start price."""
+        """Return the price of a Dutch auction this long after it was opened, or None if it has no start price."""
         if self.start_price is None or self.decrement is None or self.interval_sec is None:
             return None
         floor = self.floor_price or 0
@@ -164,7 +164,7 @@ class Bid:
     at: float = 0.0
 
     def repeats(self, other: Bid) -> bool:
-        """Whether it is the same bid, made again."""
+        """Return whether it is the same bid, made again."""
         return (self.agent_id, self.amount) == (other.agent_id, other.amount) and same(self.content, other.content)
 
 
@@ -179,7 +179,7 @@ class AuctionResult:
 
 @frozen(kw_only=True)
 class AuctionRecord:
-    """An auction as the store holds it. Times are Unix seconds."""
+    """A stored auction. Times are Unix seconds."""
 
     id: str
     rules: AuctionRules
@@ -192,7 +192,7 @@ class AuctionRecord:
 
     @classmethod
     def from_plain(cls, data: object) -> AuctionRecord:
-        """The record in a stored value; `ValueError` or `TypeError` when it is not one of this version."""
+        """Parse a stored record. Raises `ValueError` or `TypeError` if this version cannot read it."""
         if not isinstance(data, dict) or not isinstance(data.get("rules"), dict):
             raise ValueError("it is not a dict with rules")
         rules = {**data["rules"], "type": AuctionType(data["rules"].get("type"))}
@@ -202,7 +202,7 @@ class AuctionRecord:
         return record
 
     def to_plain(self) -> dict[str, Plain]:
-        """The record as the store takes it."""
+        """Return the record as plain data."""
         plain = asdict(self, recurse=False)
         plain.update(rules=self.rules.to_plain(), bids=plain.pop("_bids"))
         return plain
@@ -213,7 +213,7 @@ class AuctionRecord:
         return [Bid(*row) for row in self._bids]
 
     def bid_of(self, agent_id: str) -> Bid | None:
-        """The latest bid of the agent; None when it has made none."""
+        """Return the latest bid of the agent, or None if it has made none."""
         return next((Bid(*row) for row in reversed(self._bids) if row[0] == agent_id), None)
 
     @property
@@ -227,11 +227,11 @@ class AuctionRecord:
 
     @property
     def result(self) -> AuctionResult | None:
-        """How it ended; None while it is open."""
+        """The result, or None while the auction is open."""
         return None if self.ended_at is None else AuctionResult(self.winner, self.price, self.ended_at)
 
     def is_over(self, now: float) -> bool:
-        """Whether it accepts no more bids."""
+        """Return whether it accepts no more bids."""
         return not self.is_open or (self.rules.closes_at is not None and now >= self.rules.closes_at)
 
     def asking_price(self, now: float) -> Amount | None:
@@ -249,9 +249,10 @@ class AuctionRecord:
         return self._last.amount - step if self.rules.reverse else self._last.amount + step
 
     def accept(self, agent_id: str, amount: object, content: Plain, now: float) -> AuctionRecord:
-        """The auction after a bid; itself when the agent has already made this bid.
+        """Return the auction after a bid, unchanged if the agent has already made this bid.
 
-        `AuctionRefused` when the rules do not allow it, `TypeError` for an agent id or a content of a wrong type.
+        Raises `AuctionRefused` when the rules do not allow it, `TypeError` for an agent id or a content of a wrong
+        type.
         """
         check_agent(agent_id)
         if self.is_over(now):
@@ -267,7 +268,7 @@ class AuctionRecord:
         return _ACCEPT[self.rules.type](self, bid, now)
 
     def resolved(self, now: float, agent_id: str | None = None) -> AuctionRecord:
-        """The auction with its result; itself when it has one.
+        """Return the auction with its result, unchanged if it already has one.
 
         `AuctionRefused` before its closing time, and when `agent_id` may not end it.
         """

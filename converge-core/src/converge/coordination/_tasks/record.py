@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 import re
 import zlib
+from operator import attrgetter
 from types import NoneType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -33,15 +34,15 @@ if TYPE_CHECKING:
 __all__ = ["MAX_HISTORY", "Claim", "FailedAttempt", "TaskEvent", "TaskRecord", "retry_id"]
 
 DEFAULT_CLAIM_TTL_SEC = 300.0
-_SHORTEST_SEC = 0.1  # of a lease and a timeout, so that nobody renews all the time or is late before the start
+_SHORTEST_SEC = 0.1  # for leases and timeouts: less would mean constant renewals or instant timeouts
 DEFAULT_MAX_ATTEMPTS = 20
-"""Claims before a task that never ends is given up; the delivery limit of RabbitMQ's quorum queues."""
+"""The number of claims before an unfinished task fails; the delivery limit of RabbitMQ's quorum queues."""
 
 MAX_RETRY_PAUSE_SEC = 3600.0
 """The longest pause before a retry."""
 
 MAX_HISTORY = 100
-"""Events kept of a task: the first and the latest ones."""
+"""The number of events kept per task: the first and the latest ones."""
 
 _MAX_REASON_IN_HISTORY = 500
 _MAX_REASON_IN_LOG = 300
@@ -50,9 +51,10 @@ _RETRY_ID = re.compile(r"(?P<base>.*)~(?P<number>[1-9][0-9]*)", re.DOTALL)
 _MAX_DEATHS = 5  # a task that kills its process takes the work of others with it each time
 _PENDING, _ASSIGNED = TaskState.PENDING.value, TaskState.ASSIGNED.value  # .value is a property, slow in a hot path
 _COMPLETED, _FAILED = TaskState.COMPLETED.value, TaskState.FAILED.value
+_NUMBER = (int, float)
 _OPEN = frozenset({_PENDING, _ASSIGNED})
 _STATE_NAMED = {state.value: state for state in TaskState}
-_set = object.__setattr__  # of a task's fields, none of which has a converter
+_set = object.__setattr__  # bypasses attrs; none of the fields set this way has a converter
 _IMMUTABLE = (
     *("objective", "inputs", "outputs", "constraints", "evaluator"),
     *("pool_id", "topic", "required_capabilities", "priority", "depends_on", "idempotency_key"),
@@ -77,6 +79,7 @@ _SHAPE: dict[str, tuple[type, ...]] = {
 
 
 _GIVEN = ("id", *_IMMUTABLE, "traceparent", "submitted_by")
+_given_values = attrgetter(*_GIVEN)
 _valid_shapes: set[tuple[object, ...]] = set()  # names and types of the fields of valid records
 _MAX_SHAPES = 1_000
 
@@ -137,7 +140,10 @@ class FailedAttempt(NamedTuple):
 
 @frozen(kw_only=True, slots=False)  # with a __dict__ a changed copy costs a tenth
 class TaskRecord:
-    """A task as the store holds it. Times are Unix seconds. `history` holds `[time, event, agent, attempt, reason]`."""
+    """A stored task. Times are Unix seconds. `history` holds `[time, event, agent, attempt, reason]`.
+
+    Its `__dict__` is the stored value. Most fields are None or empty; these are left out, and read from the class.
+    """
 
     id: str
     objective: Plain
@@ -170,53 +176,55 @@ class TaskRecord:
 
     @classmethod
     def of(cls, task: Task, now: float, traceparent: str | None = None, submitted_by: str | None = None) -> TaskRecord:
-        """The first record of `task`, sharing nothing with it.
+        """Return the first record of `task`, sharing nothing with it.
 
         `traceparent` and `submitted_by` are used when the task has none.
 
-        `TypeError` for what is not plain data, `ValueError` for an invalid field or constraint.
+        Raises `TypeError` for anything that is not plain data, `ValueError` for an invalid field or constraint.
         """
         if not task.id:
             raise ValueError("a task needs an id: a non-empty str")
         if task.topic is not None and not isinstance(task.topic, Topic):
-            raise ValueError(f"task {task.id}: topic is a Topic or None, not {task.topic!r}")
-        given = {name: getattr(task, name) for name in _GIVEN}
+            raise ValueError(f"task {task.id}: topic must be a Topic or None, not {task.topic!r}")
+        given = dict(zip(_GIVEN, _given_values(task), strict=True))
         if task.topic is not None:
             given["topic"] = task.topic.to_dict()
-        record = object.__new__(cls)
-        record.__dict__.update(_UNTOUCHED)
-        record.__dict__.update(unpack_own(pack(given)))
-        record.__dict__.update(submitted_at=now, history=[[now, "submitted", None, 0, None]])
-        if traceparent is not None and task.traceparent is None:
-            record.__dict__["traceparent"] = traceparent
-        if submitted_by is not None and task.submitted_by is None:
-            record.__dict__["submitted_by"] = submitted_by
+        if task.traceparent is None:
+            given["traceparent"] = traceparent
+        if task.submitted_by is None:
+            given["submitted_by"] = submitted_by
+        given = {
+            name: value
+            for name, value in unpack_own(pack(given)).items()
+            if value or type(value) is not type(_DEFAULTS[name])
+        }
+        given.update(state=_PENDING, submitted_at=now, history=[[now, "submitted", None, 0, None]])
+        record = _record(given)
         try:
             record._check()
-            _check_submitted(record.constraints)
+            if record.constraints:
+                _check_submitted(record.constraints)
         except ValueError as error:
             raise ValueError(f"task {task.id}: {error}") from None
         return record
 
     @classmethod
     def from_plain(cls, data: object) -> TaskRecord:
-        """The record in a stored value; `ValueError` when it is not one of this version."""
+        """Parse a stored record. Raises `ValueError` if this version cannot read it."""
         if not isinstance(data, dict):
             raise ValueError(f"it is {type(data).__name__}, not a dict")
-        if unknown := data.keys() - _UNTOUCHED.keys():
+        if unknown := data.keys() - _DEFAULTS.keys():
             raise ValueError(f"it has the unknown fields {', '.join(map(str, unknown))}")
-        record = object.__new__(cls)
-        record.__dict__.update(_UNTOUCHED)
-        record.__dict__.update(data)
+        record = _record(data.copy())
         record._check()
         return record
 
     def to_plain(self) -> dict[str, Plain]:
-        """The record as plain data. Fields that are None or empty would be a quarter of it, and are left out."""
-        return {name: value for name, value in self.__dict__.items() if value or not (value is None or name in _EMPTY)}
+        """Return the record as plain data."""
+        return self.__dict__.copy()
 
     def same_task_as(self, other: TaskRecord) -> bool:
-        """Whether all fields that never change are equal. It does not matter whose budget pays for the task."""
+        """Return whether all fields that never change are equal. It does not matter whose budget pays for the task."""
         return same(self.constraints | {INHERITED: None}, other.constraints | {INHERITED: None}) and all(
             same(getattr(self, name), getattr(other, name)) for name in _IMMUTABLE if name != "constraints"
         )
@@ -233,7 +241,7 @@ class TaskRecord:
         _set(task, "submitted_by", self.submitted_by)
 
     def to_task(self) -> Task:
-        """A new Task object that shares nothing with this record."""
+        """Return a new Task object that shares nothing with this record."""
         return Task(
             id=self.id,
             objective=copied(self.objective),
@@ -258,12 +266,12 @@ class TaskRecord:
         )
 
     def to_claim(self) -> Claim:
-        """The claim of the agent that holds the task."""
-        budgets = budgets_of(self.id, self.constraints) if self.constraints.keys() & {"budget", INHERITED} else None
-        return Claim(self.id, self.assigned_to or "", self.attempt, self.lease_expires_at or 0.0, budgets)
+        """Return the claim of the agent that holds the task."""
+        budgets = budgets_of(self.id, self.constraints) if self.constraints else None
+        return Claim(self.id, self.assigned_to or "", self.attempt, self.lease_expires_at or 0.0, budgets or None)
 
     def to_first_task(self, task_id: str) -> Task:
-        """A new PENDING task with the same request under another id."""
+        """Return a new PENDING task with the same request under another id."""
         known = {name: value for name, value in self.constraints.items() if name in _CONSTRAINTS}  # of any version
         never = {
             "constraints": known,
@@ -277,20 +285,20 @@ class TaskRecord:
             id=task_id, state=_PENDING, idempotency_key=None, traceparent=None, submitted_by=None, **never
         ).to_task()
 
-    # -- what holds now
+    # -- current state
 
     @property
     def ended_at(self) -> float:
         """The Unix time of the latest event: for a task that has ended, its end."""
         latest = self.history[-1] if self.history else None
-        return latest[0] if isinstance(latest, list) and isinstance(latest[0], int | float) else self.submitted_at
+        return latest[0] if isinstance(latest, list) and isinstance(latest[0], _NUMBER) else self.submitted_at
 
     def events(self) -> list[TaskEvent]:
-        """The history, without entries that this version cannot read."""
+        """Return the history, without entries that this version cannot read."""
         return [event for entry in self.history for event in _events(entry)]
 
     def failed_attempt(self) -> FailedAttempt:
-        """The attempt that has just failed."""
+        """Return the attempt that has just failed."""
         last = self.events()[-1]
         call = call_text(self.objective, self.inputs, self.required_capabilities)
         reason = " ".join((last.reason or last.event).split())
@@ -329,7 +337,7 @@ class TaskRecord:
 
     def _number(self, constraint: str, default: float) -> float:
         value = self.constraints.get(constraint)
-        return value if isinstance(value, int | float) else default
+        return value if value is not None and isinstance(value, _NUMBER) else default
 
     @property
     def claim_ttl_sec(self) -> float:
@@ -339,6 +347,8 @@ class TaskRecord:
     @property
     def lease_sec(self) -> float:
         """How long a claim lasts after its last renewal, in seconds."""
+        if not self.constraints:
+            return DEFAULT_CLAIM_TTL_SEC
         return max(_SHORTEST_SEC, min(self.claim_ttl_sec, self.timeout_sec))
 
     @property
@@ -375,16 +385,16 @@ class TaskRecord:
 
     @property
     def stored_at(self) -> float:
-        """When an open task was stored as it is, by the clock of the host that did so."""
+        """The time of an open task's last write, by the clock of the host that wrote it."""
         is_running = self.state == _ASSIGNED and not self.is_awarded
         return (self.lease_expires_at or 0.0) - self.lease_sec if is_running else self.ended_at
 
     # -- transitions
 
     def try_claim(self, agent_id: str, now: float, *, fits: bool, is_expired: bool) -> TaskRecord:
-        """What a claim by `agent_id` makes of the task: claimed, ended without an attempt left, or unchanged.
+        """Return the record after a claim by `agent_id`: claimed, ended for lack of attempts, or unchanged.
 
-        `is_expired` says whether the present lease has run out. The agent's own claims that the caller knows of must be
+        `is_expired` says whether the current lease has run out. The agent's own claims that the caller knows of must be
         handled before: this takes over any others.
         """
         own, record = self.assigned_to == agent_id, self
@@ -399,25 +409,25 @@ class TaskRecord:
         return record.claim(agent_id, now)
 
     def claim(self, agent_id: str, now: float) -> TaskRecord:
-        """Assigned to `agent_id` under the next attempt. The task must be PENDING."""
+        """Assign the task to `agent_id` under the next attempt. The task must be PENDING."""
         attempt = self.attempt + 1
         return self._with(
             state=_ASSIGNED,
             assigned_to=agent_id,
             attempt=attempt,
             claimed_at=now,
-            lease_expires_at=self._lease_from(now),
+            lease_expires_at=now + self.lease_sec,
             not_before=None,
             history=self._history(now, "claimed", agent_id, attempt, None),
         )
 
     def start(self, now: float) -> TaskRecord:
-        """Started by the agent it was awarded to, under the attempt of the award."""
+        """Start an awarded task, under the attempt of the award."""
         event = self._history(now, "started", self.assigned_to, self.attempt, None)
-        return self._with(claimed_at=now, lease_expires_at=self._lease_from(now), history=event)
+        return self._with(claimed_at=now, lease_expires_at=now + self.lease_sec, history=event)
 
     def award(self, agent_id: str, start_within_sec: float, attempt: int | None, now: float) -> TaskRecord:
-        """Assigned to `agent_id`, which must start within `start_within_sec` seconds."""
+        """Assign the task to `agent_id`, which must start within `start_within_sec` seconds."""
         if attempt not in (None, self.attempt + 1):
             raise InvalidTransition(f"task {self.id} is at attempt {self.attempt}; {attempt} is not the next", self.id)
         if self.state != _PENDING:
@@ -438,37 +448,37 @@ class TaskRecord:
         )
 
     def renew(self, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
-        """The lease begun again. Its holder ends the attempt at `timeout_sec`; see `time_out`."""
+        """Renew the lease. Its holder ends the attempt at `timeout_sec`; see `time_out`."""
         self._check_claimant(agent_id, attempt)
-        return self.start(now) if self.is_awarded else self._with(lease_expires_at=self._lease_from(now))
+        return self.start(now) if self.is_awarded else self._with(lease_expires_at=now + self.lease_sec)
 
     def report(self, agent_id: str, attempt: int | None, result: Plain, now: float) -> TaskRecord:
-        """COMPLETED with `result`; unchanged when the same claim has already reported an equal result."""
+        """Complete the task with `result`. Unchanged if the same claim already reported an equal result."""
         again = self.state == _COMPLETED and self.assigned_to == agent_id
         if again and attempt in (None, self.attempt) and same(self.result, result):
             return self
         self._check_claimant(agent_id, attempt)
-        return self._end(TaskState.COMPLETED, "completed", now, result=result)
+        return self._end(_COMPLETED, "completed", now, result=result)
 
     def fail(self, agent_id: str, attempt: int | None, reason: str, now: float, *, retry: bool = True) -> TaskRecord:
-        """Failed by its claimant: PENDING again while `retry` and `max_retries` allow, else FAILED."""
+        """Fail the claimant's attempt: PENDING again while `retry` and `max_retries` allow, else FAILED."""
         self._check_claimant(agent_id, attempt)
         return self._fail("failed", _storable(reason), now, retry=retry)
 
     def time_out(self, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
-        """As `fail`, because the attempt has taken `timeout_sec`."""
+        """Like `fail`, because the attempt has taken `timeout_sec`."""
         self._check_claimant(agent_id, attempt)
         return self._fail("timed out", f"timed out after {self.timeout_sec:g} s", now)
 
     def _fail(self, event: str, reason: str, now: float, *, retry: bool = True) -> TaskRecord:
         failed = self._with(failures=self.failures + 1)
         if not retry or failed.failures > self._number("max_retries", 0) or self.is_exhausted:
-            return failed._end(TaskState.FAILED, event, now, error=reason)
+            return failed._end(_FAILED, event, now, error=reason)
         pause = _growing(self._number("retry_backoff_sec", 0.0), self.failures, MAX_RETRY_PAUSE_SEC)
         return failed._requeue(event, reason, now, now + pause if pause else None)
 
     def release(self, agent_id: str, attempt: int | None, after_sec: float, now: float) -> TaskRecord:
-        """Put back by its claimant: PENDING after `after_sec`; the attempt does not count.
+        """Release the claim: PENDING after `after_sec`; the attempt does not count.
 
         Without `after_sec` each release pauses longer, so that agents which pass a task around do not spin.
         """
@@ -478,7 +488,7 @@ class TaskRecord:
         return released._requeue("released", None, now, now + pause if pause else None)
 
     def revoke(self, by: str, attempt: int | None, now: float) -> TaskRecord:
-        """Taken from its claimant by an operator: PENDING at once; the attempt does not count."""
+        """Revoke the claim for an operator: PENDING at once; the attempt does not count."""
         if not self.is_assigned:
             raise InvalidTransition(f"task {self.id} is {self.state}; only a running one can be released", self.id)
         if attempt not in (None, self.attempt):
@@ -486,12 +496,12 @@ class TaskRecord:
         return self._with(not_started=self.not_started + 1)._requeue("released", _storable(f"released by {by}"), now)
 
     def stop(self, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
-        """Given back by a claimant that stops, perhaps half done: PENDING again while attempts are left."""
+        """Give up the claim of an agent that stops, possibly mid-work: PENDING again while attempts are left."""
         self._check_claimant(agent_id, attempt)
         return self.expire(now, "given back")
 
     def lose_process(self, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
-        """Taken from a process that died, perhaps because of it: PENDING after a pause, FAILED at the fifth time.
+        """Take the task from a process that it may have killed: PENDING after a pause, FAILED the fifth time.
 
         The pause is twice as long each time, and differs from those of the tasks that were held with this one.
         """
@@ -499,40 +509,40 @@ class TaskRecord:
         deaths = sum(event.reason == _PROCESS_DIED for event in self.events())
         if deaths + 1 >= _MAX_DEATHS:
             error = f"the process that worked on it died {deaths + 1} times"
-            return self._end(TaskState.FAILED, "expired", now, error=error)
+            return self._end(_FAILED, "expired", now, error=error)
         spread = 0.5 + zlib.crc32(f"{self.id}#{self.attempt}".encode()) / 2**32
         return self.expire(now, _PROCESS_DIED, spread * _growing(0.1, deaths, 60.0))
 
     def expire(self, now: float, reason: str = "lease expired", pause: float = 0.0) -> TaskRecord:
-        """Taken from its claimant: PENDING again while attempts are left, else FAILED."""
+        """Expire the claim: PENDING again while attempts are left, else FAILED."""
         if self.is_awarded:
             return self._with(not_started=self.not_started + 1)._requeue("not started", reason, now)
         if self.is_exhausted:
             error = f"{reason} at attempt {self.attempt} of {self.max_attempts}"
-            return self._end(TaskState.FAILED, "expired", now, error=error)
+            return self._end(_FAILED, "expired", now, error=error)
         return self._requeue("expired", reason, now, now + pause if pause else None)
 
     def miss_deadline(self, now: float) -> TaskRecord:
-        """FAILED because the deadline has passed."""
+        """Fail the task because the deadline has passed."""
         error = "the deadline has passed: no attempt may start any more"
-        return self._end(TaskState.FAILED, "overdue", now, error=error)
+        return self._end(_FAILED, "overdue", now, error=error)
 
     def miss_dependency(self, dependency: str, state: str, now: float) -> TaskRecord:
-        """FAILED because a dependency will never be COMPLETED; unchanged unless the task is PENDING."""
+        """Fail the task because a dependency will never be COMPLETED; unchanged unless it is PENDING."""
         if self.state != _PENDING:
             return self
         error = f"it depends on task {dependency}, which is {state}"
-        return self._end(TaskState.FAILED, "dependency failed", now, error=error)
+        return self._end(_FAILED, "dependency failed", now, error=error)
 
     def end(self, state: TaskState, reason: str, now: float, *, by: str | None = None) -> TaskRecord:
-        """Ended from outside as FAILED or CANCELLED, even while an agent holds it; `by` is the agent that did so."""
+        """End the task as FAILED or CANCELLED, even while it is held. `by` is the agent that ends it."""
         if not self.is_open:
             raise InvalidTransition(f"task {self.id} is {self.state} already and stays so", self.id)
-        return self._end(state, state.value, now, error=_storable(reason), by=by)
+        return self._end(state.value, state.value, now, error=_storable(reason), by=by)
 
     def _end(
         self,
-        state: TaskState,
+        state: str,
         event: str,
         now: float,
         *,
@@ -541,7 +551,7 @@ class TaskRecord:
         by: str | None = None,
     ) -> TaskRecord:
         return self._with(
-            state=state.value,
+            state=state,
             lease_expires_at=None,
             not_before=None,
             result=result,
@@ -549,15 +559,15 @@ class TaskRecord:
             history=self._history(now, event, by or self.assigned_to, self.attempt, error),
         )
 
-    def _lease_from(self, now: float) -> float:
-        return now + self.lease_sec
-
     def _with(self, **changes: object) -> TaskRecord:
-        """A changed copy. The values come from this class, so they are not checked."""
-        copy = object.__new__(TaskRecord)
-        copy.__dict__.update(self.__dict__)
-        copy.__dict__.update(changes)
-        return copy
+        """Return a changed copy. The values come from this class, so they are not checked."""
+        values = self.__dict__.copy()
+        for name, value in changes.items():
+            if value is not None:
+                values[name] = value
+            elif name in values:
+                del values[name]
+        return _record(values)
 
     def _requeue(self, event: str, reason: str | None, now: float, not_before: float | None = None) -> TaskRecord:
         return self._with(
@@ -577,7 +587,7 @@ class TaskRecord:
         return [*kept, [now, event, agent_id, attempt, short]]
 
     def _check_claimant(self, agent_id: str, attempt: int | None) -> None:
-        """`ClaimLost` unless the agent holds the task under `attempt`; None checks the agent alone."""
+        """Raise `ClaimLost` unless the agent holds the task under `attempt`; None checks the agent alone."""
         holder = self.state == _ASSIGNED and self.assigned_to == agent_id
         if holder and attempt in (None, self.attempt):
             return
@@ -592,11 +602,11 @@ class TaskRecord:
         raise ClaimLost(f"task {self.id} is not held by {agent_id}: {now}; nothing was stored", self.id)
 
     def _check(self) -> None:
-        """`ValueError` unless every field is valid."""
+        """Raise `ValueError` unless every field is valid."""
         self._check_shape()
-        if not all(isinstance(name, str) for name in self.required_capabilities):
+        if self.required_capabilities and not all(isinstance(name, str) for name in self.required_capabilities):
             raise ValueError(f"required_capabilities holds names, not {self.required_capabilities!r}")
-        if not all(isinstance(name, str) for name in self.depends_on) or "" in self.depends_on:
+        if self.depends_on and not all(isinstance(name, str) and name for name in self.depends_on):
             raise ValueError(f"depends_on holds ids of tasks, not {self.depends_on!r}")
         if self.state not in _STATES:
             raise ValueError(f"{self.state!r} is not the state of a stored task")
@@ -619,36 +629,43 @@ class TaskRecord:
             _valid_shapes.add(shape)
 
 
+def _record(values: dict[str, Any]) -> TaskRecord:
+    """Return a record that owns `values`, unchecked."""
+    record = object.__new__(TaskRecord)
+    _set(record, "__dict__", values)
+    return record
+
+
 def retry_id(task_id: str) -> str:
-    """The id of the copy that `requeue` submits for this task."""
+    """Return the id of the copy that `requeue` submits for this task."""
     copy = _RETRY_ID.fullmatch(task_id)
     return f"{task_id}~2" if copy is None else f"{copy['base']}~{int(copy['number']) + 1}"
 
 
 def _storable(reason: str) -> str:
-    """`reason` without lone surrogates, which the names of files may bring: a task has to fail, whatever the text."""
+    """Escape lone surrogates, which file names may contain, so that any `reason` can be stored."""
     if not isinstance(reason, str):
-        raise TypeError(f"a reason is a str, not {type(reason).__name__}")
+        raise TypeError(f"a reason must be a str, not {type(reason).__name__}")
     return reason.encode(errors="backslashreplace").decode()
 
 
 def _growing(first: float, number: int, longest: float) -> float:
-    """The pause after `number` earlier ones: each is twice as long as the one before."""
+    """Return the pause after `number` earlier ones: each is twice as long as the one before."""
     return min(first * 2.0 ** min(number, 64), longest)
 
 
 def _check_submitted(constraints: Mapping[str, Plain]) -> None:
-    """`ValueError` for what only a new task may not have, because an earlier version has stored it."""
+    """Raise `ValueError` for constraints that are invalid in a new task, but that older versions stored."""
     for name in constraints.keys() - _CONSTRAINTS:
         hint = did_you_mean(name, _CONSTRAINTS) or f" There are {', '.join(sorted(_CONSTRAINTS))}."
         raise ValueError(f"there is no constraint {name!r}.{hint} What your agents need to know belongs in inputs")
     timeout = constraints.get("timeout_sec")
     if isinstance(timeout, int | float) and timeout < _SHORTEST_SEC:
-        raise ValueError(f"the constraint timeout_sec is at least {_SHORTEST_SEC}, not {timeout!r}")
+        raise ValueError(f"the constraint timeout_sec must be at least {_SHORTEST_SEC}, not {timeout!r}")
     for name in ("cpu", "memory_mb"):
         need = constraints.get(name, 0)
         if isinstance(need, bool) or not isinstance(need, int | float) or not 0 <= need < math.inf:
-            raise ValueError(f"the constraint {name} is a finite number of at least 0, not {need!r}")
+            raise ValueError(f"the constraint {name} must be a finite number of at least 0, not {need!r}")
     if not isinstance(constraints.get(INHERITED, {}), dict):
         raise ValueError(f"the constraint {INHERITED} is invalid; set it with Task.spend_from")
     for budget in budgets_of("", constraints).values():
@@ -656,23 +673,23 @@ def _check_submitted(constraints: Mapping[str, Plain]) -> None:
 
 
 def _check_constraints(constraints: Mapping[str, Plain]) -> None:
-    """`ValueError` for an invalid constraint."""
+    """Raise `ValueError` for an invalid constraint."""
     for name in ("claim_ttl_sec", "timeout_sec", "deadline", "retry_backoff_sec"):
         seconds = constraints.get(name)
         if seconds is None:
             continue
         if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not math.isfinite(seconds):
-            raise ValueError(f"the constraint {name} is a finite number of seconds, not {seconds!r}")
+            raise ValueError(f"the constraint {name} must be a finite number of seconds, not {seconds!r}")
         if name in ("claim_ttl_sec", "timeout_sec") and seconds <= 0:
-            raise ValueError(f"the constraint {name} is above 0, not {seconds!r}")
+            raise ValueError(f"the constraint {name} must be above 0, not {seconds!r}")
         if name == "retry_backoff_sec" and seconds < 0:
-            raise ValueError(f"the constraint {name} is at least 0, not {seconds!r}")
+            raise ValueError(f"the constraint {name} must be at least 0, not {seconds!r}")
     for name, least in (("max_retries", 0), ("max_attempts", 1)):
         count = constraints.get(name)
         if count is not None and (type(count) is not int or count < least):
-            raise ValueError(f"the constraint {name} is an int of at least {least}, not {count!r}")
+            raise ValueError(f"the constraint {name} must be an int of at least {least}, not {count!r}")
     if not isinstance(constraints.get("award_only"), bool | None):
-        raise ValueError(f"the constraint award_only is true or false, not {constraints['award_only']!r}")
+        raise ValueError(f"the constraint award_only must be true or false, not {constraints['award_only']!r}")
 
 
 def _events(entry: Plain) -> Iterator[TaskEvent]:
@@ -685,12 +702,14 @@ def _copied(value: dict[str, Plain]) -> dict[str, Plain]:
     return {key: copied(item) for key, item in value.items()}
 
 
-_EMPTY: dict[str, Any] = {
+_DEFAULTS: dict[str, Any] = {each.name: None for each in fields(TaskRecord)} | {
+    "state": _PENDING,
     "inputs": {},
     "constraints": {},
     "required_capabilities": [],
     "depends_on": [],
     **dict.fromkeys(("priority", "attempt", "failures", "not_started"), 0),
 }
-_UNTOUCHED: dict[str, Any] = {each.name: None for each in fields(TaskRecord)} | _EMPTY | {"state": _PENDING}
-"""All fields in their order, with the values that are not stored. Records never change, so they may share them."""
+"""The value of each field that is not stored. Records never change, so they can share these."""
+for _name, _value in _DEFAULTS.items():
+    setattr(TaskRecord, _name, _value)

@@ -30,13 +30,13 @@ _REASONS: dict[NotTaken, str] = {
     ),
 }
 _Mailbox: TypeAlias = "Mailbox[Callable[[], Message]]"
-"""What waits for an agent: functions that return its own copy of a message."""
+"""An agent's queue, of functions that each return a fresh copy of a message."""
 
 _log = logging.getLogger(__name__)
 
 
 class LocalTransportRegistry:
-    """The mailboxes of the agents in this process, and their subscriptions. For one event loop."""
+    """The mailboxes of the agents in this process, and their subscriptions. Use it from one event loop."""
 
     def __init__(self) -> None:
         self._mailboxes: dict[str, _Mailbox] = {}
@@ -64,7 +64,7 @@ class LocalTransportRegistry:
         self._topics_of.setdefault(agent_id, set()).add(topic)
 
     def unsubscribe(self, agent_id: str, topic: Topic) -> None:
-        """Undo `subscribe`; one not subscribed is no error."""
+        """Undo `subscribe`. Does nothing if not subscribed."""
         agents, topics = self._subscribers.get(topic, {}), self._topics_of.get(agent_id, set())
         agents.pop(agent_id, None)
         topics.discard(topic)
@@ -74,11 +74,11 @@ class LocalTransportRegistry:
             self._topics_of.pop(agent_id, None)
 
     def mailbox(self, agent_id: str) -> _Mailbox | None:
-        """The mailbox of `agent_id`, or None when it is not in this process."""
+        """Return the mailbox of `agent_id`, or None when it is not in this process."""
         return self._mailboxes.get(agent_id)
 
     def audience(self, message: Message) -> list[_Mailbox]:
-        """The mailboxes of a topic message's subscribers, or of everybody for a broadcast; never the sender's."""
+        """Return the mailboxes of a topic message's subscribers, or all of them for a broadcast; never the sender's."""
         mailboxes, sender = self._mailboxes, message.sender
         agents: Iterable[str] = mailboxes
         if message.topics:
@@ -88,7 +88,7 @@ class LocalTransportRegistry:
         return [mailboxes[agent] for agent in agents if agent != sender and agent in mailboxes]
 
     def clear(self) -> None:
-        """Forget everybody."""
+        """Remove all agents and subscriptions."""
         self._mailboxes.clear()
         self._subscribers.clear()
         self._topics_of.clear()
@@ -108,12 +108,12 @@ class LocalOptions:
 class LocalTransport(Transport):
     """Connects an agent with the others that use the same registry in this process.
 
-    At most once, in order for each sender. Unsigned messages are carried too. A mailbox holds `maxsize` messages. When
-    it is full, `send` lets the others run once; if it is still full then, a direct message raises `Undeliverable`, and
-    a copy of a topic message or broadcast is dropped and counted by the sender as `dropped_mailbox_full`, or raises
-    when no copy at all was taken. A message that reaches nobody is counted as `no_subscriber` (topics) or
-    `no_audience` (broadcast); the sender never receives its own. A full mailbox keeps a reserve for other
-    senders; see `Mailbox`.
+    Delivery is at most once, in order for each sender. Unsigned messages are carried too. A mailbox holds `maxsize`
+    messages. When it is full, `send` lets the others run once; if it is still full then, a direct message raises
+    `Undeliverable`, and a copy of a topic message or broadcast is dropped and counted by the sender as
+    `dropped_mailbox_full`, or raises when no copy at all was taken. A message that reaches nobody is counted as
+    `no_subscriber` (topics) or `no_audience` (broadcast); the sender never receives its own. A full mailbox keeps a
+    reserve for other senders; see `Mailbox`.
     """
 
     converge_options: ClassVar[type[LocalOptions]] = LocalOptions
@@ -152,6 +152,12 @@ class LocalTransport(Transport):
             copier = message.copier(DEFAULT_FRAME_BYTES)  # what no other transport could carry is refused here too
         except (TypeError, ValueError) as error:
             raise Undeliverable(message.recipient, str(error)) from error
+        direct = None if message.recipient is None else self._registry.mailbox(message.recipient)
+        if direct is None or direct.put(copier, self.agent_id) is not None:
+            await self._deliver(message, copier)
+
+    async def _deliver(self, message: Message, copier: Callable[[], Message]) -> None:
+        """Deliver to several mailboxes, or to one that did not take the message at once."""
         mailboxes = self._recipients(message)
         refused = _put(copier, self.agent_id, mailboxes)
         if "mailbox_full" in refused.values():
@@ -171,7 +177,7 @@ class LocalTransport(Transport):
             )
 
     def _recipients(self, message: Message) -> list[_Mailbox]:
-        """The mailboxes `message` is for; `Undeliverable` when its one recipient has none."""
+        """Return the mailboxes `message` is for. Raises `Undeliverable` when its one recipient has none."""
         if message.recipient is not None:
             if (mailbox := self._registry.mailbox(message.recipient)) is not None:
                 return [mailbox]
@@ -186,24 +192,24 @@ class LocalTransport(Transport):
         return mailboxes
 
     async def receive(self, timeout: float | None = None) -> Message:
-        """The next message; see `Transport.receive`."""
+        """Return the next message; see `Transport.receive`."""
         copier = await self._own_mailbox().get(timeout)
         return copier()
 
     async def subscribe(self, topic: Topic) -> None:
-        """Receive from now on what is sent to `topic`; kept over a restart of this object."""
+        """Start receiving messages sent to `topic`. The subscription survives a restart of this object."""
         self.subscriptions.add(topic)
         if self._is_registered():
             self._registry.subscribe(self.agent_id, topic)
 
     async def unsubscribe(self, topic: Topic) -> None:
-        """Stop receiving what is sent to `topic`; one not subscribed is no error."""
+        """Stop receiving messages sent to `topic`. Does nothing if not subscribed."""
         self.subscriptions.discard(topic)
         if self._is_registered():
             self._registry.unsubscribe(self.agent_id, topic)
 
     def _is_registered(self) -> bool:
-        """Whether the id is this transport's: another one of the same id may have taken over."""
+        """Return whether the id is this transport's: another one of the same id may have taken over."""
         return self._mailbox is not None and self._registry.mailbox(self.agent_id) is self._mailbox
 
     def _own_mailbox(self) -> _Mailbox:
@@ -213,5 +219,5 @@ class LocalTransport(Transport):
 
 
 def _put(copier: Callable[[], Message], sender: str, mailboxes: Iterable[_Mailbox]) -> dict[_Mailbox, NotTaken]:
-    """Put a message into mailboxes; those that did not take it, and why."""
+    """Put a message into mailboxes. Return those that refused it, with the reasons."""
     return {mailbox: reason for mailbox in mailboxes if (reason := mailbox.put(copier, sender)) is not None}

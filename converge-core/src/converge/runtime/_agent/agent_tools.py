@@ -15,18 +15,18 @@ __all__ = ["AgentTools"]
 
 
 class AgentTools(ToolRegistry):
-    """Tools of an agent's own beside those of `shared`, a registry that it may have in common with others.
+    """An agent's own tools, layered over a `shared` registry.
 
-    What is registered here is the agent's alone. A name is one tool's: what `shared` has cannot be replaced here.
+    Tools registered here are private to the agent, and cannot replace tools of `shared`.
     """
 
     def __init__(self, shared: ToolRegistry | None = None) -> None:
         super().__init__()
         self._shared = shared
-        self._taken: tuple[str, ...] = ()  # nothing that an idle agent has to carry
+        self._taken: tuple[str, ...] = ()  # an empty tuple costs an idle agent no memory
 
     def take(self, tools: Iterable[Tool]) -> None:
-        """Let the agent have `tools`, in place of those of the last `take`. Raises what `register` raises."""
+        """Register `tools`, replacing those of the previous `take`. Raises the same errors as `register`."""
         for name in self._taken:
             self.unregister(name)
         self._taken = ()
@@ -36,7 +36,7 @@ class AgentTools(ToolRegistry):
             self._taken += (*self._tools.keys() - known,)
 
     def register(self, tool: Tool) -> None:
-        """As `ToolRegistry.register`; `ValueError` too for the name of another tool in the shared registry."""
+        """Like `ToolRegistry.register`; `ValueError` too for the name of another tool in the shared registry."""
         name: object = getattr(tool, "name", None)
         shared = self._shared.get(name) if self._shared is not None and isinstance(name, str) else None
         if shared is tool:
@@ -46,12 +46,12 @@ class AgentTools(ToolRegistry):
         super().register(tool)
 
     def get(self, name: str) -> Tool | None:
-        """The tool of that name, or None."""
+        """Return the tool of that name, or None."""
         own = super().get(name)
         return self._shared.get(name) if own is None and self._shared is not None else own
 
     def list_names(self) -> list[str]:
-        """The names of all tools, sorted."""
+        """Return the names of all tools, sorted."""
         return sorted({*super().list_names(), *([] if self._shared is None else self._shared.list_names())})
 
     def __contains__(self, name: object) -> bool:

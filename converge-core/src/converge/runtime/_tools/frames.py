@@ -27,13 +27,13 @@ class FrameError(ValueError):
 
 
 def encode(value: object) -> bytes:
-    """`value` as a frame; `TypeError` for what is not plain data."""
+    """Return `value` as a frame. Raises `TypeError` for anything that is not plain data."""
     body = pack(value)
     return _LENGTH.pack(len(body)) + body
 
 
 def body_length(header: bytes, maximum: int = MAX_FRAME_BYTES) -> int:
-    """How many bytes follow a header; `FrameError` when more than `maximum`."""
+    """Return how many bytes follow a header. Raises `FrameError` when more than `maximum`."""
     (length,) = _LENGTH.unpack(header)
     if length > maximum:
         raise FrameError(f"a frame of {length} bytes; the maximum is {maximum}")
@@ -41,7 +41,7 @@ def body_length(header: bytes, maximum: int = MAX_FRAME_BYTES) -> int:
 
 
 def decode(body: bytes) -> list[Any]:
-    """The list in a body; `FrameError` when it has none."""
+    """Decode a frame body. Raises `FrameError` unless it is a non-empty list."""
     try:
         value = unpack(body)
     except ValueError as error:
@@ -52,7 +52,7 @@ def decode(body: bytes) -> list[Any]:
 
 
 def receive(channel: socket.socket) -> list[Any] | None:
-    """The next frame from a blocking socket; None at its end."""
+    """Read the next frame from a blocking socket, or return None at EOF."""
     header = _exactly(channel, HEADER_BYTES)
     if header is None:
         return None

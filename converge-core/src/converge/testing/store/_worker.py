@@ -1,6 +1,6 @@
-"""What the contract runs in processes of its own: `worker.py TASK ARGUMENTS`, the first line of input is the opener.
+"""The child process of the store contract: `_worker.py TASK ARGUMENTS`. The first line of input is the opener.
 
-It is run by its path, so that a process starts without pytest. It writes one JSON value a line.
+It is run by its path, so that a process starts without pytest. It writes one JSON value per line.
 """
 # run by tests, shipped to authors
 
@@ -43,20 +43,20 @@ __all__ = [
 
 
 def _report(value: object) -> None:
-    # One write, so that a process that dies leaves no half line.
+    # A single write, so that a killed process leaves no partial line.
     line = json.dumps(value).encode() + b"\n"
     while line:
         line = line[os.write(1, line) :]
 
 
-def _hear() -> str:
+def _read_line() -> str:
     return sys.stdin.buffer.readline().decode().strip()
 
 
 def _go() -> float:
-    """Say that this process is ready; the instant at which all of them begin, once it has come."""
+    """Report that this process is ready, wait for the common start time, and return it."""
     _report("ready")
-    instant = float(_hear())
+    instant = float(_read_line())
     _wait_until(instant)
     return instant
 
@@ -104,7 +104,7 @@ def increment(opener: Callable[[], Store], times: int, slot: float) -> None:
 
 
 def open_first(opener: Callable[[], Store], name: str) -> None:
-    """Open what nobody has opened yet, and put a key."""
+    """Open a store that does not exist yet, and put a key."""
     _go()
     with opener() as store:
         store.put(name, name)
@@ -115,14 +115,14 @@ def serve(opener: Callable[[], Store]) -> None:
     """Call the method that each line of the input names; report that it has returned."""
     with opener() as store:
         _report("ready")
-        while line := _hear():
+        while line := _read_line():
             method, *arguments = json.loads(line)
             getattr(store, method)(*arguments)
             _report("done")
 
 
 def write_and_follow(opener: Callable[[], Store], name: str, times: int) -> None:
-    """Write own keys and one that all write, and follow the feed; report the replica when everybody has written."""
+    """Write private keys and a shared one while following the feed. Report the replica once all writers finish."""
     with _versioned(opener) as store:
         replica = Replica(store)
         _go()
@@ -133,7 +133,7 @@ def write_and_follow(opener: Callable[[], Store], name: str, times: int) -> None
                 store.put_many({f"{name}-{number % 7}": number, "common": [name, number]})
             replica.follow()
         _report("written")
-        _hear()
+        _read_line()
         replica.follow()
         _report({key: unpack(packed) for key, packed in replica.held.items()})
 
@@ -157,13 +157,13 @@ def overwrite(opener: Callable[[], Store], key: str, how: str) -> None:
 
 
 def write_until_killed(opener: Callable[[], Store], seed: int) -> None:
-    """Write in every way there is; report each effect before it begins and, with the newest version, once accepted."""
-    store, chance = opener(), random.Random(seed)
+    """Write with every method; report each effect before it begins and, with the newest version, once accepted."""
+    store, rng = opener(), random.Random(seed)
     ways = [_put, _put_if_absent, _delete]
     if isinstance(store, VersionedStore):
         ways += [_compare_and_set, _put_many, _compare_and_set_many, _delete_many]
     for number in itertools.count():
-        mark, size = [seed, number], chance.randrange(20_000)
+        mark, size = [seed, number], rng.randrange(20_000)
         effect, operate = ways[number % len(ways)](store, mark, "x" * size)
         _report(["begin", effect])
         operate()
@@ -174,52 +174,52 @@ _Step = tuple[dict[str, "list[int] | None"], "Callable[[], object]"]
 
 
 def _key_of(mark: list[int], before: int = 0) -> str:
-    """The key that the step `before` this one has for itself."""
+    """Return the key of the step that came `before` steps earlier."""
     return f"{mark[0]}-{mark[1] - before}"
 
 
-def _put(store: Store, mark: list[int], filling: str) -> _Step:
-    return {"hot": mark}, lambda: store.put("hot", [*mark, filling])
+def _put(store: Store, mark: list[int], padding: str) -> _Step:
+    return {"hot": mark}, lambda: store.put("hot", [*mark, padding])
 
 
-def _put_if_absent(store: Store, mark: list[int], filling: str) -> _Step:
+def _put_if_absent(store: Store, mark: list[int], padding: str) -> _Step:
     key = _key_of(mark)
-    return {key: mark}, lambda: store.put_if_absent(key, [*mark, filling])
+    return {key: mark}, lambda: store.put_if_absent(key, [*mark, padding])
 
 
-def _delete(store: Store, mark: list[int], filling: str) -> _Step:
+def _delete(store: Store, mark: list[int], padding: str) -> _Step:
     key = _key_of(mark, 1)
     return {key: None}, lambda: store.delete(key)
 
 
-def _compare_and_set(store: Store, mark: list[int], filling: str) -> _Step:
+def _compare_and_set(store: Store, mark: list[int], padding: str) -> _Step:
     assert isinstance(store, VersionedStore)
     found = store.get_versioned("swapped")
     version = found[1] if found else 0
-    return {"swapped": mark}, lambda: store.compare_and_set("swapped", [*mark, filling], version)
+    return {"swapped": mark}, lambda: store.compare_and_set("swapped", [*mark, padding], version)
 
 
-def _put_many(store: Store, mark: list[int], filling: str) -> _Step:
+def _put_many(store: Store, mark: list[int], padding: str) -> _Step:
     assert isinstance(store, VersionedStore)
-    items: dict[str, Plain] = {f"batch-{part}": [*mark, filling] for part in range(5)}
+    items: dict[str, Plain] = {f"batch-{part}": [*mark, padding] for part in range(5)}
     return dict.fromkeys(items, mark), lambda: store.put_many(items)
 
 
-def _compare_and_set_many(store: Store, mark: list[int], filling: str) -> _Step:
+def _compare_and_set_many(store: Store, mark: list[int], padding: str) -> _Step:
     assert isinstance(store, VersionedStore)
     key = _key_of(mark)
-    writes = [Write(key, [*mark, filling], 0), Write("hot", "never", 0)]
+    writes = [Write(key, [*mark, padding], 0), Write("hot", "never", 0)]
     return {key: mark}, lambda: store.compare_and_set_many(writes)
 
 
-def _delete_many(store: Store, mark: list[int], filling: str) -> _Step:
+def _delete_many(store: Store, mark: list[int], padding: str) -> _Step:
     assert isinstance(store, VersionedStore)
     keys = [f"batch-{part}" for part in range(3)]
     return dict.fromkeys(keys), lambda: store.delete_many(keys)
 
 
 def write_and_delete(opener: Callable[[], Store], times: int) -> None:
-    """Write keys that stay, and between them one that is made and deleted each time; report the end."""
+    """Write lasting keys, creating and deleting a temporary one after each. Report when done."""
     with opener() as store:
         _go()
         for number in range(times):
@@ -246,7 +246,7 @@ def write_much(opener: Callable[[], Store]) -> None:
 
 
 def use_after_fork(opener: Callable[[], Store]) -> None:
-    """Report what a child that uses its parent's store is told, then whether the parent's goes on."""
+    """Report the errors that a forked child gets from its parent's store, then whether the parent's still works."""
     store = opener()
     store.put("before", 1)
     child = os.fork()
@@ -263,7 +263,7 @@ def use_after_fork(opener: Callable[[], Store]) -> None:
 
 
 def _refusals(store: Store) -> dict[str, str | None]:
-    """Operation → the text of the `StoreError`, or None when it was done."""
+    """Return the `StoreError` text of each operation, or None if it succeeded."""
     uses: dict[str, Callable[[], object]] = {
         "get": lambda: store.get("before"),
         "list": store.list,
@@ -273,7 +273,7 @@ def _refusals(store: Store) -> dict[str, str | None]:
     }
     if isinstance(store, VersionedStore):
         uses["changes"] = store.changes
-        if type(store).may_have_changed is not VersionedStore.may_have_changed:  # the default looks at nothing
+        if type(store).may_have_changed is not VersionedStore.may_have_changed:  # the default does no I/O
             uses["may_have_changed"] = lambda: store.may_have_changed(0)
     answers: dict[str, str | None] = {}
     for name, use in uses.items():
@@ -293,7 +293,7 @@ TASKS: dict[str, Callable[..., None]] = {
         write_until_killed,
     )
 }  # fmt: skip
-"""What can be run, by name. Each takes the opener and what JSON carries."""
+"""The tasks by name. Each takes the opener and JSON arguments."""
 
 
 def main() -> None:
