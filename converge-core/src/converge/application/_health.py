@@ -65,6 +65,7 @@ _OLDEST_INTERVAL_SEC = 10.0
 _MAX_LINE_BYTES = 4 * 1024 * 1024
 _MIN_TOKEN_LENGTH = 16
 _STARTED_AT = time.time()
+_VERSION = version("converge-core")  # read once: it searches the disk, where an upgrade may change it
 _log = logging.getLogger(__name__)
 
 
@@ -164,7 +165,7 @@ class ProcessMonitor:
     def _samples(self) -> Iterator[Sample]:
         runtimes = list(self._runtimes.values())
         yield Sample("converge_start_time_seconds", _STARTED_AT, "gauge")
-        yield Sample("converge_info", 1, "gauge", (("version", version("converge-core")),))
+        yield Sample("converge_info", 1, "gauge", (("version", _VERSION),))
         for state, count in Counter(runtime.agent.state.value for runtime in runtimes).items():
             yield Sample("converge_agents", count, "gauge", (("state", state),))
         yield Sample("converge_agents_healthy", sum(runtime.is_healthy() for runtime in runtimes), "gauge")
