@@ -714,7 +714,7 @@ class TaskCache:
             if record.is_open:
                 self._apply(record, version, states)
                 continue
-            self._tasks.note_ended(record)
+            self._tasks.note_ended(record, version)
             if record.id in was_open:
                 self._apply(record, version, states)
                 self._counted[record.id] = version

@@ -606,7 +606,7 @@ class TaskRecord:
         self._check_shape()
         if self.required_capabilities and not all(isinstance(name, str) for name in self.required_capabilities):
             raise ValueError(f"required_capabilities holds names, not {self.required_capabilities!r}")
-        if self.depends_on and not all(isinstance(name, str) and name for name in self.depends_on):
+        if self.depends_on and not all(type(name) is str and name for name in self.depends_on):
             raise ValueError(f"depends_on holds ids of tasks, not {self.depends_on!r}")
         if self.state not in _STATES:
             raise ValueError(f"{self.state!r} is not the state of a stored task")

@@ -59,7 +59,7 @@ class TaskStore:
         self._count = count
         self._lock = threading.Lock()
         self._ended_here = EndedTasks()
-        self._ended: dict[str, TaskRecord] = {}  # whose hints are to be removed
+        self._ended: dict[str, tuple[TaskRecord, int]] = {}  # whose hints are to be removed
         self._known: OrderedDict[str, tuple[TaskRecord, int]] = OrderedDict()
 
     # -- reading
@@ -184,7 +184,7 @@ class TaskStore:
                 if new_version is None and version:
                     self._count("contended", 1)
                 elif new_version is not None and not record.is_open:
-                    self._ended[record.id] = record
+                    self._ended[record.id] = record, new_version
                     self._ended_here.add(record)
             enough = len(self._ended) >= _HINTS_PER_COMMIT
         if enough:
@@ -213,10 +213,10 @@ class TaskStore:
         """Return the ids of all tasks that have FAILED, and perhaps of others."""
         return [hint.removeprefix(_DEAD) for hint in self.store.list(_DEAD)]
 
-    def note_ended(self, record: TaskRecord) -> None:
+    def note_ended(self, record: TaskRecord, version: int) -> None:
         """Queue the task's `open:` hint for batched removal."""
         with self._lock:
-            self._ended[record.id] = record
+            self._ended[record.id] = record, version
 
     def remove_hints(self) -> None:
         """List the tasks that have ended and remove their hints. Never raises: the next load does what is left."""
@@ -225,12 +225,16 @@ class TaskStore:
         if not ended:
             return
         try:
-            self.store.put_many(_lists(ended.values()))
-        except Exception:  # noqa: BLE001  # the records are stored, and right without it
+            # A task may have been forgotten and submitted again since it ended. The hint is the new task's then.
+            before = self.store.versions_of([_TASK + task_id for task_id in ended])
+            records = [record for record, version in ended.values() if before.get(_TASK + record.id) == version]
+            self.store.put_many(_lists(records))
+            self._remove([_OPEN + record.id for record in records])
+            for key, _ in self.store.versions_of(before).items() - before.items():  # that happened just now
+                self.store.put(_OPEN + key.removeprefix(_TASK), self._clock.time())
+        except Exception:  # noqa: BLE001  # the records are stored, so the caller must not see an error
             self._count("hints_left", len(ended))
             _log.exception("could not list %d ended tasks; they will be listed later", len(ended))
-            return
-        self._remove([_OPEN + task_id for task_id in ended])
 
     def remove_dead_hints(self, task_ids: Iterable[str]) -> None:
         """Remove the hints that these tasks have FAILED. Never raises: the next listing removes what is left."""
