@@ -299,3 +299,26 @@ def test_bids_at_one_instant_are_all_kept(
         net.bid("a", "t", 1)
     assert "a" in {bid.agent_id for bid in net.get("t").bids}
     assert len(net.get("t").bids) >= 2
+
+
+def test_a_bid_that_arrives_during_the_award_is_considered(
+    both: tuple[ContractNet, TaskManager], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    net, tasks = both
+    net.bid("early", announced(net), 5)
+
+    def bid_meanwhile(task_id: str) -> Task | None:
+        monkeypatch.undo()
+        net.bid("late", "t", 3)
+        return tasks.get_task(task_id)
+
+    monkeypatch.setattr(tasks, "get_task", bid_meanwhile)
+    assert net.award("boss", "t", early=True)
+    assert holder(tasks) == "late"
+
+
+def test_a_contract_without_a_field_is_a_foreign_record() -> None:
+    store = MemoryStore()
+    store.put("contract:t", {"task_id": "t"})
+    with pytest.raises(ForeignRecord, match="it has no field 'bids'"):
+        ContractNet(TaskManager(store), store).get("t")

@@ -256,3 +256,14 @@ def test_a_history_that_lost_events_blames_nobody_for_its_last_one() -> None:
 )
 def test_an_event_that_is_none_is_no_outcome(event: Any) -> None:
     assert outcomes_of(ended(history=[event, [3.0, "completed", "a", 2, None]]))[:-1] == []
+
+
+def test_a_position_that_was_copied_from_another_store_is_replaced() -> None:
+    store = MemoryStore()
+    tasks, trust = TaskManager(store), TaskTrust(store, TrustModel())
+    store.put(trust._key, 1_000_000)
+    claimed(tasks, "t", "a")
+    tasks.report("a", "t", 1)
+    assert trust.poll() == 1
+    trust.close()
+    assert TaskTrust(store, TrustModel()).poll() == 0

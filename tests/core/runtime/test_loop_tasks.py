@@ -12,13 +12,15 @@ import pytest
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.retention import Retention
 from converge.coordination.task_manager import TaskManager
-from converge.core.decisions import ClaimTask, CreatePool, Decision, JoinPool, ReportTask, SubmitTask
+from converge.core.decisions import ClaimTask, CreatePool, Decision, InvokeTool, JoinPool, ReportTask, SubmitTask
 from converge.core.message import Message
 from converge.core.store import Store
 from converge.core.task import Task, TaskState
+from converge.core.tools import ToolRegistry, current_call, tool
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.policy.safety import ResourceLimits
+from converge.runtime.executor import StandardExecutor
 from converge.runtime.node import Node
 from converge.testing.simulation import run_in_virtual_time
 from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, World, until
@@ -386,3 +388,18 @@ def test_an_agent_whose_claim_is_refused_goes_on_although_no_task_changes() -> N
         return [task.id for task in tasks.list_tasks(TaskState.COMPLETED)]
 
     assert run_in_virtual_time(work()) == ["small"]
+
+
+async def test_the_idempotency_keys_of_a_long_task_never_repeat(monkeypatch: pytest.MonkeyPatch) -> None:
+    @tool
+    async def key() -> str:
+        """Return the idempotency key."""
+        return current_call().idempotency_key
+
+    monkeypatch.setattr("converge.runtime._tools.calls._MAX_COUNTED", 1)
+    tasks, registry = TaskManager(), ToolRegistry()
+    registry.register(key)
+    tasks.claim_many("a", tasks.submit_many([Task(id="long"), Task(id="short")]))
+    executor = StandardExecutor("a", task_manager=tasks, tool_registry=registry)
+    outcomes = await executor.execute([InvokeTool("key", {}, task_id=name) for name in ("long", "short", "long")])
+    assert [outcome.value for outcome in outcomes] == ["long:1:1", "short:1:1", "long:1:2"]

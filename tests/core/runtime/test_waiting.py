@@ -360,3 +360,8 @@ def test_errors_are_contained_and_described_whatever_they_are() -> None:
     assert [describe(e) for e in (error, KeyError(), Textless())] == [
         "ValueError: x", "KeyError", "Textless: an error without a text",
     ]  # fmt: skip
+
+
+def test_a_scheduler_works_in_a_second_event_loop() -> None:
+    scheduler = Scheduler()
+    assert [asyncio.run(scheduler.wait_for_work(0)) for _ in range(2)] == [False, False]

@@ -209,7 +209,11 @@ class ContractNet:
             raise ContractRefused(task_id, f"it is already {contract.state.value}")
         if not early and self._clock.time() < contract.closes_at:
             raise ContractRefused(task_id, "the bidding has not ended; wait, or set early=True")
-        return self._award_next(task_id, expected=contract)
+        while (claim := self._award_next(task_id, expected=contract)) is None:
+            contract = self.get(task_id)
+            if contract.state is not ContractState.ANNOUNCED:  # otherwise a bid arrived at the same moment
+                break
+        return claim
 
     def withdraw(self, initiator_id: str, task_id: str) -> None:
         """Close the contract and cancel its task, unless it has ended. Only the initiator can do this."""

@@ -204,8 +204,8 @@ class TaskTrust:
     def _store_cursor(self) -> None:
         if not self._remembers or not self._cursor or not self._since:
             return
-        cursor = self._cursor
-        update(self._store, self._key, lambda stored: max(stored, cursor) if type(stored) is int else cursor)
+        cursor, newest = self._cursor, self._store.changes()[0]  # a position beyond it was copied from another store
+        update(self._store, self._key, lambda old: old if type(old) is int and cursor <= old <= newest else cursor)
         self._since = 0
 
 

@@ -212,7 +212,7 @@ class Message:
         fields["signature"] = b""
         return type(self)(**(fields | changes))
 
-    def copier(self, max_size: int = MAX_FRAME_BYTES) -> Callable[[], Self]:
+    def copier(self, max_size: int = MAX_FRAME_BYTES) -> Callable[[], Message]:
         """Return a function that returns copies of this message as it is now, each with a payload of its own.
 
         For transports that deliver within one process. Raises as `to_bytes`, and `ValueError` when the frame of the
@@ -229,7 +229,7 @@ class Message:
                     "send its key"
                 )
 
-        def copy() -> Self:
+        def copy() -> Message:
             message = _new(type(self))
             _set(message, "__dict__", {**self.__dict__, "payload": unpack_own(payload)})
             return message

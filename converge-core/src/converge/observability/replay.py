@@ -44,7 +44,7 @@ class Event(TypedDict):
 
 class ReplayLog:
     """The latest messages, up to `max_events` and `max_bytes`. Recording more drops the oldest and counts it in
-    `dropped`. One that is larger than `max_bytes` by itself is dropped at once. Thread-safe.
+    `dropped`. The log has no gaps, so a single message larger than `max_bytes` empties it. Thread-safe.
 
     A message is recorded with its signature, so that `Message.from_dict(event["data"])` can be verified later, also
     by somebody else. The log contains payloads, so protect its files accordingly. `clock` gives Unix seconds.

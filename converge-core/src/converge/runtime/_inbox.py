@@ -426,7 +426,7 @@ class TaskView:
             if len(self._refusals) >= _MAX_LEFT:
                 self._refusals.clear()
             times = self._refusals[task.id] = self._refusals.get(task.id, 0) + 1
-            self.skip(task, min(2.0 ** (times - 1), _MAX_REFUSED_SEC))
+            self.skip(task, min(2.0 ** min(times - 1, 20), _MAX_REFUSED_SEC))
 
     def _is_skipped(self, task: Task) -> bool:
         return task.id in self._skipped and self._skipped[task.id][0] == task.attempt

@@ -35,6 +35,9 @@ class MissingMainGuard(ConvergeError, RuntimeError):
             "its child processes import it, and would run it again"
         )
 
+    def __reduce__(self) -> tuple[type[MissingMainGuard], tuple[()]]:
+        return type(self), ()
+
 
 class ProcessFailed(ConvergeError, RuntimeError):
     """A process of the run crashed repeatedly and will not be restarted."""

@@ -42,12 +42,12 @@ class Scheduler:
         """Wait for work and return True, or return False after `timeout` seconds (None: no limit)."""
         if self._waiter is not None:
             raise RuntimeError("another coroutine is already waiting for work")
-        if self._loop is None:
+        if self._loop is not (loop := asyncio.get_running_loop()):
             with self._lock:
-                self._loop, self._thread = asyncio.get_running_loop(), threading.get_ident()
+                self._loop, self._thread = loop, threading.get_ident()
         if not self._noticed:
-            waiter = self._waiter = self._loop.create_future()
-            timer = None if timeout is None else self._loop.call_later(max(timeout, 0.0), _resolve, waiter, False)
+            waiter = self._waiter = loop.create_future()
+            timer = None if timeout is None else loop.call_later(max(timeout, 0.0), _resolve, waiter, False)
             try:
                 if not await waiter:
                     return False

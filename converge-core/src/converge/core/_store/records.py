@@ -152,12 +152,14 @@ class Records(Generic[_R]):
 def decoded(key: str, prefix: str, value: Plain, from_plain: Callable[[Plain], _I]) -> _I:
     """Return the record in the stored `value` of `key`, which is `prefix` and the id of the record.
 
-    Raises `ForeignRecord` when `from_plain` raises `ValueError` or `TypeError`, and when the record has another id.
+    Raises `ForeignRecord` when `from_plain` rejects the value, and when the record has another id.
     """
     try:
         record = from_plain(value)
     except (ValueError, TypeError) as error:
         raise ForeignRecord(key, str(error)) from None
+    except KeyError as error:
+        raise ForeignRecord(key, f"it has no field {error}") from None
     if prefix + record.id != key:
         raise ForeignRecord(key, f"it is the record of {record.id!r}")
     return record

@@ -282,7 +282,8 @@ class StoreMailboxes:
             cursor, began_at = self._follower.cursor, time.perf_counter()
             is_complete, changes = await self._call(self._follower.poll)
             if is_complete:
-                for box in self._boxes.values():
+                for agent_id, box in self._boxes.items():
+                    self._apply_box(agent_id, DELETED)  # unless it is among the changes
                     box.items.clear()
                     box.by_sender.clear()
                     box.size = 0
@@ -332,6 +333,7 @@ class StoreMailboxes:
             return
         self._clean_at = now + _CLEAN_SEC
         self._renew(now)
+        self._boxes = {agent_id: box for agent_id, box in self._boxes.items() if box.until or box.items}
         old: list[str] = []
         for agent_id, box in self._boxes.items():
             expired = [key for key, (expires_at, _) in box.items.items() if expires_at <= now]

@@ -159,7 +159,8 @@ class ToolCalls:
             return ToolCall(decision.tool_name, self._agent_id, key, timeout_sec=timeout, traceparent=trace)
         of_claim = claim.task_id, claim.attempt
         if of_claim not in self._numbers and len(self._numbers) >= _MAX_COUNTED:
-            del self._numbers[next(iter(self._numbers))]  # the oldest claim, which has ended
+            for ended in self._numbers.keys() - {(each.task_id, each.attempt) for each in self._claims()}:
+                del self._numbers[ended]
         self._numbers[of_claim] += 1
         key = f"{claim.task_id}:{claim.attempt}:{self._numbers[of_claim]}"
         return ToolCall(decision.tool_name, self._agent_id, key, *of_claim, timeout, trace, claim.budgets)
