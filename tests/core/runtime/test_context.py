@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from converge.core.agent import Agent
 from converge.core.identity import Identity
 from converge.extensions.storage.memory import MemoryStore
 from converge.network.discovery import AgentDescriptor, DiscoveryService
-from tests.core.runtime.conftest import PATIENCE_SEC, Scripted
+from tests.core.runtime.conftest import PATIENCE_SEC, Scripted, until
 
 if TYPE_CHECKING:
     from tests.core.runtime.conftest import World
@@ -26,6 +27,21 @@ async def test_an_agent_that_asks_to_be_called_again_is_called_though_nothing_is
     async with world.runtime(agent, receive_timeout_sec=PATIENCE_SEC * 10):
         await agent.called(3)
     assert [(messages, tasks) for messages, tasks, _ in agent.shown] == [([], [])] * 3
+
+
+async def test_a_blocking_agent_can_ask_to_be_called_again(world: World) -> None:
+    calls = []
+
+    class Blocking(Agent):
+        blocking = True
+
+        def decide(self, *_: object, **__: object) -> list[Any]:
+            self.context.call_again(0.01)
+            calls.append(1)
+            return []
+
+    async with world.runtime(Blocking(Identity.generate()), receive_timeout_sec=PATIENCE_SEC * 10):
+        await until(lambda: len(calls) >= 3)
 
 
 async def test_an_agent_that_does_not_ask_is_not_called_again(world: World) -> None:

@@ -438,7 +438,7 @@ class AgentRuntime:
                 tools=self._tools,
                 store=self._store,
                 metrics=self._metrics,
-                call_again=self._call_again,
+                call_again=partial(self._call_again, asyncio.get_running_loop()),
                 wake=self._wake,
             )
         )
@@ -576,9 +576,9 @@ class AgentRuntime:
                 patience = min(patience, at - loop_time())
         return max(patience, 0.0)
 
-    def _call_again(self, after_sec: float) -> None:
+    def _call_again(self, loop: asyncio.AbstractEventLoop, after_sec: float) -> None:
         """Call `decide` in so many seconds, also if nothing is new then; the earliest of several wishes counts."""
-        at = loop_time() + max(after_sec, 0.0)
+        at = loop.time() + max(after_sec, 0.0)  # a blocking agent's thread has no running loop
         self._wished_at = at if self._wished_at is None else min(at, self._wished_at)
         self._active_at = max(self._active_at, at)
 
