@@ -83,7 +83,7 @@ class GovernanceContract(PolicyContract):
     examples: ClassVar[Sequence[tuple[Context, object]]] = ()
     """Pairs of a context, such as `{"votes": {"ann": "yes"}}`, and the option that wins, or None."""
     options: ClassVar[Sequence[object]] = ("yes", "no", 0, ["a", "b"], {"plan": 1})
-    """What agents vote for in the generated ballots. Set it if the model needs a certain form, such as rankings."""
+    """What agents vote for in the generated ballots. The winner must be one of these."""
 
     @pytest.fixture
     def subject(self, plugin: Plugin) -> object:

@@ -334,6 +334,8 @@ class _Told:
         else:
             self.store.put(key, [*mark, ""])
         self.expected[key] = mark
+        late = [each for each in self._pending if _mark_of(self.store.get(each)) != self.expected.get(each)]
+        assert not late, "a killed writer's last write appeared only after the next write; recover before reading too"
 
     def _apply(self) -> None:
         merged = self.expected | self._pending

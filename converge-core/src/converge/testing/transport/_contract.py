@@ -660,8 +660,7 @@ class TransportContract(TransportFixtures):
                 await sender.send(100 * place + number, bob)
 
         sending = asyncio.gather(*(send(place, sender) for place, sender in enumerate(senders)))
-        received = await bob.numbers(200)
-        await sending
+        _, received = await asyncio.gather(sending, bob.numbers(200))
         for place in range(4):
             assert [n for n in received if n // 100 == place] == [*range(100 * place, 100 * place + 50)]
 
@@ -669,8 +668,7 @@ class TransportContract(TransportFixtures):
     async def test_tasks_that_send_at_once_on_one_transport_lose_nothing(self, agents: Agents) -> None:
         alice, bob = await agents.start(2)
         sending = asyncio.gather(*(alice.send(number, bob) for number in range(100)))
-        received = await bob.numbers(100)
-        await sending
+        _, received = await asyncio.gather(sending, bob.numbers(100))
         assert sorted(received) == [*range(100)]
 
     @with_agents
