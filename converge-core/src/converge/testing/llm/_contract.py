@@ -1,5 +1,5 @@
-"""The contract of LLM providers: what an author declares, and the tests."""
-# these are tests, shipped to authors: the name of a test is its sentence
+"""The LLM provider contract: settings, fixtures and tests."""
+# These tests ship to plugin authors; their names serve as documentation.
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _Result = TypeVar("_Result")
 Subject: TypeAlias = Any
 
 
-"""An `LLMProvider`, perhaps a `ChatProvider`: their module is not imported here."""
+"""An `LLMProvider` or a `ChatProvider`. Typed as `Any` because their module is not imported here."""
 
 
 FailureKind = Literal["rate_limited", "overloaded", "rejected", "no_key", "hang", "broken", "garbage"]
@@ -45,7 +45,7 @@ class FunctionCall:
 
 @frozen
 class Answer:
-    """What the vendor's model answers to one request."""
+    """The model's reply to one request."""
 
     text: str = "Paris."
     calls: tuple[FunctionCall, ...] = ()
@@ -56,10 +56,10 @@ class Answer:
 
 @frozen
 class Failure:
-    """How the vendor fails at one request.
+    """The way the vendor fails one request.
 
-    rate_limited: 429 with `retry_after` as its header; overloaded: 503; rejected: 400; no_key: 401, and the answer
-    quotes the key; hang: no answer; broken: the answer breaks off in the middle; garbage: 200 with what is no answer.
+    `rate_limited`: 429 with `retry_after` as its header; `overloaded`: 503; `rejected`: 400; `no_key`: 401 with a body
+    that quotes the key; `hang`: no response; `broken`: a truncated response; `garbage`: 200 with an invalid body.
     """
 
     kind: FailureKind
@@ -67,25 +67,25 @@ class Failure:
 
 
 class Vendor(Protocol):
-    """The other side: a server on loopback that speaks as the vendor does."""
+    """A server on loopback that imitates the vendor's API."""
 
     def will(self, *outcomes: Answer | Failure) -> None:
-        """Answer the next requests so, one each, streamed where a request asks for it."""
+        """Queue one outcome for each of the next requests, streamed if the request asks for it."""
         ...
 
 
 class ProviderFixtures:
-    """What the author of a provider gives and declares."""
+    """The settings and fixtures that a provider's author overrides."""
 
     key: ClassVar[str | None] = None
-    """The API key that the provider is made with: it must be in no text. None: it has none."""
+    """The provider's API key, which must never appear in any text. None if it has no key."""
     patience: ClassVar[float] = 60.0
-    """After how many seconds a call is taken for blocked."""
+    """Seconds to wait before a call is considered blocked."""
     at_once: ClassVar[int] = 4
-    """So many calls are made at the same time."""
+    """The number of concurrent calls."""
 
     finishes: ClassVar[frozenset[str]] = frozenset({"length", "refused"})
-    """Which ends of a reply, besides stop and tool_calls, the vendor tells apart."""
+    """The finish reasons that the vendor reports, besides stop and tool_calls."""
 
     @pytest.fixture
     def subject(self) -> Subject:
@@ -94,28 +94,28 @@ class ProviderFixtures:
 
     @pytest.fixture
     def vendor(self) -> Vendor | None:
-        """The other side of `subject`, told what to answer. None: what needs to know the answer is skipped."""
+        """Return the server that `subject` calls. With None, tests that need a known reply are skipped."""
         return None
 
     @pytest.fixture
     def impatient(self) -> Subject:
-        """A provider as `subject` whose time limit is less than a second. None: that test is skipped."""
+        """Return a provider like `subject` with a timeout under one second. With None, that test is skipped."""
         return None
 
     def told(self, vendor: Vendor | None, *outcomes: Answer | Failure) -> None:
-        """Have the vendor answer so, or skip the test."""
+        """Queue `outcomes` at the vendor, or skip the test if there is no vendor."""
         if vendor is None:
             pytest.skip("the test class gives no `vendor`")
         vendor.will(*outcomes)
 
     def completing(self, subject: Subject) -> Subject:
-        """`subject`, if it can `complete`; else the test is skipped."""
+        """Return `subject` if it has `complete`; otherwise skip the test."""
         if not callable(getattr(subject, "complete", None)):
             pytest.skip("the provider has `chat` only")
         return subject
 
     def run(self, subject: Subject, use: Callable[[Any], Awaitable[_Result]]) -> _Result:
-        """What `use(subject)` gives on an event loop of its own, at whose end the provider is closed."""
+        """Run `use(subject)` in a new event loop, close the provider, and return the result."""
 
         async def used() -> _Result:
             try:
@@ -156,8 +156,8 @@ def _tools() -> Sequence[ToolSpec]:
     return [ToolSpec("look_up", "Looks a city up.", parameters)]
 
 
-async def whole(subject: Subject, *, streamed: bool, **options: Any) -> Reply:
-    """The reply to `question()`, asked for at once or as a stream."""
+async def get_reply(subject: Subject, *, streamed: bool, **options: Any) -> Reply:
+    """Return the complete reply to `question()`, streamed or not."""
     messages = options.pop("messages", None) or question()
     if not streamed:
         reply: Reply = await subject.complete(messages, **options)
@@ -184,9 +184,9 @@ _streamed = pytest.mark.parametrize("streamed", [False, True], ids=["whole", "st
 
 
 class LLMProviderContract(ProviderFixtures):
-    """Every promise of `LLMProvider`, and of `ChatProvider` for one that can `complete`. What it lacks is skipped."""
+    """Tests every guarantee of `LLMProvider`, and of `ChatProvider` if it has `complete`. Skips missing features."""
 
-    # A provider that is asked, and answers.
+    # Successful calls: chat, which every provider has
 
     # chat, which every provider has
 
@@ -239,7 +239,7 @@ class LLMProviderContract(ProviderFixtures):
     ) -> None:
         provider = self.completing(subject)
         self.told(vendor, Answer("Paris, 巴黎 🥐.", input_tokens=31, output_tokens=9))
-        reply = self.run(provider, lambda it: whole(it, streamed=streamed))
+        reply = self.run(provider, lambda it: get_reply(it, streamed=streamed))
         assert (reply.text, reply.tool_calls, reply.finish) == ("Paris, 巴黎 🥐.", (), "stop")
         assert (reply.usage.input_tokens, reply.usage.output_tokens) == (31, 9)
         assert reply.model
@@ -251,7 +251,7 @@ class LLMProviderContract(ProviderFixtures):
     ) -> None:
         provider = self.completing(subject)
         self.told(vendor, Answer("I look.", calls=(_LOOK_UP,), finish="tool_calls"))
-        reply = self.run(provider, lambda it: whole(it, streamed=streamed, tools=_tools()))
+        reply = self.run(provider, lambda it: get_reply(it, streamed=streamed, tools=_tools()))
         assert reply.finish == "tool_calls"
         assert reply.text == "I look."
         assert [(call.name, call.arguments) for call in reply.tool_calls] == [("look_up", _LOOK_UP.arguments)]
@@ -264,7 +264,7 @@ class LLMProviderContract(ProviderFixtures):
         provider = self.completing(subject)
         calls = tuple(FunctionCall("look_up", {"city": city}) for city in ("Lyon", "Nice", "Brest"))
         self.told(vendor, Answer("", calls=calls, finish="tool_calls"))
-        reply = self.run(provider, lambda it: whole(it, streamed=streamed, tools=_tools()))
+        reply = self.run(provider, lambda it: get_reply(it, streamed=streamed, tools=_tools()))
         assert [call.arguments for call in reply.tool_calls] == [call.arguments for call in calls]
         assert len({call.id for call in reply.tool_calls}) == len(calls)
 
@@ -275,10 +275,10 @@ class LLMProviderContract(ProviderFixtures):
         self.told(vendor, Answer("", calls=(_LOOK_UP, _LOOK_UP), finish="tool_calls"), Answer("Done."))
 
         async def both(it: Subject) -> Reply:
-            first = await whole(it, streamed=False, tools=_tools())
+            first = await get_reply(it, streamed=False, tools=_tools())
             results = [ChatMessage("tool", "found", tool_call_id=call.id) for call in first.tool_calls]
             messages = [*question(), ChatMessage("assistant", first.text, first.tool_calls), *results]
-            return await whole(it, streamed=False, messages=messages, tools=_tools())
+            return await get_reply(it, streamed=False, messages=messages, tools=_tools())
 
         assert self.run(provider, both).text == "Done."
 
@@ -291,7 +291,8 @@ class LLMProviderContract(ProviderFixtures):
         asked = ChatMessage("assistant", "", (call,))
         messages = [*question(), asked, ChatMessage("tool", "", tool_call_id=call.id)]
         assert (
-            self.run(provider, lambda it: whole(it, streamed=False, messages=messages, tools=_tools())).text == "Done."
+            self.run(provider, lambda it: get_reply(it, streamed=False, messages=messages, tools=_tools())).text
+            == "Done."
         )
 
     @pytest.mark.parametrize("finish", ["length", "refused"])
@@ -303,7 +304,7 @@ class LLMProviderContract(ProviderFixtures):
         if finish not in self.finishes:
             pytest.skip(f"the test class declares no {finish!r} among its `finishes`")
         self.told(vendor, Answer("Par", finish=finish))
-        reply = self.run(provider, lambda it: whole(it, streamed=streamed, max_output_tokens=1, temperature=0.0))
+        reply = self.run(provider, lambda it: get_reply(it, streamed=streamed, max_output_tokens=1, temperature=0.0))
         assert (reply.text, reply.finish) == ("Par", finish)
 
     def test_calls_at_the_same_time_are_answered_each(self, subject: Subject, vendor: Vendor | None) -> None:
@@ -311,7 +312,7 @@ class LLMProviderContract(ProviderFixtures):
         self.told(vendor, *[Answer("Paris.")] * self.at_once)
 
         async def at_once(it: Subject) -> list[Reply]:
-            return await asyncio.gather(*(whole(it, streamed=bool(n % 2)) for n in range(self.at_once)))
+            return await asyncio.gather(*(get_reply(it, streamed=bool(n % 2)) for n in range(self.at_once)))
 
         assert [reply.text for reply in self.run(provider, at_once)] == ["Paris."] * self.at_once
 
@@ -319,7 +320,7 @@ class LLMProviderContract(ProviderFixtures):
         provider = self.completing(subject)
         for text in ("one", "two"):
             self.told(vendor, Answer(text))
-            assert self.run(provider, lambda it: whole(it, streamed=False)).text == text
+            assert self.run(provider, lambda it: get_reply(it, streamed=False)).text == text
         if callable(getattr(provider, "chat", None)):
             self.told(vendor, Answer("three"))
             assert provider.chat(copy.deepcopy(_PLAIN)) == "three"
@@ -333,11 +334,11 @@ class LLMProviderContract(ProviderFixtures):
             first = await anext(pieces)
             assert isinstance(first, str)
             await pieces.aclose()
-            return (await whole(it, streamed=False)).text
+            return (await get_reply(it, streamed=False)).text
 
         assert self.run(provider, left) == "after"
 
-    # A provider whose vendor fails.
+    # Vendor failures.
 
     @_streamed
     @pytest.mark.parametrize("kind", _KINDS)
@@ -348,7 +349,7 @@ class LLMProviderContract(ProviderFixtures):
         self.told(vendor, Failure(kind))
         error = self._failure(provider, streamed=streamed)
         assert type(error).__name__ == _KINDS[kind]
-        self._check_the_key_is_nowhere(error)
+        self._assert_key_hidden(error)
 
     @_streamed
     @pytest.mark.parametrize("kind", ["rate_limited", "garbage"])
@@ -362,8 +363,8 @@ class LLMProviderContract(ProviderFixtures):
 
         async def twice(it: Subject) -> str:
             with pytest.raises(ProviderError):
-                await whole(it, streamed=streamed)
-            return (await whole(it, streamed=streamed)).text
+                await get_reply(it, streamed=streamed)
+            return (await get_reply(it, streamed=streamed)).text
 
         assert self.run(provider, twice) == "Paris."
 
@@ -411,12 +412,12 @@ class LLMProviderContract(ProviderFixtures):
         self.told(vendor, Failure("hang"), Answer("Paris."))
 
         async def cancelled(it: Subject) -> str:
-            task = asyncio.create_task(whole(it, streamed=streamed))
+            task = asyncio.create_task(get_reply(it, streamed=streamed))
             await self._until_asked(vendor)
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
-            return (await whole(it, streamed=streamed)).text
+            return (await get_reply(it, streamed=streamed)).text
 
         assert self.run(provider, cancelled) == "Paris."
 
@@ -425,9 +426,9 @@ class LLMProviderContract(ProviderFixtures):
         self.told(vendor, Failure("hang"), Answer("Paris."))
 
         async def beside(it: Subject) -> str:
-            hanging = asyncio.create_task(whole(it, streamed=False))
+            hanging = asyncio.create_task(get_reply(it, streamed=False))
             await self._until_asked(vendor)
-            answered = await whole(it, streamed=False)
+            answered = await get_reply(it, streamed=False)
             assert not hanging.done()
             hanging.cancel()
             await asyncio.gather(hanging, return_exceptions=True)
@@ -440,7 +441,7 @@ class LLMProviderContract(ProviderFixtures):
         self.told(vendor, Failure("overloaded"))
         error = self._raised(lambda: subject.chat([{"role": "user", "content": "Hello"}]))
         assert type(error).__name__ == "Overloaded"
-        self._check_the_key_is_nowhere(error)
+        self._assert_key_hidden(error)
 
     def test_the_key_is_not_shown(self, subject: Subject) -> None:
         if self.key is None:
@@ -450,7 +451,7 @@ class LLMProviderContract(ProviderFixtures):
         assert self.key not in repr(vars(subject))
 
     async def _until_asked(self, vendor: Vendor | None) -> None:
-        """Until the vendor has the request in hand, where it can say so."""
+        """Wait until the vendor has received the request, if it can report that."""
         asked = getattr(vendor, "asked", None)
         if asked is None:
             await asyncio.sleep(0.2)
@@ -463,7 +464,7 @@ class LLMProviderContract(ProviderFixtures):
 
         async def fails(it: Subject) -> ProviderError:
             with pytest.raises(ProviderError) as caught:
-                await whole(it, streamed=streamed)
+                await get_reply(it, streamed=streamed)
             return caught.value
 
         return self.run(provider, fails)
@@ -475,7 +476,7 @@ class LLMProviderContract(ProviderFixtures):
             call()
         return caught.value
 
-    def _check_the_key_is_nowhere(self, error: BaseException) -> None:
+    def _assert_key_hidden(self, error: BaseException) -> None:
         if self.key is None:
             return
         shown = "".join(traceback.TracebackException.from_exception(error, capture_locals=True).format())
