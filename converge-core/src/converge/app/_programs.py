@@ -21,7 +21,7 @@ __all__ = ["agents_of"]
 
 
 def agents_of(file: Path) -> str:
-    """The agents of the apps in a program, as a setting for `load_config`. Imports the program.
+    """Return the agents of the apps in a program, as a setting for `load_config`. Imports the program.
 
     Raises `ConfigError` for a program that cannot be imported or has none.
     """
@@ -63,7 +63,7 @@ def _imported(file: Path) -> ModuleType:
         )
         raise ConfigError(file.name, text) from error
     except Exception as error:
-        raise ConfigError(file.name, f"importing it fails: {describe_import(error)}") from error
+        raise ConfigError(file.name, f"importing it failed: {describe_import(error)}") from error
     if module.__file__ is None or not file.samefile(module.__file__):
         raise ConfigError(file.name, f"there is another module of this name, {module.__file__}; rename the file")
     return module

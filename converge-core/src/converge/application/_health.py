@@ -50,7 +50,7 @@ __all__ = [
 ]
 
 MAX_NAMED: Final = 50
-"""The most agents that a report names as unhealthy or not ready."""
+"""The maximum number of agents that a report names as unhealthy or not ready."""
 
 REPORT_TIMEOUT_SEC: Final = 0.8
 """A child process that takes longer to report counts as hanging."""
@@ -58,8 +58,8 @@ REPORT_TIMEOUT_SEC: Final = 0.8
 GetReport: TypeAlias = "Callable[[], Awaitable[Report]]"
 """Returns the report of the whole run."""
 
-_OF_THE_STORE = frozenset({"converge_tasks", "converge_task_oldest_pending_seconds"})
-"""Metrics of which each process reports the same: one is enough for a run."""
+_STORE_METRICS = frozenset({"converge_tasks", "converge_task_oldest_pending_seconds"})
+"""Store-wide metrics. Every process reports the same values, so a run shows them once."""
 _PROGRESS_TIMEOUT_SEC = 0.5
 _OLDEST_INTERVAL_SEC = 10.0
 _MAX_LINE_BYTES = 4 * 1024 * 1024
@@ -70,7 +70,7 @@ _log = logging.getLogger(__name__)
 
 @frozen
 class Health:
-    """Whether all of `agents` agents are well; if not, `problems` names at most `MAX_NAMED` that are not."""
+    """Whether all of `agents` agents are healthy; if not, `problems` names at most `MAX_NAMED` that are not."""
 
     ok: bool
     agents: int
@@ -86,7 +86,7 @@ class Report:
     families: list[Family]
 
     def to_plain(self) -> dict[str, Any]:
-        """The report as JSON data."""
+        """Return the report as JSON data."""
         return {
             "health": [self.health.ok, self.health.agents, list(self.health.problems)],
             "ready": [self.ready.ok, self.ready.agents, list(self.ready.problems)],
@@ -95,7 +95,7 @@ class Report:
 
     @classmethod
     def from_plain(cls, data: Any) -> Report:  # noqa: ANN401  # JSON of our own child
-        """The report that `to_plain` has converted."""
+        """Create a report from the output of `to_plain`."""
         health, ready = (Health(ok, agents, tuple(names)) for ok, agents, names in (data["health"], data["ready"]))
         families = [
             Family(name, kind, [(tuple((key, text) for key, text in labels), value) for labels, value in series])
@@ -141,7 +141,7 @@ class ProcessMonitor:
         self._remove()
 
     async def report(self) -> Report:
-        """The present state. Task counts that the store does not return within 0.5 s are left out."""
+        """Return the current state. Task counts that the store does not return within 0.5 s are left out."""
         await self._count_tasks()
         healthy = {name: runtime.is_healthy() for name, runtime in self._runtimes.items()}
         ready = {name: runtime.is_ready() for name, runtime in self._runtimes.items()}
@@ -190,7 +190,7 @@ class ProcessMonitor:
 
 
 def _health_of(states: Mapping[str, bool]) -> Health:
-    problems = [name for name, is_well in states.items() if not is_well]
+    problems = [name for name, is_ok in states.items() if not is_ok]
     return Health(not problems, len(states), tuple(problems[:MAX_NAMED]))
 
 
@@ -212,7 +212,7 @@ class ReportClient:
         self._number = 0
 
     async def ask(self) -> Report:
-        """The present report; `TimeoutError` when the process hangs, `EOFError` when it has ended."""
+        """Return the current report. Raises `TimeoutError` when the process hangs, `EOFError` when it has ended."""
         async with asyncio.timeout(REPORT_TIMEOUT_SEC), self._lock:
             if self._streams is None:
                 self._streams = await asyncio.open_connection(sock=self._socket, limit=_MAX_LINE_BYTES)
@@ -249,13 +249,13 @@ async def answer_reports(descriptor: int, monitor: ProcessMonitor) -> None:
 
 
 def merge_reports(answers: Mapping[int, Report | str], extra: Iterable[Family] = ()) -> Report:
-    """One report of those of several processes, by their numbers; a text says why a process has none."""
+    """Merge the reports of several processes, keyed by number. A str explains a missing report."""
     reports = {number: answer for number, answer in answers.items() if isinstance(answer, Report)}
     missing = [f"process {number} {answer}" for number, answer in answers.items() if isinstance(answer, str)]
     families: dict[str, Family] = {family.name: family for family in extra}
     for number, report in reports.items():
         for name, kind, series in report.families:
-            if name in _OF_THE_STORE:
+            if name in _STORE_METRICS:
                 families.setdefault(name, Family(name, kind, series))
                 continue
             known = families.setdefault(name, Family(name, kind, []))
@@ -288,7 +288,7 @@ async def serve_health(
 ) -> AsyncIterator[None]:
     """Serve `/health`, `/ready` and `/metrics` as `[http]` asks for, while the block runs. `on_listening` gets the URL.
 
-    With a token, the task API on `store` is served too. `OSError` when the address cannot be listened on.
+    With a token, the task API on `store` is served too. Raises `OSError` when the address cannot be listened on.
     """
 
     async def health() -> Response:

@@ -64,8 +64,8 @@ class ConfiguredPlugins:
     """The plugins of one configuration.
 
     `manager` finds them: a copy of `plugins` (by default of the process's manager) without those that `[plugins]
-    disabled` names, which stay enabled for everybody else. Methods raise `ConfigError` or a `PluginError` with the
-    place in the configuration.
+    disabled` names, which stay enabled foreverybody else. Methods raise `ConfigError` or a `PluginError` with the place
+    in the configuration.
     """
 
     def __init__(self, config: Config, plugins: PluginManager | None = None) -> None:
@@ -98,16 +98,16 @@ class ConfiguredPlugins:
                 manager.check_options("tool", tool, where=f"{agent.place} tools {index}")
 
     def store_is(self, what: Literal["shared", "networked"]) -> bool:
-        """What the plugin of `[store]` says about itself; see `Store`."""
+        """Return this attribute of the `[store]` plugin; see `Store`."""
         return bool(getattr(self._find("store", self._config.store, self._config.place("[store]")), what, False))
 
     def transport_table(self) -> dict[str, object]:
-        """`[transport]`; by default the store, if it connects several machines."""
+        """Return `[transport]`; by default the store, if it connects several machines."""
         default = "store" if self.store_is("networked") else "local"
         return self._config.transport or {"use": default}
 
     def open_store(self) -> Store:
-        """The store of `[store]`; a relative `path` is relative to the folder of the config file."""
+        """Open the store of `[store]`; a relative `path` is relative to the folder of the config file."""
         table, place = dict(self._config.store), self._config.place("[store]")
         if isinstance(table.get("path"), str):
             table["path"] = str(self._config.folder / str(table["path"]))
@@ -117,7 +117,7 @@ class ConfiguredPlugins:
         return store
 
     def transport(self, identity: Identity, store: Store, mailboxes: StoreMailboxes) -> Transport:
-        """The transport of one agent; those that use mailboxes in the store share them."""
+        """Build the transport of one agent; those that use mailboxes in the store share them."""
         place = self._config.place("[transport]")
         transport = self.manager.build(
             "transport",
@@ -133,7 +133,7 @@ class ConfiguredPlugins:
         return transport
 
     def agent(self, member: Member) -> Agent:
-        """The agent `member`, with its name and the capabilities of its entry."""
+        """Build the agent `member`, with its name and the capabilities of its entry."""
         config, found = member.config, self._agent_driver(member.config)
         if config.kind == "function":
             table = {"use": "function", **config.options}
@@ -152,7 +152,7 @@ class ConfiguredPlugins:
         return agent
 
     def tools(self, agent: AgentConfig, agent_id: str, sources: ToolSources) -> ToolRegistry:
-        """The tools that an entry names, built for one of its agents; those of a source follow when it is opened."""
+        """Build an entry's tools for one of its agents. A source's tools are added when it is opened."""
         registry = ToolRegistry()
         for index, table in enumerate(agent.tools):
             where = f"{agent.place} tools {index}"
@@ -162,7 +162,7 @@ class ConfiguredPlugins:
         return registry
 
     def handlers(self, **context: object) -> dict[type[Decision], Handler]:
-        """The handlers that `[run] handlers` names, built for one agent from `context`."""
+        """Return the handlers that `[run] handlers` names, built for one agent from `context`."""
         handlers: dict[type[Decision], Handler] = {}
         for index, table in enumerate(self._config.run.handlers):
             where = self._config.place(f"[run] handlers {index}")
@@ -173,7 +173,7 @@ class ConfiguredPlugins:
         return handlers
 
     def executor_factory(self, agent: AgentConfig) -> Callable[..., Executor]:
-        """A function that builds the executor of an agent of this entry, for its runtime."""
+        """Return a function that builds the executor of an agent of this entry, for its runtime."""
         table, where = self._executor_of(agent)
 
         def make(
@@ -193,7 +193,7 @@ class ConfiguredPlugins:
         return make
 
     def lifecycle(self, metrics: MetricsCollector | None) -> Lifecycle | None:
-        """The listeners that `[plugins] hooks` names, in that order; None when it names none."""
+        """Return the listeners that `[plugins] hooks` names, in that order, or None if it names none."""
         if not self._config.plugins.hooks:
             return None
         from converge.runtime.lifecycle import Lifecycle  # imports pluggy
@@ -209,7 +209,7 @@ class ConfiguredPlugins:
         return lifecycle
 
     def approval_policy(self, agent: AgentConfig, *, is_needed: bool = False) -> ApprovalPolicy | None:
-        """Which decisions of an entry's agents need approval; None when none does, unless a policy `is_needed`."""
+        """Return an entry's approval policy, or None if it has no rules and `is_needed` is false."""
         given = self._config.approvals if agent.approvals is None else agent.approvals
         with self.approval_errors(agent):
             policy = _approval_policy(given)
@@ -272,7 +272,7 @@ class ConfiguredPlugins:
         _check_takes(driver, [name for name, given in needed.items() if given], where)
 
     def _agent_driver(self, agent: AgentConfig) -> object:
-        """The plugin that an entry of `[[agents]]` uses, or the user's own class or function in the config's folder."""
+        """Return the plugin that an agent entry uses, or the user's own class or function in the config's folder."""
         if agent.kind == "use":
             return self._find("agent", {"use": agent.driver}, agent.place)
         where = f"{agent.place} {agent.kind}"
@@ -285,11 +285,11 @@ class ConfiguredPlugins:
                 module = importlib.import_module(module_name)
         except ModuleNotFoundError as error:
             if error.name != module_name.partition(".")[0]:
-                raise ConfigError(where, f"importing {module_name!r} fails: {error}") from error
+                raise ConfigError(where, f"importing {module_name!r} failed: {error}") from error
             place = os.path.relpath(folder)
             raise ConfigError(where, f"there is no module {module_name!r} in {place} or installed") from None
         except Exception as error:
-            raise ConfigError(where, f"importing {module_name!r} fails: {describe_import(error)}") from error
+            raise ConfigError(where, f"importing {module_name!r} failed: {describe_import(error)}") from error
         found = getattr(module, name, None)
         if agent.kind == "function":
             if isinstance(found, type) or not callable(found):
@@ -344,7 +344,7 @@ class ToolSources:
     ) -> None:
         """Put the tool `made` into `registry`, or, if it is a source, its tools once it is open.
 
-        Sources with an equal `table` and `owner` are opened once. `ConfigError` for what is not a tool.
+        Sources with an equal `table` and `owner` are opened once. Raises `ConfigError` for anything that is not a tool.
         """
         if isinstance(made, Tool) or not isinstance(made, ToolSource):
             _register([cast("Tool", made)], registry, where)  # the registry checks it

@@ -54,7 +54,7 @@ class PoolRecord:
 
     @classmethod
     def from_plain(cls, data: object) -> PoolRecord:
-        """The record in a stored value; `ValueError` when it is not one of this version."""
+        """Parse a stored record. Raises `ValueError` if this version cannot read it."""
         if not isinstance(data, dict):
             raise ValueError(f"it is {type(data).__name__}, not a dict")
         try:
@@ -72,7 +72,7 @@ class PoolRecord:
         return record
 
     def to_plain(self) -> dict[str, Plain]:
-        """The record as the store takes it."""
+        """Return the record as plain data."""
         return asdict(self, recurse=False)
 
     @property
@@ -81,10 +81,9 @@ class PoolRecord:
         return {name: getattr(self, name) for name in _POLICIES}
 
     def differing_settings(self, other: PoolRecord) -> list[str]:
-        """The settings in which two pools differ, without their members.
+        """Return the settings in which two pools differ, without their members.
 
-        Not compared are the salted verifier of a token, and the scores of a trust model and the name they are kept
-        under.
+        Ignores a token's salted verifier, and a trust model's scores and name.
         """
         names = ("topics", "trust_threshold", "allowed_task_types", *_POLICIES)
         return [name for name in names if not same(self._compared(name), other._compared(name))]
@@ -97,9 +96,9 @@ class PoolRecord:
 
 
 def read_spec(spec: Mapping[str, Any] | Pool) -> tuple[PoolRecord, dict[str, object]]:
-    """The record of a new pool without its policies, and the policies as they were given.
+    """Return the record of a new pool without its policies, and the policies as they were given.
 
-    A topic is a `Topic`, the dict of one, or its namespace. `ValueError` for a spec that is not valid.
+    A topic is a `Topic`, the dict of one, or its namespace. Raises `ValueError` for an invalid spec.
     """
     if isinstance(spec, Pool):
         given: dict[str, Any] = {name: getattr(spec, name, None) for name in (*_SPEC_KEYS, "agents")}
@@ -192,11 +191,11 @@ class PoolPolicies:
         self._opened: dict[str, tuple[dict[str, Any], Policies]] = {}
 
     def build(self, given: Mapping[str, object]) -> Policies:
-        """Policies from instances, names and tables; a `PluginError` or `ValueError` for what cannot be built."""
+        """Build policies from instances, names and tables. Raises `PluginError` or `ValueError` on failure."""
         return Policies(**{name: self._built(name, value) for name, value in given.items()})
 
     def described(self, record: PoolRecord, policies: Policies) -> PoolRecord:
-        """`record` with tables from which the policies can be restored, or which say that they cannot."""
+        """Return `record` with tables from which the policies can be restored, or which say that they cannot."""
         return evolve(
             record,
             admission_policy=self._table(policies.admission_policy),
@@ -205,7 +204,7 @@ class PoolPolicies:
         )
 
     def check(self, policies: Policies) -> None:
-        """`ValueError` when a new pool cannot have these policies, because the trust model is kept in another store."""
+        """Raise `ValueError` if the trust model keeps its scores in another store."""
         model = policies.trust_model
         if self._store is not None and model is not None and model.store not in (None, self._store):
             raise ValueError("trust_model: it keeps its scores in another store; give the pool a model of its own")
@@ -217,7 +216,7 @@ class PoolPolicies:
             self._opened[record.id] = unpack(pack(record.policies)), policies  # as the store gives them back
 
     def of(self, record: PoolRecord) -> Policies:
-        """The policies of a stored pool. One that cannot be restored is logged and replaced by one that denies."""
+        """Return a stored pool's policies. One that cannot be restored is logged and replaced by one that denies."""
         tables = record.policies
         with self._lock:
             opened = self._opened.get(record.id)
@@ -237,7 +236,7 @@ class PoolPolicies:
             self._bind(record, policies.trust_model, like=own)
 
     def governance(self, pool_id: str, table: dict[str, Any]) -> GovernanceModel:
-        """The governance model of this table; one that decides nothing if it cannot be restored."""
+        """Return the governance model of this table; one that decides nothing if it cannot be restored."""
         with self._lock:
             opened = self._opened.get(pool_id)
         if opened is not None and opened[0]["governance"] == table and opened[1].governance is not None:
@@ -289,6 +288,6 @@ class PoolPolicies:
 
 
 def _keeps_scores(model: object) -> bool:
-    """Whether the model has an option `name`, so that its scores can be found again."""
+    """Return whether the model has an option `name`, so that its scores can be found again."""
     options = getattr(model, "converge_options", None)
     return isinstance(options, type) and has(options) and "name" in fields_dict(options)

@@ -1,4 +1,4 @@
-"""Why a task is where it is, in one sentence. Pure: records go in and words come out.
+"""One-sentence explanations of a task's state, as pure functions of the records.
 
 The command, the dashboard and the HTTP API all show this sentence. It comes in parts, so that a page can link the
 names and show the times in its reader's time zone.
@@ -58,7 +58,7 @@ class Time(NamedTuple):
     at: float
 
     def text(self, now: float) -> str:
-        """The local time, with the date unless it is today."""
+        """Return the local time, with the date unless it is today."""
         try:
             local = time.localtime(self.at)
         except (OverflowError, OSError, ValueError):  # a deadline may be any number
@@ -79,7 +79,7 @@ class Reason(NamedTuple):
     blocker: str | None = None
 
     def text(self, now: float) -> str:
-        """The sentence as one line of printable text; `now` decides which times need a date."""
+        """Return the sentence as one line of printable text; `now` decides which times need a date."""
         return "".join(
             part if isinstance(part, str) else part.text(now) if isinstance(part, Time) else part.text
             for part in self.parts
@@ -88,7 +88,7 @@ class Reason(NamedTuple):
 
 @frozen(kw_only=True, eq=False)
 class Facts:
-    """What is known at one moment. It caches what follows from that, so make a new one when anything changes."""
+    """A snapshot of the system. It caches derived results, so create a new one when anything changes."""
 
     now: float
     task: Callable[[str], TaskRecord | None]
@@ -110,7 +110,7 @@ class Facts:
 
 
 def why(task: TaskRecord, facts: Facts) -> Reason:
-    """The state of `task` and the reason for it. Of several reasons, it gives the one that needs most attention."""
+    """Explain the state of `task`. Of several reasons, it gives the one that needs most attention."""
     if task.depends_on:
         _explain_dependencies(task, facts)
     code, level, (first, *rest), blocker = _clause(task, facts)
@@ -145,7 +145,7 @@ def _pending(task: TaskRecord, facts: Facts) -> Reason:
 
 
 def _after(task: TaskRecord) -> str:
-    """What caused a pause."""
+    """Return what caused a pause."""
     last = next(reversed(task.events()), None)
     if last is None or last.event == "released":
         return " after it was released"
@@ -156,7 +156,7 @@ def _after(task: TaskRecord) -> str:
 
 
 def _unfinished_dependencies(task: TaskRecord, facts: Facts) -> list[TaskRecord]:
-    """What a task waits for. A dependency that was forgotten counts as completed, as it does for a claim."""
+    """Return what a task waits for. A dependency that was forgotten counts as completed, as it does for a claim."""
     if not task.depends_on or not task.is_pending:
         return []
     found = map(facts.task, dict.fromkeys(task.depends_on))
@@ -211,7 +211,7 @@ def _award(task: TaskRecord, facts: Facts) -> Reason:
 
 
 def _offer(task: TaskRecord, facts: Facts) -> Reason:
-    """Who could claim the task. A backlog has many tasks and few different requirements."""
+    """Explain who could claim the task. Cached, because a backlog has few distinct requirements."""
     key = task.pool_id, repr(task.topic), *task.required_capabilities
     if key not in facts._offers:
         facts._offers[key] = _find_offer(task, facts)
@@ -325,7 +325,7 @@ def _cancelled(task: TaskRecord, facts: Facts) -> _Parts:
 
 
 def duration(seconds: float) -> str:
-    """A length of time in the unit that suits it."""
+    """Format a duration in a suitable unit."""
     for size, unit in ((86_400, "d"), (3_600, "h"), (60, "min")):
         if seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}"
@@ -363,12 +363,12 @@ def _detail(text: str | None) -> str:
 
 
 def _name(text: str) -> str:
-    """A name, in quotes if it is empty or has whitespace that a reader would miss."""
+    """Return a name, in quotes if it is empty or has whitespace that a reader would miss."""
     return _quote(text if text and text == text.strip() else repr(text))
 
 
 def _quote(text: str) -> str:
-    """Somebody else's text as one short line, without characters that a terminal would act on."""
+    """Format untrusted text as one short line, without characters that a terminal would act on."""
     text = shorten_ids(" ".join(text.split(maxsplit=_MAX_QUOTE)))
     if len(text) > _MAX_QUOTE:
         text = f"{text[: _MAX_QUOTE - 1]}…"

@@ -1,7 +1,7 @@
 """Ballots: one vote per agent, in a store that processes share.
 
-The record under `ballot:<id>` holds the question, the votes and the result. A vote, and the end, are one
-compare-and-set on it each, so no vote is lost and the result is final. `BallotBox` counts any vote; `PoolBallots` opens
+The record under `ballot:<id>` holds the question, the votes and the result. Voting and closing are each one
+compare-and-set on it, so no vote is lost and the result is final. `BallotBox` counts any vote; `PoolBallots` opens
 ballots in which the members of a pool vote and its governance decides. Both work on the same records: a vote by
 `BallotBox` in a ballot of a pool follows the rules of that ballot.
 """
@@ -52,7 +52,7 @@ class BallotBox:
     Any agent may vote for any option, and the ballot stays open; how to count the votes is up to the reader, for
     example with `Consensus`. Only a ballot of a pool has rules, and `clock` decides whether a vote in it is in time.
 
-    Safe between threads, and between processes on a store that they share.
+    Safe to use from multiple threads, and from processes that share the store.
     """
 
     def __init__(self, votes: MutableMapping[str, dict[str, Plain]] | Store, *, clock: Clock | None = None) -> None:
@@ -88,7 +88,7 @@ class BallotBox:
             self._records.change(vote_id, vote)
 
     def votes(self, vote_id: str) -> dict[str, Plain]:
-        """A copy of the votes so far, by agent id; empty when there are none."""
+        """Return a copy of the votes so far, by agent id; empty when there are none."""
         if self._mapping is not None:
             with _mappings:
                 return deepcopy(self._mapping.get(vote_id, {}))
@@ -103,7 +103,7 @@ class PoolBallots:
     A ballot is closed when all have voted or its deadline has passed, by the next call that notices: `vote`, `result`,
     `close` or `close_due`, in any process. `clock` decides whether the deadline has passed.
 
-    Safe between threads, and between processes on a store that they share.
+    Safe to use from multiple threads, and from processes that share the store.
     """
 
     def __init__(self, pools: PoolManager, *, clock: Clock | None = None) -> None:
@@ -128,12 +128,12 @@ class PoolBallots:
         ballot_id: str | None = None,
         rules: Mapping[str, Any] | None = None,
     ) -> Ballot:
-        """A new ballot in which the present members of the pool can vote; its id is random unless given.
+        """Open and return a ballot for the pool's current members. Its id is random unless given.
 
         `options` are 1 to 1,000 different strs, numbers, bools or bytes; `deadline` is in Unix seconds. `agent_id` is
-        the member that opens it. Only without one, from your own code, may `rules` be given, because they influence the
-        result: `tie_breaker` and `fallback` (options), `weights` (agent id -> number) and `chambers` (`{"a": [agent
-        ids], "b": [agent ids]}`), as the governance of the pool uses them.
+        the member that opens it. `rules` are only allowed without `agent_id`, from your own code, because they
+        influence the result: `tie_breaker` and `fallback` (options), `weights` (agent id -> number) and `chambers`
+        (`{"a": [agent ids], "b": [agent ids]}`), as the governance of the pool uses them.
 
         Opening a ballot that exists with the same settings returns it. Raises `BallotExists` when the settings differ;
         `BallotError` when the agent is not a member or gives rules, or when the pool has no members;
@@ -178,12 +178,12 @@ class PoolBallots:
         return ballot if existing is None else _check_same(existing, ballot)
 
     def get(self, ballot_id: str) -> Ballot | None:
-        """The ballot as the store holds it now; None when the pools have none with this id."""
+        """Return the ballot from the store, or None if the pools have none with this id."""
         ballot = self._records.find(ballot_id)
         return None if ballot is None or ballot.pool_id is None else ballot
 
     def vote(self, ballot_id: str, agent_id: str, option: Plain) -> bool:
-        """Count the vote of `agent_id`, whose identity the caller has checked; False when it was counted before.
+        """Count the vote of `agent_id`, whom the caller has authenticated. Return False if already counted.
 
         The last vote closes the ballot. If its governance is not available in this process, the vote still counts and
         a warning is logged. Raises `VoteRefused` with the reason, and `UnknownBallot`.
@@ -204,18 +204,18 @@ class PoolBallots:
         return ballot is not before
 
     def votes(self, ballot_id: str) -> dict[str, Plain]:
-        """The votes so far, by agent id. Raises `UnknownBallot`."""
+        """Return the votes so far, by agent id. Raises `UnknownBallot`."""
         return self._known(ballot_id).votes
 
     def result(self, ballot_id: str) -> BallotResult | None:
-        """The result, closing the ballot if it is due; None while it is open. Raises what `close` raises."""
+        """Return the result, closing the ballot if it is due; None while it is open. Raises the errors of `close`."""
         ballot = self._known(ballot_id)
         if not ballot.is_closed and not ballot.is_due(self._clock.time()):
             return None
         return self.close(ballot_id).result
 
     def close(self, ballot_id: str) -> Ballot:
-        """The closed ballot, with the result that the governance of the pool decided.
+        """Close the ballot and return it, with the result decided by the pool's governance.
 
         The result is final: when several processes close a ballot at the same time, all get the one that was stored. A
         model that raises, or returns something that is not an option, decides nothing, and `result.failure` says why.
@@ -252,7 +252,7 @@ class PoolBallots:
         return closed
 
     def list_open(self, agent_id: str | None = None) -> list[Ballot]:
-        """The ballots that accept votes: all of them, or those in which this agent may vote.
+        """Return the ballots that accept votes: all of them, or those in which this agent may vote.
 
         The cost depends on the number of open ballots, not on how many have ended.
         """
@@ -267,7 +267,7 @@ class PoolBallots:
         return _of_pool(self._records.get(ballot_id))
 
     def _list(self) -> list[Ballot]:
-        """The ballots that are not closed: `ballot-open:<id>` is written before a ballot and deleted after its end."""
+        """Return the unclosed ballots. `ballot-open:<id>` is written before a ballot and deleted after its end."""
         found = []
         for key in self._store.list(_OPEN):
             try:
@@ -301,7 +301,7 @@ class PoolBallots:
     def _governance_of(
         self, pool_id: str, ballot_id: str, members: set[str]
     ) -> tuple[dict[str, Any], dict[str, list[Plain]]]:
-        """The table of the model, and the extra options that it gives to members."""
+        """Return the table of the model, and the extra options that it gives to members."""
         table = self._pools.governance_table(pool_id)
         model = None if table is None else self._pools.governance(pool_id, table)
         if table is None or model is None or isinstance(model, UnrestoredGovernance):
@@ -358,7 +358,7 @@ def _records(store: Store) -> Records[Ballot]:
 
 
 def _of_pool(ballot: Ballot) -> Ballot:
-    """`ballot` itself; `UnknownBallot` for votes that no pool asked for."""
+    """Return `ballot`. Raises `UnknownBallot` for votes that no pool asked for."""
     if ballot.pool_id is None:
         raise UnknownBallot(ballot.id)
     return ballot

@@ -37,18 +37,18 @@ class BiddingProtocol:
 
     The constructor opens the auction unless it is open already. Other processes call it with the same rules, or use
     `open`. `auction_id` names the auction; by default it is the one auction of its type in this store. Raises
-    `AuctionExists` when the id belongs to an auction with other rules, and `ValueError` for rules that are not valid.
+    `AuctionExists` when the id belongs to an auction with other rules, and `ValueError` for invalid rules.
 
     Rules for all types: `seller` is the agent that cannot bid and that ends the auction; `closes_at` is the Unix time
     from which no bid is accepted and before which nobody can end it (None: `resolve` ends it); `bidders` may bid (None:
-    anyone but the seller). For all types but Dutch: `reserve_price` is the least amount that wins; with `reverse` the
-    lowest bid wins, prices are what the winner gets, and a reserve or start price is the most. English: `start_price`
+    anyone but the seller). For all types but Dutch: `reserve_price` is the lowest amount that wins; with `reverse` the
+    lowest bid wins, prices are what the winner gets, and a reserve or start price is a maximum. English: `start_price`
     for the first bid, `min_increment` over the last one (None: any higher bid). Dutch: the price falls from
     `start_price` by `decrement` every `interval_sec` seconds to `floor_price` (default 0). Without these three, the
     price is announced elsewhere, and the first bid of at least `floor_price` wins at its own amount.
 
-    Safe between threads, and between processes on a store that they share. The `clock` of the process that gets a bid
-    decides whether the bid is in time, and the price of a Dutch auction.
+    Safe to use from multiple threads, and from processes that share the store. The `clock` of the process that gets a
+    bid decides whether the bid is in time, and the price of a Dutch auction.
     """
 
     def __init__(
@@ -97,7 +97,7 @@ class BiddingProtocol:
 
     @classmethod
     def open(cls, store: Store, auction_id: str, *, clock: Clock | None = None) -> Self:
-        """The auction with this id and the rules that it has; `UnknownAuction` when there is none."""
+        """Open an existing auction with its stored rules. Raises `UnknownAuction` if there is none."""
         auction = cls.__new__(cls)
         auction._records = _records(store)
         auction.auction_id, auction.auction_type = auction_id, auction._records.get(auction_id).rules.type
@@ -115,7 +115,7 @@ class BiddingProtocol:
         return self._records.get(self.auction_id).rules
 
     def submit_bid(self, agent_id: str, amount: Amount, content: Plain = None) -> Bid:
-        """The accepted bid of `agent_id`, whose identity the caller has checked.
+        """Submit and return a bid by `agent_id`, whose identity the caller has checked.
 
         In a sealed auction each agent has one bid, which is final. Repeating a bid while the auction is open is not an
         error. `content` is stored with the bid, at most 16 KiB. Raises `AuctionRefused` when the rules do not allow the
@@ -140,18 +140,18 @@ class BiddingProtocol:
         ).winner
 
     def result(self) -> AuctionResult | None:
-        """The winner, the price to pay and the time of the end; None while the auction is not resolved."""
+        """Return the winner, the price to pay and the time of the end; None while the auction is not resolved."""
         return self._records.get(self.auction_id).result
 
     def asking_price(self) -> Amount | None:
-        """The least amount that the next bid needs: the price of a Dutch auction, the last bid of an English one plus
-        the increment (without an increment: the amount to beat). In a reverse auction it is the most. None for sealed
-        auctions and after the end.
+        """Return the minimum next bid: the price of a Dutch auction, the last bid of an English one plus the increment
+        (without an increment: the amount to beat). In a reverse auction it is the maximum. None for sealed auctions and
+        after the end.
         """
         return self._records.get(self.auction_id).asking_price(self._clock.time())
 
     def bids(self) -> list[Bid]:
-        """The bids in the order in which they were accepted; of an English auction the latest 100.
+        """Return the bids in the order in which they were accepted. An English auction keeps the latest 100.
 
         Raises `AuctionRefused` for a sealed auction that is not resolved.
         """

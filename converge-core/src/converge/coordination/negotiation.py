@@ -26,13 +26,13 @@ class NegotiationProtocol:
     """Negotiations in `store`, or in memory without one.
 
     Only participants can move, nobody can answer their own proposal, and nobody can move after the end. All but the
-    proposer have to accept the present proposal; one rejection ends the negotiation. A participant that disagrees in
+    proposer have to accept the current proposal; one rejection ends the negotiation. A participant that disagrees in
     part makes another proposal, and acceptances of the previous one no longer count. An agent that has accepted is
     bound until there is another proposal. A move that is not allowed raises `NegotiationRefused`, and one in a session
     that does not exist `UnknownSession`.
 
-    Safe between threads, and between processes on a store that they share. `clock` tells the time for deadlines. The
-    first call after a deadline stores that the session has expired; from then on no slower clock can change it.
+    Safe to use from multiple threads, and from processes that share the store. `clock` is used for deadlines. The first
+    call after a deadline stores that the session has expired; from then on no slower clock can change it.
     """
 
     def __init__(self, store: Store | None = None, *, clock: Clock | None = None) -> None:
@@ -54,11 +54,11 @@ class NegotiationProtocol:
         deadline: float | None = None,
         max_rounds: int | None = None,
     ) -> str:
-        """The id of a new session, which begins with a proposal of `initiator_id` to the `participants`.
+        """Start a session with a proposal from `initiator_id` to `participants`, and return its id.
 
         After `deadline`, a Unix time, no move is accepted; `max_rounds` limits the number of proposals, including the
         first. With a `session_id`, opening the same session again returns the id; if the session differs, the call
-        raises `NegotiationRefused`. `ValueError` or `TypeError` for arguments that are not valid.
+        raises `NegotiationRefused`. `ValueError` or `TypeError` for invalid arguments.
         """
         session = NegotiationSession.opened(
             str(uuid4()) if session_id is None else session_id,
@@ -79,11 +79,11 @@ class NegotiationProtocol:
         return session.id
 
     def propose(self, session_id: str, agent_id: str, proposal_content: Plain) -> NegotiationSession:
-        """The session with another proposal, of at most 64 KiB. An agent may repeat its own present proposal."""
+        """Make a proposal of at most 64 KiB and return the session. An agent may repeat its current proposal."""
         return self._move(session_id, lambda session, now: session.proposed(agent_id, proposal_content, now))
 
     def accept(self, session_id: str, agent_id: str, *, proposal_number: int | None = None) -> NegotiationSession:
-        """The session with the acceptance of a proposal; ACCEPTED once no participant is missing.
+        """Accept a proposal and return the session, which is ACCEPTED once all participants have agreed.
 
         Give the number of the proposal, so that one that has replaced it meanwhile is not accepted by accident. Without
         a number, the call is refused unless there was exactly one proposal since the agent's own last one.
@@ -91,11 +91,11 @@ class NegotiationProtocol:
         return self._move(session_id, lambda session, now: session.accepted(agent_id, proposal_number, now))
 
     def reject(self, session_id: str, agent_id: str, *, proposal_number: int | None = None) -> NegotiationSession:
-        """The session, ended by a rejection; with a number, only if that is still the present proposal."""
+        """Reject the proposal and return the ended session. `proposal_number`, if given, must be the current one."""
         return self._move(session_id, lambda session, now: session.rejected(agent_id, proposal_number, now))
 
     def get_session(self, session_id: str) -> NegotiationSession | None:
-        """The session as the store holds it now; None when there is none."""
+        """Return the session from the store, or None if there is none."""
         try:
             return self._records.change(session_id, lambda session: session.expired(self._clock.time()))
         except UnknownSession:
@@ -104,7 +104,7 @@ class NegotiationProtocol:
     def _move(
         self, session_id: str, move: Callable[[NegotiationSession, float], NegotiationSession]
     ) -> NegotiationSession:
-        """The session after `move`. When the deadline has passed, that is stored before the move is refused."""
+        """Return the session after `move`. When the deadline has passed, that is stored before the move is refused."""
         refused: list[NegotiationRefused] = []
 
         def step(session: NegotiationSession) -> NegotiationSession:

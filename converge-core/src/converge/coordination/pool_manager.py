@@ -42,8 +42,8 @@ _log = logging.getLogger(__name__)
 class PoolManager:
     """Creates, joins and leaves pools in `store`, or in memory without one.
 
-    Safe between threads, and between processes on a store that they share. With a `blocking` store, calls may wait for
-    it. `plugins` finds the policies that are named in a spec or in the store.
+    Safe to use from multiple threads, and from processes that share the store. With a `blocking` store, calls may wait
+    for it. `plugins` finds the policies that are named in a spec or in the store.
 
     `counters["contended"]` counts the writes that had to be repeated because another one came first.
     """
@@ -68,13 +68,12 @@ class PoolManager:
         return self._store.blocking
 
     def create_pool(self, spec: Mapping[str, Any] | Pool) -> Pool:
-        """The pool of `spec`, which is created unless one with the same id and settings exists.
+        """Create and return the pool of `spec`, or return an existing one with the same id and settings.
 
         The keys of a spec are `id`, `topics`, `admission_policy`, `governance` and `trust_model` (each an instance, a
         plugin name, or a table `{"use": name, …}`), `trust_threshold` (0 to 1) and `allowed_task_types` (see
         `accepts`). An existing pool keeps its policies and members. Raises `PoolExists` when its settings differ,
-        `ValueError` for a spec that is not valid, and `PluginError` for a policy that cannot be built. Nothing is
-        stored then.
+        `ValueError` for an invalid spec, and `PluginError` for a policy that cannot be built. Nothing is stored then.
         """
         bare, given = read_spec(spec)
         policies = self._policies.build(given)
@@ -91,7 +90,7 @@ class PoolManager:
         return pool
 
     def get_pool(self, pool_id: str) -> Pool | None:
-        """The pool as the store holds it now, with its policies; None when there is none with this id.
+        """Return the pool from the store, with its policies, or None if there is none with this id.
 
         A policy that cannot be restored is logged and replaced by one that denies.
         """
@@ -99,7 +98,7 @@ class PoolManager:
         return None if record is None else self._pool(record)
 
     def join_pool(self, agent_id: str, pool_id: str, *, token: str | None = None) -> bool:
-        """Join the pool if the admission policy and the trust threshold allow it; whether `agent_id` is a member now.
+        """Join the pool if its admission policy and trust threshold allow. Return whether the agent is a member.
 
         A member is not checked again. Raises `UnknownPool`.
         """
@@ -124,13 +123,13 @@ class PoolManager:
         return bool(self._change_members(pool_id, lambda record: frozenset(record.members) - {agent_id}))
 
     def get_pools_for_agent(self, agent_id: str) -> list[str]:
-        """The ids of the pools that `agent_id` is a member of, sorted."""
+        """Return the ids of the pools that `agent_id` is a member of, sorted."""
         with self._lock:
             self._sync()
             return sorted(self._pools_of.get(agent_id, ()))
 
     def accepts(self, pool_id: str, task: Task) -> bool:
-        """Whether the pool accepts tasks of this type, which is the namespace of the task's topic.
+        """Return whether the pool accepts tasks of this type, which is the namespace of the task's topic.
 
         A pool without `allowed_task_types` accepts all tasks; one with them accepts no task without a topic. Raises
         `UnknownPool`.
@@ -147,17 +146,17 @@ class PoolManager:
         return self._store
 
     def governance_table(self, pool_id: str) -> dict[str, Any] | None:
-        """The table from which the governance of the pool can be restored; None without one. Raises `UnknownPool`."""
+        """Return the stored table of the pool's governance model, or None if it has none. Raises `UnknownPool`."""
         record = self._records.get(pool_id)
         self._policies.of(record)
         return record.governance
 
     def governance(self, pool_id: str, table: dict[str, Any]) -> GovernanceModel:
-        """The governance model of such a table; one that decides nothing if it cannot be restored."""
+        """Return the governance model of such a table; one that decides nothing if it cannot be restored."""
         return self._policies.governance(pool_id, table)
 
     def _sync(self) -> None:
-        """Bring the members and task types in memory up to date. To be called with the lock."""
+        """Bring the members and task types in memory up to date. The caller must hold the lock."""
         if self._last_read.is_recent:
             return
         began_at = time.perf_counter()
@@ -212,7 +211,7 @@ class PoolManager:
     def _change_members(
         self, pool_id: str, change: Callable[[PoolRecord], frozenset[str] | None]
     ) -> frozenset[str] | None:
-        """Store `change(record)` as the members; those who came or went, or None when `change` refused."""
+        """Store `change(record)` as the members. Return who joined or left, or None if `change` refused."""
         moved: frozenset[str] | None = None
         attempts = 0
 

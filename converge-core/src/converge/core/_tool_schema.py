@@ -1,6 +1,6 @@
-"""The parameters of a typed function: what may be given to it, as JSON schema and as a check.
+"""The JSON schema and validation of a typed function's parameters.
 
-msgspec and docstring_parser do the work. They are imported when a tool is first looked at, not when it is declared.
+msgspec and docstring_parser do the work. They are imported when a tool is first inspected, not when it is declared.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ _SIMPLE = frozenset({str, int, float, bool, type(None), Any, object, list, dict,
 
 
 class Documentation(NamedTuple):
-    """What a docstring says: the whole description, and one for each parameter that has one."""
+    """A parsed docstring: the overall description, and those of the parameters."""
 
     description: str
     parameters: dict[str, str]
 
 
 class ToolSchema(NamedTuple):
-    """How parameters are checked, and the JSON schema (draft 2020-12) that says so.
+    """The validator of a tool's parameters, and the matching JSON schema (draft 2020-12).
 
     Parameters whose hints were written for pydantic are left to it.
     """
@@ -55,7 +55,7 @@ class ToolSchema(NamedTuple):
     defaults: dict[str, FieldInfo]
 
     def arguments(self, params: object) -> dict[str, Any]:
-        """The keyword arguments in `params`, each of its hinted type; `ToolParameterError` with the place if not."""
+        """Convert `params` to typed keyword arguments, or raise `ToolParameterError` with the location."""
         import msgspec
 
         try:
@@ -88,17 +88,17 @@ class ToolSchema(NamedTuple):
 
 
 def is_simple(function: Callable[..., object]) -> bool:
-    """Whether the hints of `function` are so plain that it certainly has a schema.
+    """Return whether the hints of `function` are so plain that it certainly has a schema.
 
-    `TypeError` for a hint that cannot be resolved.
+    Raises `TypeError` for a hint that cannot be resolved.
     """
     hints = hints_of(function)
     parameters = inspect.signature(function).parameters.values()
-    return all(_is_simple(hints[each.name]) and not _is_of_pydantic(each.default) for each in parameters)
+    return all(_is_simple(hints[each.name]) and not _is_pydantic(each.default) for each in parameters)
 
 
 def schema_of(function: Callable[..., object], tool: str) -> ToolSchema:
-    """The schema of a function that passed `check_parameters`; `TypeError` for a hint that has no JSON form."""
+    """Return the schema of a function that passed `check_parameters`. Raises `TypeError` for a non-JSON hint."""
     import msgspec
 
     parameters = inspect.signature(function).parameters
@@ -115,7 +115,7 @@ def schema_of(function: Callable[..., object], tool: str) -> ToolSchema:
     adapters: dict[str, TypeAdapter[Any]] = {}
     for name, parameter in parameters.items():
         hint, is_optional = hints[name], parameter.default is not parameter.empty
-        if _is_of_pydantic(parameter.default):  # x: int = Field(default=3, ge=1)
+        if _is_pydantic(parameter.default):  # x: int = Field(default=3, ge=1)
             hint = typing.Annotated[hint, parameter.default]
             is_optional = not parameter.default.is_required()
             if is_optional:
@@ -130,7 +130,7 @@ def schema_of(function: Callable[..., object], tool: str) -> ToolSchema:
             [model], schema_hook=schema_of_class, ref_template="#/$defs/{name}"
         )
     except TypeError as error:
-        reason = str(error).strip().splitlines()[-1]  # above it stands advice for users of msgspec
+        reason = str(error).strip().splitlines()[-1]  # the lines above are advice for users of msgspec
         raise TypeError(f"{function.__qualname__}: a type hint has no JSON form: {reason}") from None
     schema = components.pop(reference["$ref"].rpartition("/")[2])
     schema.pop("title", None)
@@ -147,7 +147,7 @@ def schema_of(function: Callable[..., object], tool: str) -> ToolSchema:
 
 
 def documentation_of(function: Callable[..., object]) -> Documentation:
-    """The docstring of `function`, in Google, NumPy, reST or Epydoc style; empty when there is none."""
+    """Return the docstring of `function`, in Google, NumPy, reST or Epydoc style; empty when there is none."""
     import docstring_parser
 
     text = inspect.getdoc(function) or ""
@@ -164,13 +164,13 @@ def _annotate(entry: dict[str, Any], parameter: inspect.Parameter, description: 
 
     if description is not None:
         entry.setdefault("description", description)
-    if parameter.default is not parameter.empty and not _is_of_pydantic(parameter.default):
+    if parameter.default is not parameter.empty and not _is_pydantic(parameter.default):
         with contextlib.suppress(TypeError):  # a default without a JSON form works, it is only not shown
             entry["default"] = msgspec.to_builtins(parameter.default)
 
 
-def _text_in(hint: Any) -> str | None:  # noqa: ANN401  # a type hint is no class
-    """The description in `Annotated[int, "How many days."]`, or in a `Doc`."""
+def _text_in(hint: Any) -> str | None:  # noqa: ANN401  # a type hint is not a class
+    """Return the description in `Annotated[int, "How many days."]`, or in a `Doc`."""
     for each in getattr(hint, "__metadata__", ()):
         text = each if isinstance(each, str) else getattr(each, "documentation", None)
         if isinstance(text, str):
@@ -189,14 +189,14 @@ def _is_simple(hint: Any) -> bool:  # noqa: ANN401  # as above
     return origin in (*_SIMPLE, typing.Union, UnionType) and all(map(_is_simple, typing.get_args(hint)))
 
 
-def _is_of_pydantic(value: object) -> bool:
-    """Whether `value` is a `Field` of pydantic or one of the bounds that it reads. It need not be installed."""
+def _is_pydantic(value: object) -> bool:
+    """Return whether `value` is a `Field` of pydantic or one of the bounds that it reads. It need not be installed."""
     return type(value).__module__.partition(".")[0] in ("pydantic", "annotated_types")
 
 
 def is_for_pydantic(hint: Any, seen: set[Any]) -> bool:  # noqa: ANN401  # as above
-    """Whether `hint` has parts, perhaps in the fields of a class, that only pydantic understands."""
-    if any(map(_is_of_pydantic, getattr(hint, "__metadata__", ()))):
+    """Return whether `hint` has parts, perhaps in the fields of a class, that only pydantic understands."""
+    if any(map(_is_pydantic, getattr(hint, "__metadata__", ()))):
         return True
     if hasattr(hint, "__get_pydantic_core_schema__") or hasattr(hint, "__pydantic_validator__"):
         return True
@@ -222,7 +222,7 @@ def _adapter(function: Callable[..., object], hint: Any) -> TypeAdapter[Any]:  #
 
 
 def with_integers(value: object) -> object:
-    """Plain data, with whole floats as integers."""
+    """Convert the whole floats in plain data to integers."""
     if isinstance(value, float) and value.is_integer():
         return int(value)
     if isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""Messages carry the trace in which they are sent, and sending is a span of it.
+"""Trace propagation in messages, and spans for sending them.
 
 Attributes `messaging.*` are those of OpenTelemetry's semantic conventions.
 """
@@ -19,9 +19,9 @@ __all__ = ["requesting", "sending", "stamped"]
 
 
 def stamped(message: Message) -> Message:
-    """`message` with the span that is open here as its `traceparent`, unless it is signed, or names a trace itself.
+    """Return `message` with the current span as its `traceparent`, unless it is signed or already has one.
 
-    An answer is in the trace of the request by itself; it gets the very span that answers.
+    A reply inherits the request's trace, and is updated to point to the span that replies.
     """
     here = get_current_traceparent()
     if here is None or message.is_signed:
@@ -33,7 +33,7 @@ def stamped(message: Message) -> Message:
 
 
 def sending(messages: Sequence[Message]) -> trace:
-    """A span around the sending of `messages`."""
+    """Return a span around the sending of `messages`."""
     attributes: dict[str, AttributeValue] = {"messaging.system": "converge", "messaging.operation.type": "send"}
     if len(messages) != 1:
         attributes["messaging.batch.message_count"] = len(messages)
@@ -42,7 +42,7 @@ def sending(messages: Sequence[Message]) -> trace:
 
 
 def requesting(message: Message) -> trace:
-    """A span from the sending of `message` to its answer."""
+    """Return a span from the sending of `message` to its answer."""
     attributes: dict[str, AttributeValue] = {"messaging.system": "converge", "messaging.operation.type": "send"}
     return trace("request", attributes | _about(message), parent=_parent(message), kind="client")
 
@@ -62,7 +62,7 @@ def _about(message: Message) -> dict[str, AttributeValue]:
 
 
 def _parent(message: Message) -> str | None:
-    """What is sent outside any span goes on with the trace that it names."""
+    """Return the message's own trace parent if it is sent outside any span."""
     return message.traceparent if get_current_traceparent() is None else None
 
 

@@ -1,4 +1,4 @@
-"""Which messages are fresh: inside the time window, not expired, and never seen before."""
+"""Replay protection: a message must be inside the time window, unexpired, and not seen before."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ _BUCKETS_IN_WINDOW = 4
 _LONGEST_KEY = 48
 
 _Key: TypeAlias = str | bytes
-"""What is remembered of a message, beside its sender and time."""
+"""The key under which a message is remembered, along with its sender and time."""
 
 
 @define
 class _Bucket:
-    """What was accepted with a timestamp in one part of the window: keys by sender."""
+    """The keys of the messages accepted in one slice of the window, by sender."""
 
     newest: int = 0
     seen: dict[str, set[_Key]] = field(factory=dict)
@@ -48,8 +48,8 @@ class ReplayWindow:
     set forward and back allows no replay. The price: after such a jump, messages stamped before the newest one from
     before it are refused.
 
-    At most `capacity` messages are remembered (some 170 bytes each), and at most half as many of one sender, so that
-    one sender cannot take the room of all. Beyond that, messages are refused: forgetting some would allow replays.
+    At most `capacity` messages are remembered (about 170 bytes each), and at most half as many from one sender, so that
+    one sender cannot crowd out the others. Beyond that, messages are refused: forgetting some would allow replays.
     `now` returns Unix seconds. Not thread-safe.
     """
 
@@ -73,8 +73,8 @@ class ReplayWindow:
         self._bucket_ms = max(1, (self._max_age_ms + self._max_ahead_ms) // _BUCKETS_IN_WINDOW)
         self._buckets: dict[int, _Bucket] = {}
         self._forget_at_ms: float = inf  # until when there is nothing to forget
-        self._of_sender: dict[str, int] = {}
-        self._capacity_of_one = max(1, capacity // 2)
+        self._sender_counts: dict[str, int] = {}
+        self._sender_capacity = max(1, capacity // 2)
         self._size = 0
         self._floor = -1  # the newest timestamp in all buckets that were dropped
 
@@ -82,7 +82,7 @@ class ReplayWindow:
         return self._size
 
     def refusal(self, message: Message) -> str | None:
-        """Why `message` is refused, or None: it is then remembered.
+        """Return the reason to refuse `message`, or remember it and return None.
 
         The reasons are `stale`, `future`, `expired`, `before_start`, `replayed` and `window_full`. Call it only after
         the signature has passed: it changes the window.
@@ -104,24 +104,24 @@ class ReplayWindow:
         bucket = self._buckets.get(sent // self._bucket_ms)
         if bucket is not None and key in bucket.seen.get(sender, ()):
             return "replayed"
-        if self._size >= self._capacity or self._of_sender.get(sender, 0) >= self._capacity_of_one:
+        if self._size >= self._capacity or self._sender_counts.get(sender, 0) >= self._sender_capacity:
             return "window_full"
         self._remember(sender, key, sent)
         return None
 
     async def save(self, message: Message) -> None:
-        """Make durable that `message` was accepted; this window has nothing to do.
+        """Persist that `message` was accepted. Does nothing in this class.
 
         A transport awaits it before it returns the message, and refuses the message when it raises.
         """
 
     def forget(self, message: Message) -> None:
-        """Forget that `message` was accepted, because it was not returned or will come again; unknown is no error."""
+        """Forget `message` if it was accepted, because it was not returned or will be redelivered."""
         bucket = self._buckets.get(message.timestamp // self._bucket_ms)
         keys = set() if bucket is None else bucket.seen.get(message.sender, set())
         if (key := self._key(message)) in keys:
             keys.remove(key)
-            self._count_out(message.sender, 1)
+            self._decrement(message.sender, 1)
             self._forgotten(message.sender, key, message.timestamp // self._bucket_ms)
 
     def _forgotten(self, sender: str, key: _Key, bucket: int) -> None:
@@ -138,7 +138,7 @@ class ReplayWindow:
         if keys is None:
             keys = bucket.seen[sender] = set()
         keys.add(key)
-        self._of_sender[sender] = self._of_sender.get(sender, 0) + 1
+        self._sender_counts[sender] = self._sender_counts.get(sender, 0) + 1
         self._size += 1
 
     def _drop_buckets(self, oldest_ms: float) -> None:
@@ -147,19 +147,19 @@ class ReplayWindow:
             bucket = self._buckets.pop(number)
             self._floor = max(self._floor, bucket.newest)
             for sender, keys in bucket.seen.items():
-                self._count_out(sender, len(keys))
+                self._decrement(sender, len(keys))
                 for key in keys:
                     self._forgotten(sender, key, number)
         self._forget_at_ms = (min(self._buckets) + 1) * self._bucket_ms if self._buckets else inf
 
-    def _count_out(self, sender: str, count: int) -> None:
+    def _decrement(self, sender: str, count: int) -> None:
         self._size -= count
-        self._of_sender[sender] -= count
-        if not self._of_sender[sender]:
-            del self._of_sender[sender]
+        self._sender_counts[sender] -= count
+        if not self._sender_counts[sender]:
+            del self._sender_counts[sender]
 
     def _key(self, message: Message) -> _Key:
-        """The id; of a long one a hash, so that the count bounds the memory."""
+        """Return the id, hashed if it is long, so that `capacity` bounds the memory."""
         return message.id if len(message.id) <= _LONGEST_KEY else _digest(message)
 
 
@@ -173,19 +173,20 @@ class _Entry(NamedTuple):
 
 
 class StoredReplayWindow(ReplayWindow):
-    """A `ReplayWindow` that knows after a restart, even after `kill -9`, what it accepted before.
+    """A `ReplayWindow` that remembers accepted messages across restarts, even after `kill -9`.
 
     So messages stamped before the restart are accepted like others: once. Only those stamped before the first start
     with this store are refused. For one process per agent id at a time.
 
     `save` writes a record before the transport returns the message, so none is returned twice. One that was saved and
-    not yet handled when the process died is lost: this is at most once. It survives what the store's writes survive.
+    not yet handled when the process died is lost: this is at most once. The records are as durable as the store's
+    writes.
 
     A message costs one `put`, in a thread when the store is `blocking`. There are at most `capacity` records under
     `replay:<agent id>:`; stale ones are overwritten, never deleted.
 
     The constructor reads all records: call it in a thread when the store is `blocking`. It raises the errors of the
-    store, and `StoreCorruption` for a record of another form.
+    store, and `StoreCorruption` for a malformed record.
     """
 
     def __init__(
@@ -220,7 +221,7 @@ class StoredReplayWindow(ReplayWindow):
             raise
 
     def record(self, message: Message) -> None:
-        """`save` for callers outside an event loop, or in the thread of the store."""
+        """Like `save`, for callers outside an event loop, or in the thread of the store."""
         self._store.put(*self._record_of(message))
 
     def _record_of(self, message: Message) -> tuple[str, Plain]:
@@ -280,5 +281,5 @@ class StoredReplayWindow(ReplayWindow):
 
 
 def _digest(message: Message) -> bytes:
-    """16 bytes that identify the message among those of its sender."""
+    """Return 16 bytes that identify the message among those of its sender."""
     return hashlib.blake2b(message.id.encode(), digest_size=16).digest()

@@ -43,14 +43,14 @@ _STANDARD = frozenset({*vars(logging.makeLogRecord({})), "asctime", "message", "
 
 
 def get_logger(name: str = "converge") -> logging.Logger:
-    """The standard library's logger of this name."""
+    """Return the standard library's logger of this name."""
     return logging.getLogger(name)
 
 
 def log_struct(logger: logging.Logger, level: int | str, event: str, **fields: object) -> None:
     """Log `event` with `fields`. `level` is a number or a name in any case; an unknown name is a `ValueError`.
 
-    `exc_info=True` adds the exception that is being handled. Fields may be called anything but the parameters.
+    `exc_info=True` adds the exception that is being handled. Fields may have any name except those of the parameters.
     """
     number = _level(level)
     if logger.isEnabledFor(number):
@@ -103,7 +103,7 @@ def configure_logging(
 
 
 class JsonFormatter(logging.Formatter):
-    """A record as one line of JSON in ASCII, whatever is in it.
+    """Formats any record as one line of ASCII JSON.
 
     Keys: `timestamp` (RFC 3339, UTC), `level`, `logger`, `message`, `agent` inside an agent, `event` (of
     `log_struct`), `trace_id` and `span_id` inside a span, `exception`, `stack`, and the fields. A field that has one of
@@ -111,7 +111,7 @@ class JsonFormatter(logging.Formatter):
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line, without a newline."""
+        """Return the line, without a newline."""
         line: dict[str, _Json] = {
             "timestamp": _timestamp(record),
             "level": record.levelname,
@@ -135,14 +135,14 @@ class JsonFormatter(logging.Formatter):
 
 
 class TextFormatter(logging.Formatter):
-    """A record as a readable line: time, level, agent if there is one, logger, message, `name=value` of each field.
+    """Formats a record as text: time, level, agent (if any), logger, message, and `name=value` for each field.
 
     Unprintable characters are escaped, so a message cannot forge a line or colour the terminal. A traceback
     follows, indented.
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        """The lines, without a trailing newline."""
+        """Return the lines, without a trailing newline."""
         fields = dict(_fields(record))
         agent = fields.pop("agent", logged_agent.get())
         message = _message(record)
@@ -245,7 +245,7 @@ def _escape(text: str) -> str:
 
 
 def _jsonable(value: object) -> _Json:
-    """`value` as data that strict JSON can carry.
+    """Return `value` as data that strict JSON can carry.
 
     Bytes become their length, so that no payload gets into a log; NaN and infinity become text; another object its
     `repr`. Depth, the number of items in all, and the length of a text are bounded.
@@ -254,7 +254,7 @@ def _jsonable(value: object) -> _Json:
 
 
 def _clip(text: str) -> str:
-    """`text`, without its middle when it is longer than 16,384 characters."""
+    """Return `text`, without its middle when it is longer than 16,384 characters."""
     if len(text) <= _MAX_TEXT:
         return text
     half = _MAX_TEXT // 2

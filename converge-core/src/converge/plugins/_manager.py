@@ -44,7 +44,7 @@ class Override:
 class PluginManager:
     """Finds drivers by kind and name, and builds objects from names and options.
 
-    Objects registered in code are asked first, the last one before the others; then the entry points of installed
+    Objects registered in code are asked first, the most recent one first; then the entry points of installed
     distributions. Only the driver that is asked for is imported. Thread-safe.
     """
 
@@ -56,7 +56,7 @@ class PluginManager:
         self._overrides: dict[int, tuple[Kind, str, object]] = {}
 
     def copy(self) -> PluginManager:
-        """A manager with the same registered objects, overrides and disabled plugins.
+        """Return a manager with the same registered objects, overrides and disabled plugins.
 
         Changes to one do not affect the other: an application has a copy of its own, so that what its configuration
         disables stays enabled elsewhere in the process.
@@ -75,7 +75,7 @@ class PluginManager:
         return dict(self._hooks_made.failures) if self._hooks_made else {}
 
     def find(self, kind: str, name: str) -> object:
-        """The driver of this kind and name: a class, a factory or an object.
+        """Return the driver of this kind and name: a class, a factory or an object.
 
         Raises `PluginUnknown`, `PluginBroken`, `PluginAmbiguous` or `PluginIncompatible`; `ValueError` for a kind
         that does not exist.
@@ -90,14 +90,14 @@ class PluginManager:
         return driver
 
     def build(self, kind: str, table: Mapping[str, object] | str, *, where: str = "", **context: object) -> object:
-        """The object that `table` describes: `{"use": name, …options}`, or a name alone.
+        """Build the object that `table` describes: `{"use": name, …options}`, or a name alone.
 
         The options are checked against the attrs class that the driver names as `converge_options`. `context` are
         arguments that the caller has at hand; a driver gets those that it accepts, and an option set in the table
         overrides them. `where` is the place of the table in a configuration, for the error texts.
 
-        Raises what `find` raises, `PluginOptionsError` for invalid options, and what the driver itself raises, with a
-        note that says what was being built.
+        Raises the errors of `find`, `PluginOptionsError` for invalid options, and the driver's own errors, with a note
+        that says what was being built.
         """
         kind = as_kind(kind)
 
@@ -117,9 +117,9 @@ class PluginManager:
             raise
 
     def check_options(self, kind: str, table: Mapping[str, object] | str, *, where: str = "") -> object:
-        """The driver that `table` names, after checking its options; nothing is built.
+        """Validate the options in `table` and return its driver, without building anything.
 
-        Raises what `build` raises before it builds, except for plugins inside the options.
+        Raises the errors of `build` before it builds, except for plugins inside the options.
         """
         kind = as_kind(kind)
         try:
@@ -132,7 +132,7 @@ class PluginManager:
         return driver
 
     def describe(self, obj: object, kind: str | None = None) -> dict[str, object] | None:
-        """The table from which `build` makes an equal object again, or None.
+        """Return the table from which `build` makes an equal object again, or None.
 
         For a table, `obj` or its class has to be a driver that `find` returns by name at the moment, and to have
         `to_options() -> dict` or no options. Secrets are described by their environment variable, plugins in options
@@ -145,7 +145,7 @@ class PluginManager:
         return None if options is None else {"use": name, **options}
 
     def register(self, plugin: object, name: str | None = None) -> str:
-        """Ask the hook implementations of `plugin` first; returns the name it is registered under.
+        """Register `plugin` ahead of all others, and return the name it is registered under.
 
         `plugin` has methods such as `converge_find_store(name)` marked with `hookimpl`. One that raises is logged,
         counted in `failures` and skipped.
@@ -153,7 +153,7 @@ class PluginManager:
         return self._hooks().register(plugin, name)
 
     def unregister(self, plugin: object) -> None:
-        """Remove a registered object; `ValueError` when it is not registered."""
+        """Remove a registered object. Raises `ValueError` when it is not registered."""
         self._hooks().unregister(plugin)
         self._overrides.pop(id(plugin), None)
 
@@ -178,7 +178,7 @@ class PluginManager:
         self._disabled.add(entries, source)
 
     def list(self, kind: str | None = None) -> list[PluginInfo]:
-        """The installed plugins, of one kind or of all, disabled and clashing ones included. Imports none."""
+        """Return the installed plugins, including disabled and clashing ones. Filters by `kind`; imports nothing."""
         wanted = as_kind(kind) if kind else None
         found = [self._with_state(plugin) for plugin in self._installed.all() if wanted in (None, plugin.kind)]
         enabled: dict[tuple[str, str], set[str]] = {}
@@ -234,7 +234,7 @@ class PluginManager:
         return PluginUnknown(kind, name, installed=sorted(names))
 
     def _names_of(self, obj: object, kind: Kind) -> Iterator[str]:
-        """The names under which `find` returns `obj` or its class now."""
+        """Yield the names under which `find` returns `obj` or its class now."""
         own = (obj, type(obj))
         for of_kind, name, driver in reversed(list(self._overrides.values())):
             if of_kind == kind and any(driver is each for each in own) and self._is_found(kind, name, driver):
@@ -258,7 +258,7 @@ _default_lock = threading.Lock()
 
 
 def default_manager() -> PluginManager:
-    """The manager of this process, made at the first call. An application uses a copy of it."""
+    """Return the manager of this process, created on first use. An application uses a copy of it."""
     global _default
     if _default is None:
         with _default_lock:

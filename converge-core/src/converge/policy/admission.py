@@ -1,4 +1,4 @@
-"""Who may join a pool."""
+"""Admission policies, which decide who may join a pool."""
 
 from __future__ import annotations
 
@@ -41,18 +41,18 @@ class AdmissionPolicy(ABC):
 
     @abstractmethod
     def can_admit(self, agent_id: str, context: Mapping[str, object]) -> bool:
-        """Whether the agent may join.
+        """Return whether the agent may join.
 
-        `context` has `pool_id`, `members` (a frozenset of the present ones), and `token`, which is None when the
-        agent gave none. An agent joins only if it was admitted with exactly the members that the pool has at that
-        moment, so a policy can limit their number.
+        `context` has `pool_id`, `members` (a frozenset of the current ones), and `token`, which is None when the agent
+        gave none. An agent joins only if it was admitted with exactly the members that the pool has at that moment, so
+        a policy can limit their number.
 
         Only True admits. Any other answer, and any exception, denies.
         """
 
 
 def admits(policy: AdmissionPolicy, agent_id: str, context: Mapping[str, object]) -> bool:
-    """Whether `policy` admits the agent. When it raises or does not return a bool, that is logged and denies."""
+    """Return whether `policy` admits the agent. An exception or a non-bool result is logged, and denies."""
     try:
         answer: object = policy.can_admit(agent_id, context)
     except Exception as error:  # noqa: BLE001  # whatever a policy raises is a denial
@@ -74,11 +74,11 @@ class OpenAdmission(AdmissionPolicy):
     converge_options: ClassVar[type[NoOptions]] = NoOptions
 
     def to_options(self) -> dict[str, str]:
-        """No options."""
+        """Return an empty dict: there are no options."""
         return {}
 
     def can_admit(self, agent_id: str, context: Mapping[str, object]) -> bool:
-        """True."""
+        """Always return True."""
         return True
 
 
@@ -105,11 +105,11 @@ class WhitelistAdmission(AdmissionPolicy):
     agents: frozenset[str] = field(converter=_agent_ids)
 
     def to_options(self) -> dict[str, list[str]]:
-        """The agents, sorted."""
+        """Return the agents, sorted."""
         return {"agents": sorted(self.agents)}
 
     def can_admit(self, agent_id: str, context: Mapping[str, object]) -> bool:
-        """Whether the agent is in the list."""
+        """Return whether the agent is in the list."""
         return agent_id in self.agents
 
 
@@ -146,11 +146,11 @@ class TokenAdmission(AdmissionPolicy):
             raise PolicyOptionError("TokenAdmission", name, str(error)) from None
 
     def to_options(self) -> dict[str, str]:
-        """The verifier; `TokenAdmission(**options)` is an equal policy."""
+        """Return the verifier; `TokenAdmission(**options)` is an equal policy."""
         return {"verifier": self.verifier}
 
     def can_admit(self, agent_id: str, context: Mapping[str, object]) -> bool:
-        """Whether `context["token"]`, a str or a `Secret`, is the token."""
+        """Return whether `context["token"]`, a str or a `Secret`, is the token."""
         try:
             return verifies(self.verifier, _text(context.get("token")))
         except ValueError:
@@ -165,7 +165,7 @@ class UnrestoredAdmission(AdmissionPolicy):
     reason: str
 
     def can_admit(self, agent_id: str, context: Mapping[str, object]) -> bool:
-        """False."""
+        """Log a warning and return False."""
         _log.warning(
             "%r is not admitted: the admission policy %r was not restored (%s); register it under converge.admission",
             agent_id, self.name, self.reason,

@@ -54,7 +54,7 @@ class ApprovalRecord:
     """One decision of one agent. Times are Unix seconds; from `deadline` on, it cannot be approved.
 
     `about` describes it in a line, which says so when it is cut; `readable` and `text` have all of it. It belongs to
-    attempt `attempt` of the task `task_id`, if these are set. It `needs` the approval of so many people, and
+    attempt `attempt` of the task `task_id`, if these are set. `needs` is the number of people who must approve, and
     `approved_by` has their names so far. `decided_by` and `reason` come from the answer that settled it. `outcome` and
     `error` are those of its execution when it is DONE; when it has EXPIRED, `error` says why.
     """
@@ -80,7 +80,7 @@ class ApprovalRecord:
 
     @classmethod
     def from_plain(cls, data: object) -> ApprovalRecord:
-        """The record in a stored value; `ValueError` or `TypeError` when it is not one of this version."""
+        """Parse a stored record. Raises `ValueError` or `TypeError` if this version cannot read it."""
         if not isinstance(data, dict):
             raise ValueError(f"it is {type(data).__name__}, not a dict")
         record = cls(**data)
@@ -94,7 +94,7 @@ class ApprovalRecord:
         return record
 
     def to_plain(self) -> dict[str, Plain]:
-        """The record as the store takes it."""
+        """Return the record as plain data."""
         return asdict(self, recurse=False)
 
     @property
@@ -127,15 +127,15 @@ class ApprovalRecord:
         return self.deadline if self.decided_at is None else self.decided_at + self.deadline - self.asked_at
 
     def is_due(self, now: float) -> bool:
-        """Whether its agent has to act on it now."""
+        """Return whether its agent has to act on it now."""
         return not self.told and (self.standing is not ApprovalState.WAITING or self.is_overdue(now))
 
     def is_overdue(self, now: float) -> bool:
-        """Whether it is open and its time is over."""
+        """Return whether it is open and has timed out."""
         return self.is_open and now >= self.expires_at
 
     def answered(self, *, approve: bool, by: str, reason: str | None, now: float) -> ApprovalRecord:
-        """The record after a person's answer; repeating an answer changes nothing."""
+        """Return the record after a person's answer; repeating an answer changes nothing."""
         check_text(by, "who answers")
         check_text(by := by.strip(), "who answers")
         if reason is not None:
@@ -161,7 +161,7 @@ class ApprovalRecord:
         return evolve(self if len(names) < self.needs else settled, approved_by=names)
 
     def expired(self, now: float) -> ApprovalRecord:
-        """EXPIRED when it is overdue; otherwise itself."""
+        """Return the record as EXPIRED if it is overdue, or else unchanged."""
         if not self.is_overdue(now):
             return self
         if self.standing is ApprovalState.APPROVED:
@@ -173,18 +173,18 @@ class ApprovalRecord:
         return self.withdrawn(f"{what} within {self.deadline - self.asked_at:.0f} s", now)
 
     def withdrawn(self, why: str, now: float) -> ApprovalRecord:
-        """EXPIRED when it is open; otherwise itself."""
+        """Return the record as EXPIRED if it is open, or else unchanged."""
         return evolve(self, state=ApprovalState.EXPIRED.value, error=why, ended_at=now) if self.is_open else self
 
     def started(self, agent_id: str, now: float) -> ApprovalRecord:
-        """STARTED: the agent is about to execute the decision."""
+        """Return the record as STARTED: the agent is about to execute the decision."""
         self._check_owner(agent_id)
         if (state := self.expired(now).standing) is not ApprovalState.APPROVED:
             raise self._refused(f"it is {state.value}, so it cannot be started")
         return evolve(self, state=ApprovalState.STARTED.value)
 
     def done(self, agent_id: str, outcome: str, error: str | None, now: float) -> ApprovalRecord:
-        """DONE, with the outcome of the decision."""
+        """Return the record as DONE, with the outcome of the decision."""
         self._check_owner(agent_id)
         if self.standing is not ApprovalState.STARTED:
             raise self._refused(f"it is {self.state}, so it cannot be finished")
@@ -192,7 +192,7 @@ class ApprovalRecord:
         return evolve(self, state=ApprovalState.DONE.value, outcome=outcome, error=text, ended_at=now, told=True)
 
     def told_to(self, agent_id: str) -> ApprovalRecord:
-        """The record once its agent knows that it was denied or has expired."""
+        """Return the record once its agent knows that it was denied or has expired."""
         self._check_owner(agent_id)
         if self.standing not in (ApprovalState.DENIED, ApprovalState.EXPIRED):
             raise self._refused(f"it is {self.state}, so there is nothing to report to the agent")
@@ -228,7 +228,7 @@ _TASK_FIELDS = (
 
 
 def decision_to_plain(decision: Decision) -> dict[str, Plain]:
-    """A copy of `decision` as plain data.
+    """Return a copy of `decision` as plain data.
 
     Your own decisions must be attrs classes whose fields are plain data, messages or tasks. Raises `TypeError`, which
     names the field, for anything else, and `ValueError` for a message that cannot be encoded.
@@ -245,12 +245,12 @@ def decision_to_plain(decision: Decision) -> dict[str, Plain]:
 
 
 def decision_from_plain(data: object, kinds: Mapping[str, type[Decision]] = DECISIONS) -> Decision:
-    """The decision that `decision_to_plain` turned into `data`; `kinds` are the classes that it may have, by name.
+    """Restore a decision from the output of `decision_to_plain`. `kinds` maps names to the allowed classes.
 
-    `ValueError` for anything else. A class that is not in `kinds` is never looked up or imported.
+    Raises `ValueError` for anything else. A class that is not in `kinds` is never looked up or imported.
     """
     if not isinstance(data, dict):
-        raise ValueError(f"a stored decision is a dict, not {type(data).__name__}")
+        raise ValueError(f"a stored decision must be a dict, not {type(data).__name__}")
     given = dict(data)
     name = given.pop("type", None)
     kind = kinds.get(name) if isinstance(name, str) else None
@@ -300,7 +300,7 @@ def _task_data(task: Task) -> Plain:
 
 def _task(data: object) -> Task:
     if not isinstance(data, dict):
-        raise ValueError(f"a stored task is a dict, not {type(data).__name__}")
+        raise ValueError(f"a stored task must be a dict, not {type(data).__name__}")
     topic = data.get("topic")
     return Task(**{**data, "topic": None if topic is None else Topic.from_dict(topic)})
 

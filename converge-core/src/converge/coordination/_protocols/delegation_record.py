@@ -1,4 +1,4 @@
-"""A delegation as a store holds it, and when a chain of them is active; pure.
+"""Stored delegations, and the pure rules for when a chain of them is active.
 
 ACTIVE --revoke by its delegator--> REVOKED, which is final
 ACTIVE --expires_at--> EXPIRED
@@ -32,10 +32,10 @@ if TYPE_CHECKING:
 __all__ = ["MAX_ACTIONS", "MAX_DEPTH", "DelegationRecord", "Scope", "inactive_reason", "permits", "read_scope"]
 
 MAX_DEPTH = 8
-"""The most links of a chain, including the first delegation."""
+"""The maximum number of links in a chain, including the first delegation."""
 
 MAX_ACTIONS = 1_000
-"""The most actions of one scope."""
+"""The maximum number of actions in one scope."""
 
 Scope: TypeAlias = "list[str] | dict[str, Amount | None]"
 
@@ -66,9 +66,9 @@ class DelegationRecord:
         expires_at: float | None,
         now: float,
     ) -> DelegationRecord:
-        """A new link for `chain`, which goes from the parent to the first delegation and is empty without a parent.
+        """Create a link for `chain`, which goes from the parent to the first delegation and is empty without a parent.
 
-        `ValueError` or `TypeError` for arguments that are not valid, `DelegationRefused` for a delegation that the
+        Raises `ValueError` or `TypeError` for invalid arguments, `DelegationRefused` for a delegation that the
         delegator is not allowed to make.
         """
         check_agent(delegator_id)
@@ -100,7 +100,7 @@ class DelegationRecord:
 
     @classmethod
     def from_plain(cls, data: object) -> DelegationRecord:
-        """The record in a stored value; `ValueError` or `TypeError` when it is not one of this version."""
+        """Parse a stored record. Raises `ValueError` or `TypeError` if this version cannot read it."""
         if not isinstance(data, dict):
             raise ValueError(f"it is {type(data).__name__}, not a dict")
         record = cls(**data)
@@ -116,23 +116,23 @@ class DelegationRecord:
         return record
 
     def to_plain(self) -> dict[str, Plain]:
-        """The record as the store takes it."""
+        """Return the record as plain data."""
         return asdict(self, recurse=False)
 
     def same_delegation_as(self, other: DelegationRecord) -> bool:
-        """Whether both were made with the same arguments."""
+        """Return whether both were made with the same arguments."""
         fields = ("delegator_id", "delegatee_id", "scope", "parent_id", "expires_at")
         return all(same(getattr(self, name), getattr(other, name)) for name in fields)
 
     def revoked(self, agent_id: str | None, now: float) -> DelegationRecord:
-        """The record after its revocation; itself when it was revoked before. None is an administrator."""
+        """Return the revoked record, unchanged if already revoked. An `agent_id` of None is an administrator."""
         if agent_id is not None and agent_id != self.delegator_id:
             raise DelegationRefused(f"only its delegator can revoke delegation {self.id!r}, not {agent_id!r}", self.id)
         return self if self.revoked_at is not None else evolve(self, revoked_at=now, revoked_by=agent_id)
 
 
 def inactive_reason(chain: Sequence[DelegationRecord], now: float) -> str | None:
-    """Why a chain, given from the last link to the first, is not active; None when it is."""
+    """Return why a chain, given from the last link to the first, is not active, or None if it is."""
     for link in chain:
         if link.revoked_at is not None:
             return f"delegation {link.id!r} has been revoked"
@@ -154,7 +154,7 @@ def inactive_reason(chain: Sequence[DelegationRecord], now: float) -> str | None
 
 
 def read_scope(scope: object) -> Scope:
-    """A copy of `scope` with each name once; `ValueError` or `TypeError` when it is not a scope."""
+    """Return a copy of `scope` with each name once. Raises `ValueError` or `TypeError` when it is not a scope."""
     if isinstance(scope, str | bytes) or not isinstance(scope, Iterable):
         raise ValueError(f"a scope must be a list of action names, or a dict of them with limits, not {scope!r}")
     names = [*dict.fromkeys(scope)]
@@ -170,7 +170,7 @@ def read_scope(scope: object) -> Scope:
 
 
 def excess(outer: Scope, inner: Scope) -> str | None:
-    """What `inner` allows and `outer` does not; None when there is nothing."""
+    """Return what `inner` allows and `outer` does not, or None if there is nothing."""
     allowed = _limits_of(outer)
     for name, limit in _limits_of(inner).items():
         if name not in allowed:
@@ -182,7 +182,7 @@ def excess(outer: Scope, inner: Scope) -> str | None:
 
 
 def permits(scope: Scope, action: str, amount: object) -> bool:
-    """Whether a scope allows `action`. If the action has a limit, `amount` must be given and not exceed it."""
+    """Return whether a scope allows `action`. If the action has a limit, `amount` must be given and not exceed it."""
     limits = _limits_of(scope)
     if action not in limits:
         return False

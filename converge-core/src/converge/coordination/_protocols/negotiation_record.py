@@ -1,4 +1,4 @@
-"""The state machine of a negotiation, pure: a stored session goes in, the next one comes out.
+"""The pure state machine of a negotiation: each transition takes a stored session and returns the next.
 
 PROPOSED --propose--> PROPOSED    by any participant; acceptances of the previous proposal no longer count
 PROPOSED --accept--> PROPOSED     while others have yet to accept
@@ -30,13 +30,13 @@ __all__ = [
 ]
 
 MAX_HISTORY = 20
-"""Proposals that a session keeps: the first, and the latest ones."""
+"""The number of proposals that a session keeps: the first, and the latest ones."""
 
 MAX_CONTENT_BYTES = 64 * 1024
-"""The largest proposal, encoded."""
+"""The maximum encoded size of a proposal."""
 
 MAX_PARTICIPANTS = 100
-"""The most participants of a session."""
+"""The maximum number of participants in a session."""
 
 
 class NegotiationState(Enum):
@@ -89,7 +89,7 @@ class NegotiationSession:
         max_rounds: int | None,
         now: float,
     ) -> NegotiationSession:
-        """A new session; `ValueError` or `TypeError` for arguments that are not valid."""
+        """Return a new session. Raises `ValueError` or `TypeError` for invalid arguments."""
         participants = agent_ids([initiator_id, *agent_ids(others, "participants")], "participants")
         if not 2 <= len(participants) <= MAX_PARTICIPANTS:
             raise ValueError(f"a negotiation has 2 to {MAX_PARTICIPANTS} participants, not {len(participants)}")
@@ -109,7 +109,7 @@ class NegotiationSession:
 
     @classmethod
     def from_plain(cls, data: object) -> NegotiationSession:
-        """The session in a stored value; `ValueError` or `TypeError` when it is not one of this version."""
+        """Parse a stored session. Raises `ValueError` or `TypeError` if this version cannot read it."""
         if not isinstance(data, dict):
             raise ValueError(f"it is {type(data).__name__}, not a dict")
         lists = {name: data.get(name) for name in ("participants", "accepted_by", "proposals")}
@@ -122,7 +122,7 @@ class NegotiationSession:
         return session
 
     def to_plain(self) -> dict[str, Plain]:
-        """The session as the store takes it."""
+        """Return the session as plain data."""
         return asdict(self, recurse=False) | {
             "state": self.state.value,
             "participants": [*self.participants],
@@ -132,17 +132,17 @@ class NegotiationSession:
 
     @property
     def proposal(self) -> Proposal:
-        """The present proposal, which is to be accepted or rejected, or was."""
+        """The latest proposal."""
         return self.proposals[-1]
 
     @property
     def missing(self) -> tuple[str, ...]:
-        """The participants that have yet to accept the present proposal."""
+        """The participants that have yet to accept the current proposal."""
         done = (self.proposal.agent_id, *self.accepted_by)
         return tuple(agent_id for agent_id in self.participants if agent_id not in done)
 
     def same_session_as(self, other: NegotiationSession) -> bool:
-        """Whether both were opened with the same arguments."""
+        """Return whether both were opened with the same arguments."""
         mine, theirs = self.proposals[0], other.proposals[0]
         return (
             (self.participants, self.deadline, self.max_rounds)
@@ -152,13 +152,13 @@ class NegotiationSession:
         )
 
     def expired(self, now: float) -> NegotiationSession:
-        """EXPIRED when the deadline has passed; otherwise itself."""
+        """Return the session as EXPIRED if the deadline has passed, or else unchanged."""
         if self.state is not NegotiationState.PROPOSED or self.deadline is None or now < self.deadline:
             return self
         return evolve(self, state=NegotiationState.EXPIRED, ended_at=now)
 
     def proposed(self, agent_id: str, content: Plain, now: float) -> NegotiationSession:
-        """The session with another proposal; itself when the agent repeats the present one."""
+        """Return the session with another proposal, unchanged if the agent repeats the current one."""
         self._check_move(agent_id, "proposal")
         try:
             copy = bounded(content, MAX_CONTENT_BYTES, "the content")
@@ -176,7 +176,7 @@ class NegotiationSession:
         return evolve(self, proposals=(*kept, Proposal(number, agent_id, copy, now)), accepted_by=())
 
     def accepted(self, agent_id: str, number: int | None, now: float) -> NegotiationSession:
-        """The session with an acceptance of proposal `number`; itself when the agent has already accepted it.
+        """Return the session with proposal `number` accepted, unchanged if the agent has already accepted it.
 
         None means the only proposal since the agent's own last one.
         """
@@ -196,7 +196,7 @@ class NegotiationSession:
         return evolve(agreed, state=NegotiationState.ACCEPTED, ended_at=now, ended_by=agent_id)
 
     def rejected(self, agent_id: str, number: int | None, now: float) -> NegotiationSession:
-        """The session ended by a rejection of proposal `number`; None means the present one."""
+        """Return the session ended by a rejection of proposal `number`; None means the current one."""
         self._check_answer(agent_id, "rejection", number)
         self._check_not_bound(agent_id, "rejection")
         return evolve(self, state=NegotiationState.REJECTED, ended_at=now, ended_by=agent_id)
@@ -222,7 +222,7 @@ class NegotiationSession:
             raise self._refused(agent_id, move, "it has accepted the present proposal and is bound to it")
 
     def _is_only_one_for(self, agent_id: str) -> bool:
-        """Whether the agent can have seen no other proposal than the present one when it decided to accept."""
+        """Return whether the current proposal is the only one that the agent can have meant to accept."""
         own = [proposal.number for proposal in self.proposals if proposal.agent_id == agent_id]
         return self.proposal.number == max(own, default=0) + 1
 

@@ -83,14 +83,14 @@ def _names(names: Collection[str] | None) -> frozenset[str] | None:
 
 @frozen
 class Filter:
-    """What an agent can take. None does not filter; an empty collection selects the tasks that require nothing."""
+    """Selects an agent's tasks. None does not filter; an empty collection selects the tasks that require nothing."""
 
     pools: frozenset[str] | None = field(default=None, converter=_names)
     capabilities: frozenset[str] | None = field(default=None, converter=_names)
     topics: Collection[Topic] | None = None
 
     def takes(self, record: TaskRecord) -> bool:
-        """Whether pool, capabilities and topic fit."""
+        """Return whether pool, capabilities and topic fit."""
         if self.pools is not None and record.pool_id is not None and record.pool_id not in self.pools:
             return False
         if self.capabilities is not None and not self.capabilities.issuperset(record.required_capabilities):
@@ -104,7 +104,7 @@ class Filter:
         return any(wanted.matches(topic) for topic in self.topics)
 
     def matching(self, records: Iterable[TaskRecord]) -> Iterator[TaskRecord]:
-        """Those of `records` whose topic fits; their pools and capabilities are not checked."""
+        """Yield those of `records` whose topic fits; their pools and capabilities are not checked."""
         return iter(records) if self.topics is None else (record for record in records if self._takes_topic(record))
 
 
@@ -121,13 +121,13 @@ class TimedTask(NamedTuple):
 
 @frozen
 class TaskChanges:
-    """Whom changes of tasks may concern: agents that can do what is `required` by one of them, or held one."""
+    """The agents that task changes may affect: `holders`, and those with one of the `required` capability sets."""
 
     required: Collection[frozenset[str]]
     holders: Collection[str]
 
     def concern(self, agent_id: str, capabilities: Container[str]) -> bool:
-        """Whether an agent may see another set of tasks than before; True when in doubt."""
+        """Return whether an agent may see another set of tasks than before; True when in doubt."""
         return agent_id in self.holders or any(
             all(name in capabilities for name in required) for required in self.required
         )
@@ -173,12 +173,12 @@ class _Bucket:
         return self._size > 0
 
     def in_order(self) -> Iterator[TaskRecord]:
-        """Higher priority first, then the longest waiting."""
+        """Yield the tasks by descending priority, then by waiting time."""
         for priority in sorted(self._by_priority, reverse=True):
             yield from self._by_priority[priority].values()
 
     def arrived_after(self, place: int) -> Iterator[TaskRecord]:
-        """The tasks that became ready after the one at `place`, the oldest first."""
+        """Yield the tasks that became ready after the one at `place`, oldest first."""
         start = bisect_right(self._arrivals, place, key=itemgetter(0))
         return (entry[1] for entry in islice(self._arrivals, start, None) if self._is_ready(entry))
 
@@ -295,7 +295,7 @@ class TaskIndex:
         self._latest_concerned += 1
 
     def changes_after(self, place: int) -> tuple[TaskChanges, int]:
-        """Whom the changes after the one at `place` may concern, and the place of the latest."""
+        """Return the agents affected by changes after position `place`, and the latest position."""
         new = self._latest_concerned - place
         if new > len(self._concerned):
             return TaskChanges([frozenset()], []), self._latest_concerned  # anybody
@@ -316,7 +316,7 @@ class TaskIndex:
                 self._make_ready(self._pending[waiting])
 
     def release_delayed(self, now: float) -> bool:
-        """Make tasks ready whose pause is over; whether there were any."""
+        """Make tasks ready once their pause is over. Return whether there were any."""
         found = False
         while self._delayed and self._delayed[0][0] <= now:
             _, version, task_id = heappop(self._delayed)
@@ -326,18 +326,18 @@ class TaskIndex:
         return found
 
     def has_due_delayed(self, now: float) -> bool:
-        """Whether `release_delayed` may have something to do."""
+        """Return whether `release_delayed` may have something to do."""
         return bool(self._delayed) and self._delayed[0][0] <= now
 
     def next_delayed_at(self) -> float | None:
-        """The monotonic time at which the next pause ends; None without one. May be called without the lock."""
+        """Return the monotonic time at which the next pause ends; None without one. May be called without the lock."""
         try:
             return self._delayed[0][0]
         except IndexError:  # there is none, or another thread has just removed the last one
             return None
 
     def unsatisfiable(self) -> list[tuple[str, tuple[str, str]]]:
-        """(id, (dependency, its state)) of each task whose dependency has FAILED or was CANCELLED."""
+        """Return (id, (dependency, its state)) of each task whose dependency has FAILED or was CANCELLED."""
         return [*self._unsatisfiable.items()]
 
     def clear_open(self) -> None:
@@ -346,24 +346,24 @@ class TaskIndex:
             self.forget(task_id)
 
     def is_open(self, task_id: str) -> bool:
-        """Whether the task is PENDING or ASSIGNED."""
+        """Return whether the task is PENDING or ASSIGNED."""
         return task_id in self._versions
 
     def state_of(self, task_id: str) -> str | None:
-        """The state of an open task as last seen, None for one that is not open."""
+        """Return the state of an open task as last seen, None for one that is not open."""
         if task_id in self._pending:
             return TaskState.PENDING.value
         return TaskState.ASSIGNED.value if task_id in self._assigned else None
 
     def open_ids(self) -> list[str]:
-        """The ids of the PENDING and ASSIGNED tasks."""
+        """Return the ids of the PENDING and ASSIGNED tasks."""
         return [*self._versions]
 
     def pending(self, wanted: Filter, agent_id: str = "", limit: int | None = None) -> list[TaskRecord]:
-        """The ready tasks that `wanted` takes, higher priority first, then the longest waiting.
+        """Return the ready tasks that `wanted` takes, higher priority first, then the longest waiting.
 
-        With a limit, each agent starts at a different place among the first tasks of a priority, so that many agents
-        do not race for the same task. It moves to another place now and then, so that no task is left out for ever.
+        With a limit, each agent starts at a different place among the first tasks of a priority, so that many agents do
+        not race for the same task. It moves to another place now and then, so that no task is left out forever.
         """
         runs = [wanted.matching(bucket.in_order()) for bucket in self._buckets(wanted)]
         ordered = merge(*runs, key=lambda record: (-record.priority, self._places[record.id]))
@@ -376,7 +376,7 @@ class TaskIndex:
         return list(islice(_rotated(window, seed), limit))
 
     def arrived_after(self, place: int, wanted: Filter, limit: int | None) -> tuple[list[TaskRecord], int]:
-        """Ready tasks that `wanted` takes and that became ready after the one at `place`, the oldest first.
+        """Return ready tasks that `wanted` takes and that became ready after the one at `place`, oldest first.
 
         Also returns the place of the last of them, or `place` when there is none.
         """
@@ -392,33 +392,33 @@ class TaskIndex:
                     yield bucket
 
     def is_ready(self, task_id: str) -> bool:
-        """Whether an agent could claim the task, as far as it is not for a certain agent."""
+        """Return whether the task can be claimed, ignoring agent-specific requirements."""
         return task_id in self._places
 
     def held_by(self, agent_id: str) -> list[TimedTask]:
-        """The tasks an agent holds, the oldest claim first."""
+        """Return the tasks an agent holds, the oldest claim first."""
         return sorted(self._by_agent.get(agent_id, {}).values(), key=lambda held: held.record.claimed_at or 0.0)
 
     def holders(self) -> set[str]:
-        """The agents that hold a task."""
+        """Return the agents that hold a task."""
         return {agent_id for agent_id, held in self._by_agent.items() if held}
 
     def due(self, now: float) -> list[TaskRecord]:
-        """The tasks whose lease has run out, and the PENDING ones past their deadline."""
+        """Return the tasks whose lease has run out, and the PENDING ones past their deadline."""
         timed = chain(self._assigned.values(), self._with_deadline.values())
         return [record for record, over_at in timed if over_at <= now]
 
     def is_due(self, record: TaskRecord, now: float) -> bool:
-        """Whether the task is `due`; False when the given record is not the one that is known here."""
+        """Return whether the task is `due`; False when the given record is not the one that is known here."""
         timed = self._assigned.get(record.id) or self._with_deadline.get(record.id)
         return timed is not None and timed.over_at <= now and is_same_lease(timed.record, record)
 
     def oldest_pending(self) -> dict[str, float]:
-        """When the oldest PENDING task of each kind was submitted, in Unix seconds."""
+        """Return the submission time of the oldest PENDING task of each kind, in Unix seconds."""
         return oldest_by_kind(self._pending.values())
 
     def progress(self) -> TaskProgress:
-        """The counts of open and ended tasks."""
+        """Return the counts of open and ended tasks."""
         return TaskProgress(
             pending=len(self._pending),
             claimed=len(self._assigned),
@@ -431,7 +431,7 @@ class TaskIndex:
 
 
 def is_same_lease(one: TaskRecord, other: TaskRecord) -> bool:
-    """Whether nobody has claimed, renewed or given back the task between two of its records."""
+    """Return whether nobody has claimed, renewed or given back the task between two of its records."""
     return (one.state, one.attempt, one.lease_expires_at) == (other.state, other.attempt, other.lease_expires_at)
 
 
@@ -462,12 +462,12 @@ class ClaimBook:
         self._begun: dict[str, tuple[int, float]] = {}  # the latest attempt at each task, and when it began
 
     def get(self, agent_id: str, task_id: str) -> Claim | None:
-        """The latest claim of the agent on the task."""
+        """Return the latest claim of the agent on the task."""
         with self._lock:
             return self._claims.get(task_id, {}).get(agent_id)
 
     def remember(self, record: TaskRecord, monotonic: float) -> Claim:
-        """Add the claim of an ASSIGNED record, unless a later one is known; the claim."""
+        """Record and return the claim of an ASSIGNED record. A later known claim is not replaced."""
         claim = record.to_claim()
         with self._lock:
             of_task = self._claims.setdefault(record.id, {})
@@ -480,19 +480,19 @@ class ClaimBook:
         return claim
 
     def begin(self, claim: Claim, monotonic: float) -> None:
-        """Let the attempt of a claim begin at this monotonic time."""
+        """Set the monotonic start time of a claim's attempt."""
         with self._lock:
             if self._begun.get(claim.task_id, (0, 0.0))[0] == claim.attempt:
                 self._begun[claim.task_id] = claim.attempt, monotonic
 
     def begun_at(self, record: TaskRecord) -> float:
-        """The monotonic time at which this manager made the claim of a record; infinite for the claim of another."""
+        """Return the monotonic time at which this manager made a record's claim, or infinity if another one did."""
         with self._lock:
             attempt, begun = self._begun.get(record.id, (0, 0.0))
             return begun if attempt == record.attempt else math.inf
 
     def of_agent(self, agent_id: str) -> list[Claim]:
-        """The claims that the agent still holds, as far as this manager has seen; the oldest first."""
+        """Return the claims that the agent still holds, as far as this manager has seen; the oldest first."""
         with self._lock:
             return [*self._held.get(agent_id, {}).values()]
 
@@ -516,12 +516,12 @@ class ClaimBook:
             self._held.pop(claim.agent_id, None)
 
     def holds(self, record: TaskRecord) -> bool:
-        """Whether the claim of an ASSIGNED record was made through this manager."""
+        """Return whether the claim of an ASSIGNED record was made through this manager."""
         claim = self.get(record.assigned_to or "", record.id)
         return claim is not None and claim.attempt == record.attempt
 
     def task_ids(self) -> list[str]:
-        """The ids of the tasks with claims."""
+        """Return the ids of the tasks with claims."""
         with self._lock:
             return [*self._claims]
 
@@ -593,7 +593,7 @@ class TaskMirror:
                 self._drop_unneeded(record.id)
 
     def ids(self) -> list[str]:
-        """The ids of the tasks with objects to update."""
+        """Return the ids of the tasks with objects to update."""
         with self._lock:
             self._clean()
             return [*self._followed]
@@ -640,13 +640,13 @@ class TaskCache:
 
     @contextmanager
     def synced(self) -> Iterator[TaskIndex]:
-        """The current index, locked while the block runs."""
+        """Sync the index and hold its lock during the block."""
         with self._lock:
             self.sync()
             yield self._index
 
     def sync(self) -> bool:
-        """Apply what changed in the store since the last call; whether anything did. After an error, call it again."""
+        """Apply the store's new changes, and return whether there were any. Safe to call again after an error."""
         with self._lock:
             if self._tasks.last_read.is_recent or not self.may_have_changed():
                 return False
@@ -664,7 +664,7 @@ class TaskCache:
             return changed
 
     def may_have_changed(self) -> bool:
-        """Whether `sync` could find a change; cheap, and never False by mistake."""
+        """Return whether `sync` could find a change; cheap, and never False by mistake."""
         cursor, now = self.cursor, self._clock.monotonic()
         if cursor is None or self._tasks.store.may_have_changed(cursor):
             return True
@@ -672,7 +672,7 @@ class TaskCache:
         return self._index.has_due_delayed(now)
 
     def due_in(self) -> float | None:
-        """Seconds until the pause of a failed task ends; None when there is none."""
+        """Return the seconds until the pause of a failed task ends, or None if there is none."""
         at = self._index.next_delayed_at()
         return None if at is None else max(0.0, at - self._clock.monotonic())
 
@@ -742,12 +742,11 @@ class TaskCache:
         )
 
     def _over_at(self, record: TaskRecord, until: float | None, grace: float = 0.0) -> float:
-        """The monotonic time of `until`, a Unix time by the clock of the host that stored the record.
+        """Return the monotonic time of `until`, a Unix time by the clock of the host that stored the record.
 
-        That clock and ours may differ by hours, so we ask how long it lasts, and since when. This is known of what was
-        stored on this host, and of what another one stored since our last look. Only what was there before our first
-        look needs the wall clocks. Then we wait at least for `grace`, in which a living holder renews its claim; what
-        has been over for days needs none.
+        That clock may differ from ours by hours, so we use the duration and the time of the write. We know the latter
+        for writes on this host, and for writes since our last read. Only records that predate our first read need the
+        wall clocks. For those we wait at least `grace`, so that a live holder can renew, unless they expired days ago.
         """
         if until is None or until == math.inf:
             return math.inf
@@ -759,17 +758,17 @@ class TaskCache:
         return now + min(max(left, at_least), lasts)
 
     def is_due(self, record: TaskRecord) -> bool:
-        """Whether the lease of an ASSIGNED task, or the deadline of a PENDING one, is over."""
+        """Return whether the lease of an ASSIGNED task, or the deadline of a PENDING one, is over."""
         with self.synced() as index:
             now = self._clock.monotonic()
             return index.is_due(record, now) and self.could_renew(record, now)
 
     def could_renew(self, record: TaskRecord, now: float) -> bool:
-        """Whether the holder of a task has had time to renew it since the last outage of the store."""
+        """Return whether the holder of a task has had time to renew it since the last outage of the store."""
         return not record.is_assigned or now >= self._back_at + min(record.lease_sec / 2, _OUTAGE_GRACE_SEC)
 
     def _states_of(self, task_ids: Iterable[str]) -> dict[str, str | None]:
-        """The state of each dependency; None when there is no such task any more."""
+        """Return the state of each dependency, or None if there is no such task any more."""
         states = {task_id: self._index.state_of(task_id) for task_id in task_ids}
         found = self._tasks.read_many(task_id for task_id, state in states.items() if state is None)
         return states | {task_id: record.state for task_id, (record, _) in found.items()}
@@ -788,7 +787,7 @@ class TaskCache:
             self.confirm(record)
 
     def confirm(self, record: TaskRecord) -> None:
-        """Take the claim of a stored record as made here, if it is one whose write had an unknown outcome."""
+        """Adopt the claim in a stored record if it is our own write whose outcome was unknown."""
         written = self.unconfirmed.get(record.id)
         if written is not None and (record.attempt >= written.attempt or not record.is_open):
             self.unconfirmed.pop(record.id, None)

@@ -41,7 +41,7 @@ _TASK, _OPEN, _DEAD, _ENDED = "task:", "open:", "dead:", "ended:"
 _CONTRACT = "contract:"  # of `ContractNet`, under the id of its task
 _HINTS_PER_COMMIT = 100
 _KNOWN = 10_000
-_LATEST_WRITES = 5_000  # among which the tasks that changed last are looked for
+_LATEST_WRITES = 5_000  # how far back in the feed to look for recently changed tasks
 _log = logging.getLogger(__name__)
 
 
@@ -65,12 +65,12 @@ class TaskStore:
     # -- reading
 
     def read(self, task_id: str) -> tuple[TaskRecord, int] | None:
-        """The record and its version, None when it does not exist; `ForeignRecord` when it is not a task."""
+        """Return the record and its version, None if it does not exist. Raises `ForeignRecord` if it is not a task."""
         found = self.store.get_versioned(_TASK + task_id)
         return None if found is None else (self._decoded(_TASK + task_id, *found), found[1])
 
     def read_valid(self, task_id: str) -> tuple[TaskRecord, int] | None:
-        """As `read`, but None for a value that is not a task, which is counted and logged."""
+        """Like `read`, but None for a value that is not a task, which is counted and logged."""
         try:
             return self.read(task_id)
         except ForeignRecord as error:
@@ -78,7 +78,7 @@ class TaskStore:
             return None
 
     def read_many(self, task_ids: Iterable[str]) -> dict[str, tuple[TaskRecord, int]]:
-        """`read_valid` for each task that exists, by id, in one call of the store."""
+        """Like `read_valid` for each task that exists, by id, in one call of the store."""
         found: dict[str, tuple[TaskRecord, int]] = {}
         for key, (value, version) in self.store.get_many(_TASK + task_id for task_id in task_ids).items():
             try:
@@ -88,25 +88,25 @@ class TaskStore:
         return found
 
     def read_again(self, task_id: str) -> tuple[TaskRecord, int] | None:
-        """As `read`, for a task that has probably not changed: its value is fetched only if it has."""
+        """Like `read`, for a task that has probably not changed: its value is fetched only if it has."""
         known, key = self._known.get(task_id), _TASK + task_id
         return known if known and self.store.versions_of([key]).get(key) == known[1] else self.read(task_id)
 
     def last_known(self, task_id: str) -> tuple[TaskRecord, int] | None:
-        """The record as this object last saw it. Good enough to try a write at that version, not to answer a caller."""
+        """Return the last seen record. It is good enough for trying a write, but not for answering a caller."""
         return self._known.get(task_id)
 
     def existing(self, task_ids: Iterable[str]) -> list[str]:
-        """Those of `task_ids` that exist."""
+        """Return those of `task_ids` that exist."""
         found = self.store.versions_of(_TASK + task_id for task_id in task_ids)
         return [key.removeprefix(_TASK) for key in found]
 
     def cursor(self) -> int:
-        """The present end of the change feed."""
+        """Return the current end of the change feed."""
         return self.store.changes()[0]
 
     def changes(self, cursor: int) -> tuple[int, list[tuple[str, TaskRecord | None, int]]]:
-        """The new cursor, and (id, record or None for a deleted one, version) of each task that changed since."""
+        """Return the new cursor, and (id, record or None if deleted, version) of each task that changed since."""
         newer, changes = self.store.changes(cursor, _TASK)
         found: list[tuple[str, TaskRecord | None, int]] = []
         for key, value, version in changes:
@@ -123,11 +123,11 @@ class TaskStore:
         return newer, found
 
     def ids(self, start: str) -> list[str]:
-        """The ids that begin with `start`."""
+        """Return the ids that begin with `start`."""
         return [key.removeprefix(_TASK) for key in self.store.list(_TASK + start)]
 
     def latest(self, states: Collection[str], limit: int) -> list[TaskRecord]:
-        """Of the tasks in `states`, the `limit` that changed last, the latest first.
+        """Return the `limit` most recently changed tasks in `states`, newest first.
 
         Reads all open tasks when there are not enough among the latest changes.
         """
@@ -144,7 +144,7 @@ class TaskStore:
         return sorted(found, key=lambda record: record.ended_at, reverse=True)[:limit]
 
     def ended_last(self, state: str, limit: int) -> list[str]:
-        """The ids of at least `limit` tasks that ended in this state, as far as there are lists of them."""
+        """Return the ids of at least `limit` tasks that ended in this state, as far as there are lists of them."""
         ids: list[str] = []
         for key in reversed(self.store.list(f"{_ENDED}{state}:")):
             ids += cast("list[str]", self.store.get(key) or [])
@@ -153,14 +153,14 @@ class TaskStore:
         return ids
 
     def ended_here(self) -> list[tuple[str, str, int, float]]:
-        """Of the tasks that were ended through this object: kind, state, number, and their seconds in all."""
+        """Return (kind, state, count, total seconds) for the tasks ended through this object."""
         with self._lock:
             return [*self._ended_here]
 
     # -- writing
 
     def write_many(self, writes: Sequence[tuple[TaskRecord, int]]) -> list[int | None]:
-        """Store each record if its task has the given version, 0 for a new task; the new versions, None where not.
+        """Store each record if its version matches (0 for new). Return the new versions, None for conflicts.
 
         One commit where the store has commits.
         """
@@ -206,15 +206,15 @@ class TaskStore:
     # -- hints
 
     def open_ids(self) -> list[str]:
-        """The ids of all open tasks, and perhaps of some that have ended."""
+        """Return the ids of all open tasks, and perhaps of some that have ended."""
         return [hint.removeprefix(_OPEN) for hint in self.store.list(_OPEN)]
 
     def dead_ids(self) -> list[str]:
-        """The ids of all tasks that have FAILED, and perhaps of others."""
+        """Return the ids of all tasks that have FAILED, and perhaps of others."""
         return [hint.removeprefix(_DEAD) for hint in self.store.list(_DEAD)]
 
     def note_ended(self, record: TaskRecord) -> None:
-        """Remove the hint that the task is open, together with later ones."""
+        """Queue the task's `open:` hint for batched removal."""
         with self._lock:
             self._ended[record.id] = record
 
@@ -249,12 +249,12 @@ class TaskStore:
     # -- forgetting
 
     def ended_lists(self, state: TaskState, before: float) -> list[str]:
-        """The keys of the lists of tasks that had ended in this state before a Unix time, the oldest first."""
+        """Return the keys of the lists of tasks that had ended in this state before a Unix time, oldest first."""
         keys = self.store.list(f"{_ENDED}{state.value}:")
         return [*takewhile(lambda key: int(key.split(":")[2]) <= before, keys)]
 
     def forget_list(self, key: str, before: float) -> int:
-        """Delete the tasks of such a list, and then the list; how many there were.
+        """Delete the tasks of such a list, and then the list. Return the number deleted.
 
         A task that was submitted again under the same id, after the first one was forgotten, stays.
         """
@@ -266,7 +266,7 @@ class TaskStore:
         return len(old)
 
     def forget(self, task_ids: Iterable[str]) -> None:
-        """Delete all that is stored of these tasks."""
+        """Delete everything stored about these tasks."""
         self.store.delete_many(prefix + task_id for task_id in task_ids for prefix in (_TASK, _OPEN, _DEAD, _CONTRACT))
 
     def find_ended(self) -> Iterator[None]:
@@ -289,7 +289,7 @@ class TaskStore:
         return record
 
     def _remember(self, record: TaskRecord, version: int | None) -> None:
-        """Remember the newest record of a task; forget it when `version` is None. To be called with the lock."""
+        """Remember the newest record of a task; forget it when `version` is None. Call it with the lock held."""
         known = self._known.pop(record.id, None)
         if version is None:
             return
@@ -303,7 +303,7 @@ class TaskStore:
 
 
 def _lists(ended: Iterable[TaskRecord]) -> dict[str, Plain]:
-    """A list of ended tasks for each of their states, by key."""
+    """Return a list of ended tasks for each of their states, by key."""
     by_state: dict[str, list[TaskRecord]] = {}
     for record in ended:
         by_state.setdefault(record.state, []).append(record)

@@ -19,12 +19,12 @@ __all__ = ["Follower", "Record", "Records", "decoded", "resolve", "update"]
 
 
 def update(store: VersionedStore, key: str, change: Callable[[Plain], Plain], *, is_counter: bool = False) -> Plain:
-    """Store what `change` returns for the value of `key`, None when the key is absent; the stored value.
+    """Store and return `change(value)` for the value of `key`, which is None if the key is absent.
 
     This is the one compare-and-set loop: when another write came first, `change` is called again with the newer value.
-    When it returns the value it got, nothing is written; what it raises leaves the store unchanged. A stored None is a
-    `ForeignRecord`. The change is never made twice: `OutcomeUnknown` is raised when `resolve` cannot confirm it,
-    as for a value that `is_counter`, which two writers would change in the same way.
+    When it returns the value it got, nothing is written; when it raises, the store is unchanged. A stored None is a
+    `ForeignRecord`. The change is never made twice: `OutcomeUnknown` is raised when `resolve` cannot confirm it, as for
+    a value that `is_counter`, which two writers would change in the same way.
     """
     while True:
         value, version = store.get_versioned(key) or (None, 0)
@@ -44,7 +44,7 @@ def update(store: VersionedStore, key: str, change: Callable[[Plain], Plain], *,
 
 
 def resolve(store: VersionedStore, writes: Sequence[Write], unknown: OutcomeUnknown) -> list[int | None]:
-    """The new versions of conditional writes that raised `unknown`; None where the key holds another value now.
+    """Return the new versions of conditional writes that raised `unknown`; None where the key holds another value now.
 
     Repeating them is safe, because only one of two writes can find the expected version. Where the repeat is too late,
     an equal value counts as the first write. Raises `unknown` when the store still fails.
@@ -69,10 +69,10 @@ class Record(Protocol):
 
     @classmethod
     def from_plain(cls, data: object) -> Self:
-        """The record in a stored value; `ValueError` or `TypeError` when it is not one of this version."""
+        """Parse a stored record. Raises `ValueError` or `TypeError` if this version cannot read it."""
 
     def to_plain(self) -> dict[str, Plain]:
-        """The record as plain data."""
+        """Return the record as plain data."""
 
 
 class _Identified(Protocol):
@@ -87,8 +87,8 @@ _I = TypeVar("_I", bound=_Identified)
 class Records(Generic[_R]):
     """The records of `kind` under `prefix` in `store`, or in memory when there is none.
 
-    Safe between threads, and between processes that share the store; it caches nothing. `unknown` makes the error for
-    an id that does not exist. A value that is not a record of this version raises `ForeignRecord`.
+    Thread-safe, and between processes that share the store; it caches nothing. `unknown` makes the error for an id that
+    does not exist. A value that is not a record of this version raises `ForeignRecord`.
     """
 
     def __init__(self, store: Store | None, prefix: str, kind: type[_R], unknown: Callable[[str], Exception]) -> None:
@@ -97,21 +97,21 @@ class Records(Generic[_R]):
         self._kind, self._unknown = kind, unknown
 
     def find(self, record_id: str) -> _R | None:
-        """The record as the store holds it now; None when there is none."""
+        """Return the record from the store, or None if there is none."""
         check_text(record_id, "an id")
         key = self.prefix + record_id
         found = self.store.get_versioned(key)
         return None if found is None else self.decoded(key, found[0])
 
     def get(self, record_id: str) -> _R:
-        """The record as the store holds it now; raises the error for an unknown id when there is none."""
+        """Return the record from the store; raises the error for an unknown id when there is none."""
         found = self.find(record_id)
         if found is None:
             raise self._unknown(record_id)
         return found
 
     def create(self, record: _R) -> _R | None:
-        """Store a new record; None when it was stored, else the existing record of this id."""
+        """Store a new record. Return None if it was stored, or the existing record with this id."""
         existing: _R | None = None
         plain = record.to_plain()
 
@@ -125,7 +125,7 @@ class Records(Generic[_R]):
         return existing
 
     def change(self, record_id: str, move: Callable[[_R], _R]) -> _R:
-        """Store what `move` returns for the record, and return it. What `move` raises leaves the store unchanged.
+        """Store and return `move(record)`. If `move` raises, the store is unchanged.
 
         `move` may be called several times. When it returns the record it got, nothing is written.
         """
@@ -145,12 +145,12 @@ class Records(Generic[_R]):
         return moved
 
     def decoded(self, key: str, value: Plain) -> _R:
-        """The record in the stored `value` of `key`."""
+        """Return the record in the stored `value` of `key`."""
         return decoded(key, self.prefix, value, self._kind.from_plain)
 
 
 def decoded(key: str, prefix: str, value: Plain, from_plain: Callable[[Plain], _I]) -> _I:
-    """The record in the stored `value` of `key`, which is `prefix` and the id of the record.
+    """Return the record in the stored `value` of `key`, which is `prefix` and the id of the record.
 
     Raises `ForeignRecord` when `from_plain` raises `ValueError` or `TypeError`, and when the record has another id.
     """
@@ -168,14 +168,14 @@ class Follower:
 
     def __init__(self, store: VersionedStore, prefix: str) -> None:
         self._store, self._prefix = store, prefix
-        self.cursor: int | None = None  # 0 on a store that nobody has written to: changes(0) tells of no deletions
+        self.cursor: int | None = None  # 0 on a store that nobody has written to: changes(0) reports no deletions
 
     def may_have_changed(self) -> bool:
-        """Whether `poll` could return anything; cheap, and never False by mistake."""
+        """Return whether `poll` could return anything; cheap, and never False by mistake."""
         return self.cursor is None or self._store.may_have_changed(self.cursor)
 
     def poll(self) -> tuple[bool, list[Change]]:
-        """Whether the cache must be emptied first, and the changes to apply.
+        """Return whether the cache must be emptied first, and the changes to apply.
 
         The first call, the first one after a store's first write, and one after the cursor has expired return
         everything there is: they say nothing of deletions, so the cache must be emptied. When this raises, the next

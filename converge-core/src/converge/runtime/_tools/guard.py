@@ -176,14 +176,14 @@ def _answer(channel: socket.socket, request: list[Any], limits: ToolLimits, tool
         if tool is None:
             tool = tools[reference] = reference.resolve()
             if isinstance(tool, FunctionTool):
-                _ = tool.parameters  # built at first use, which is not to cost time of the call
+                _ = tool.parameters  # built at first use, which must not count towards the timeout
             channel.sendall(encode(["loaded"]))
         with calling(call), _span_of(call):
             value = tool.run(params)
             if inspect.isawaitable(value):
                 value = asyncio.run(_awaited(value))
         return _result(value, max_bytes)
-    except BaseException as error:  # noqa: BLE001  # whatever a tool raises is its answer
+    except BaseException as error:  # noqa: BLE001  # reported to the caller
         return _failure(describe(as_exception(error)))
 
 
@@ -203,7 +203,7 @@ def _failure(text: str) -> bytes:
 
 
 def _span_of(call: ToolCall) -> AbstractContextManager[None]:
-    """A block inside the trace of the call, which was started in the runtime's process."""
+    """Return a block inside the trace of the call, which was started in the runtime's process."""
     if call.traceparent is None:
         return nullcontext()
     from converge.observability.tracing import continuing  # only needed with tracing
@@ -212,7 +212,7 @@ def _span_of(call: ToolCall) -> AbstractContextManager[None]:
 
 
 def _is_clean() -> bool:
-    """Whether the tool has left no process; those that have ended by now are reaped."""
+    """Return whether the tool has left no process; those that have ended by now are reaped."""
     for _ in child_processes():
         try:
             while os.waitpid(-1, os.WNOHANG)[0]:
