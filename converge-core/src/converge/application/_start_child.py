@@ -6,13 +6,15 @@ import signal
 import sys
 
 from converge.application._signals import stop_signals
+from converge.core._imports import fast_imports
 
 _STOP_TIMEOUT_SEC = 14.0  # shortly before the parent kills it, so that it can still log what blocks it
 
 if __name__ == "__main__":
     # Ctrl-C reaches the whole group; the parent says when to stop
     with stop_signals(signal.SIGTERM, ignored=[signal.SIGINT], timeout_sec=_STOP_TIMEOUT_SEC) as request:
-        from converge.application._child import main
+        with fast_imports():
+            from converge.application._child import main
 
         code = main(request)
     sys.exit(code)

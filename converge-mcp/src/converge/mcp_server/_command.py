@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from converge.core._imports import fast_imports
 from converge.core.errors import ConvergeError
 from converge.observability._http import Address
 from converge.observability.logging import configure_logging
@@ -176,13 +177,14 @@ async def _serve(
     cert: Path | None,
     key: Path | None,
 ) -> None:
-    from converge.application._plugins import ToolSources
-    from converge.coordination.pool_manager import PoolManager
-    from converge.coordination.task_manager import TaskManager
-    from converge.core.tools import ToolRegistry
-    from converge.mcp_server._serving import server_of
-    from converge.mcp_server._task_tools import TaskTools
-    from converge.runtime._tools.calls import ToolCalls
+    with fast_imports():
+        from converge.application._plugins import ToolSources
+        from converge.coordination.pool_manager import PoolManager
+        from converge.coordination.task_manager import TaskManager
+        from converge.core.tools import ToolRegistry
+        from converge.mcp_server._serving import server_of
+        from converge.mcp_server._task_tools import TaskTools
+        from converge.runtime._tools.calls import ToolCalls
 
     stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):

@@ -17,6 +17,7 @@ import click
 
 from converge.cli._output import EXIT_INTERRUPTED, is_in_foreground
 from converge.core._did_you_mean import did_you_mean
+from converge.core._imports import fast_imports
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -69,8 +70,9 @@ def run(
     from converge.application._signals import stop_signals
 
     with stop_signals(signal.SIGINT, signal.SIGTERM, timeout_sec=_STOP_TIMEOUT_SEC) as request:
-        from converge.application.application import check, log_as_configured
-        from converge.application.config import load_config
+        with fast_imports():
+            from converge.application.application import check, log_as_configured
+            from converge.application.config import load_config
 
         if not file.exists():
             raise FileNotFoundError(_not_found(file))

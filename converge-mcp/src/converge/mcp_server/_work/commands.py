@@ -20,6 +20,7 @@ from converge.application._plugins import ConfiguredPlugins
 from converge.application._store_names import NamedStore, named_store, without_password
 from converge.coordination.errors import ClaimLost
 from converge.coordination.task_manager import TaskManager
+from converge.core._imports import fast_imports
 from converge.core.errors import ConvergeError
 from converge.mcp_server._command import check_http_options, http_options
 from converge.mcp_server._work.claims import ClaimName, why_lost
@@ -82,9 +83,10 @@ def work(
         if click.core.ParameterSource.COMMANDLINE in map(context.get_parameter_source, context.params):
             raise click.UsageError("options go after the client: converge work install CLIENT --store …")
         return
-    from converge.application.application import create_pools
-    from converge.coordination.pool_manager import PoolManager
-    from converge.mcp_server._work.worker import Team
+    with fast_imports():
+        from converge.application.application import create_pools
+        from converge.coordination.pool_manager import PoolManager
+        from converge.mcp_server._work.worker import Team
 
     tokens = check_http_options(**http)
     if name is not None and not re.fullmatch(r"\w[\w-]{0,39}", name):

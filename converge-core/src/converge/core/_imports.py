@@ -1,0 +1,27 @@
+"""A faster start for commands that run for a long time."""
+
+from __future__ import annotations
+
+import gc
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+__all__ = ["fast_imports"]
+
+
+@contextmanager
+def fast_imports() -> Iterator[None]:
+    """Keep the garbage collector away from the modules that the block imports, now and later.
+
+    This saves a tenth of the processor time of a `converge run` that ends at once. Only for commands, before any user
+    code has run: the collector never frees what exists at the end of the block.
+    """
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
