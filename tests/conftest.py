@@ -60,7 +60,12 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> ByFile:
     return ByFile(config, log)
 
 
+def pytest_collectstart() -> None:
+    gc.disable()
+
+
 def pytest_collection_finish() -> None:
     """Keep the collector off what all test modules have loaded, half a million objects, each time that it runs."""
     gc.collect()
     gc.freeze()
+    gc.enable()

@@ -36,7 +36,7 @@ WAYS: dict[str, dict[str, Mode]] = {
     "all, only core editable": dict.fromkeys(NAMES, WHEEL) | {CORE: EDITABLE},
     "all, only core a wheel": dict.fromkeys(NAMES, EDITABLE) | {CORE: WHEEL},
 }
-QUICK = ("core alone, wheel", "core and cli, wheels", "all, only core a wheel")
+QUICK = ("core alone, wheel", "all, only core a wheel")
 """The ways of `make test`; the soak tries the others."""
 DOCUMENTED: dict[str, dict[str, str]] = {
     CORE: {

@@ -85,9 +85,8 @@ def checker(request: pytest.FixtureRequest) -> Checker:
     return chosen
 
 
-@pytest.mark.parametrize(
-    "way", ["only core a wheel", *(pytest.param(way, marks=pytest.mark.soak) for way in list(WAYS)[:3])]
-)
+@pytest.mark.soak  # `make check` checks the types, and test_wheels.py the typing markers
+@pytest.mark.parametrize("way", ["only core a wheel", *list(WAYS)[:3]])
 def test_a_user_program_has_real_types_and_no_errors(
     way: str, checker: Checker, environments: Environments, tmp_path: Path
 ) -> None:
