@@ -952,7 +952,8 @@ class TaskManager:
         for result in results:
             if isinstance(result, _Changed) and result.stored:
                 record, has_changed = result.record, True
-                may_fail_others |= record.has_failed or (record.is_pending and bool(record.depends_on))
+                if record.has_failed or (record.depends_on and record.is_pending):
+                    may_fail_others = True
         if may_fail_others:
             try:
                 self._fail_dependents()

@@ -231,7 +231,9 @@ class Message:
 
         def copy() -> Message:
             message = _new(type(self))
-            _set(message, "__dict__", {**self.__dict__, "payload": unpack_own(payload)})
+            fields = self.__dict__.copy()
+            fields["payload"] = unpack_own(payload)
+            _set(message, "__dict__", fields)
             return message
 
         return copy

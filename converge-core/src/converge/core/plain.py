@@ -218,7 +218,7 @@ def _suspicious_bytes(packed: bytes) -> bytes:
         return marks
     if 0xCF in packed and _LARGE.search(packed):
         return b"\xcf"
-    return marks.translate(None, _CONTAINERS)
+    return marks.translate(None, _CONTAINERS) if marks.strip(_CONTAINERS) else b""  # strip is much cheaper
 
 
 def _has_extensions(packed: bytes) -> bool:

@@ -133,7 +133,8 @@ class ReplayWindow:
         if bucket is None:
             bucket = self._buckets[number] = _Bucket()
             self._forget_at_ms = (min(self._buckets) + 1) * self._bucket_ms
-        bucket.newest = max(bucket.newest, sent)
+        if sent > bucket.newest:
+            bucket.newest = sent
         keys = bucket.seen.get(sender)
         if keys is None:
             keys = bucket.seen[sender] = set()

@@ -414,7 +414,7 @@ class TaskView:
         not shown again, so that nobody is asked twice.
         """
         shown = {task.id: task for task in tasks}
-        for outcome in outcomes if shown else ():
+        for outcome in outcomes:
             if not isinstance(outcome.decision, ClaimTask) or outcome.status == "done":
                 continue
             if (task := shown.get(outcome.decision.task_id)) is None:

@@ -369,10 +369,10 @@ class StandardExecutor:
     def _refusal(self, decision: object) -> Outcome | None:
         """Return the outcome of a decision that a policy or a limit does not allow."""
         reason = self._not_allowed(decision)
-        was_counted = self._approvals is not None and self._approvals.allowed(decision)  # when it was held back
-        is_free = was_counted or isinstance(decision, _ENDINGS)
-        if reason is None and self._rates is not None and isinstance(decision, Decision) and not is_free:
-            reason = self._rates.refusal(decision, self._metrics)
+        if reason is None and self._rates is not None and isinstance(decision, Decision):
+            was_counted = self._approvals is not None and self._approvals.allowed(decision)  # when it was held back
+            if not was_counted and not isinstance(decision, _ENDINGS):
+                reason = self._rates.refusal(decision, self._metrics)
         return None if reason is None else Outcome(decision, "refused", error=reason)  # type: ignore[arg-type]  # it may not be a Decision
 
     def _not_allowed(self, decision: object) -> str | None:

@@ -671,14 +671,16 @@ class AgentRuntime:
         self._last_activity = time.time()
         if agent.state is not AgentState.ERROR:
             agent.state = AgentState.BUSY
-        await self._emit("decide_starting", messages=messages, tasks=tasks)
+        if self._lifecycle is not None:
+            await self._emit("decide_starting", messages=messages, tasks=tasks)
         began = loop_time() if self._worked_at else 0.0
         try:
             decisions = _as_list(await self._call_agent(self._ask, list(messages), tasks))
         except Exception as error:
             await self._emit("decide_finished", decisions=(), error=error)
             raise
-        await self._emit("decide_finished", decisions=decisions, error=None)
+        if self._lifecycle is not None:
+            await self._emit("decide_finished", decisions=decisions, error=None)
         self._is_executing = True  # a stop waits a moment for the end of this, so that nothing is done twice
         self._trace.decided(decisions)
         self._backlog.succeeded()
@@ -691,8 +693,9 @@ class AgentRuntime:
 
         agent.outcomes = ()
         agent.outcomes = await self._carry_out(decisions)
-        self._view.decided(tasks, decisions)
-        self._view.claimed(tasks, agent.outcomes)
+        if tasks:
+            self._view.decided(tasks, decisions)
+            self._view.claimed(tasks, agent.outcomes)
         if self._tasks is not None and _has(agent.outcomes, JoinPool):
             self._scheduler.notify()  # the pool may have tasks, and nothing about them has changed
 
@@ -1147,6 +1150,8 @@ def _failure_of(job: asyncio.Task[None]) -> Exception | None:
 
 def _as_list(answer: object) -> Sequence[Decision]:
     """Return what `decide` returned, as a list: it may also be one decision, a message to send, or None."""
+    if isinstance(answer, list):
+        return answer
     if answer is None:
         return ()
     if isinstance(answer, Decision):
@@ -1158,10 +1163,9 @@ def _as_list(answer: object) -> Sequence[Decision]:
     return answer
 
 
-def _has(outcomes: Iterable[Outcome], *kinds: type[Decision], status: str | None = None) -> bool:
-    """Return whether one of `outcomes` is of a decision of these kinds: with `status`, or with any but `waiting`."""
-    return any(
-        isinstance(outcome.decision, kinds)
-        and (outcome.status != "waiting" if status is None else outcome.status == status)
-        for outcome in outcomes
-    )
+def _has(outcomes: Iterable[Outcome], kind: type[Decision], status: str | None = None) -> bool:
+    """Return whether a decision of this kind has `status`, by default any status but `waiting`."""
+    for outcome in outcomes:
+        if isinstance(outcome.decision, kind) and (outcome.status == status if status else outcome.status != "waiting"):
+            return True
+    return False

@@ -586,7 +586,8 @@ class TaskMirror:
     def update(self, record: TaskRecord, version: int) -> None:
         """Copy a stored state into the objects of its task."""
         with self._lock:
-            self._clean()
+            if self._dropped:
+                self._clean()
             followed = self._followed.get(record.id)
             if followed is not None and version > followed.version:
                 self._update(followed, record, version)

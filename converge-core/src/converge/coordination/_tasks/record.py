@@ -323,7 +323,7 @@ class TaskRecord:
     @property
     def has_failed(self) -> bool:
         """Whether the task has FAILED or was CANCELLED."""
-        return not self.is_open and self.state != _COMPLETED
+        return self.state != _COMPLETED and self.state not in _OPEN
 
     @property
     def is_pending(self) -> bool:

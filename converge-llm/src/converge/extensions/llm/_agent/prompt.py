@@ -14,6 +14,7 @@ import logging
 import math
 import re
 from collections.abc import Mapping
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from attrs import frozen
@@ -68,6 +69,11 @@ class Offer:
     left_out: tuple[str, ...] = ()
     """The tools for which there was no room."""
 
+    @cached_property
+    def as_functions(self) -> ReplyForm:
+        """The form with just these functions. Cached, so that their schemas are measured once."""
+        return ReplyForm(self.specs)
+
 
 def make_offer(decisions: Collection[str], tools: Iterable[Tool], room: int) -> Offer:
     """Offer `decisions`, and `tools` as long as they fit `room` bytes."""
@@ -97,7 +103,7 @@ class ReplyForm:
     schema: dict[str, Any] | None = None
     text: str = ""
 
-    @property
+    @cached_property
     def size(self) -> int:
         """Bytes in a prompt, without the text."""
         return sum(map(_size, self.specs)) + (0 if self.schema is None else len(json.dumps(self.schema)))
@@ -105,7 +111,7 @@ class ReplyForm:
 
 def message_form(offer: Offer, *, native: bool) -> ReplyForm:
     """Return the form of replies to messages: text, and calls."""
-    return ReplyForm(offer.specs) if native else ReplyForm(text=_function_list(offer.specs))
+    return offer.as_functions if native else ReplyForm(text=_function_list(offer.specs))
 
 
 def task_form(
