@@ -21,10 +21,10 @@ class Clock(Protocol):
     """The source of time for managers."""
 
     def time(self) -> float:
-        """Return Unix seconds. Use this for stored times, which other hosts and later boots must understand."""
+        """Return the Unix time in seconds. Use this for stored times, which other hosts and later boots must understand."""
 
     def monotonic(self) -> float:
-        """Return the seconds that never go backwards, comparable within this process only."""
+        """Return monotonic seconds, comparable within this process only."""
 
 
 class SystemClock:
@@ -35,12 +35,12 @@ class SystemClock:
 
     @staticmethod
     def time() -> float:
-        """Return Unix seconds."""
+        """Return the Unix time in seconds."""
         return time.time()
 
     @staticmethod
     def monotonic() -> float:
-        """Return the seconds that never go backwards."""
+        """Return monotonic seconds."""
         return time.monotonic()
 
     @property
@@ -75,7 +75,7 @@ class AwakeClock:
         self._sleeps: list[tuple[float, float]] = []  # the start of each and its length
 
     def time(self) -> float:
-        """Return Unix seconds."""
+        """Return the Unix time in seconds."""
         return self._clock.time()
 
     def monotonic(self) -> float:
