@@ -96,3 +96,10 @@ def test_an_app_follows_the_retention_beside_it_and_refuses_rules_that_it_cannot
     (tmp_path / "converge.toml").write_text('approvals.needed_for = ["SubmitTask"]')
     with pytest.raises(ConfigError, match=r"\[approvals\]: only `converge run`"):
         app.run(kept_sec.ask())
+
+
+async def test_an_app_that_only_submits_leaves_the_retention_of_the_store_alone(tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(f"from converge.app import App\napp = App('sqlite:{tmp_path}/live.db')")
+    (tmp_path / "converge.toml").write_text("retention.completed_tasks_sec = 5")
+    async with runpy.run_path(str(tmp_path / "shop.py"))["app"] as app:
+        assert app.tasks.store.list("retention:") == []

@@ -28,7 +28,8 @@ _RELEASE_INTERVAL_SEC = 1.0
 @asynccontextmanager
 async def running(agents: Sequence[Agent], client: Client, config: Path) -> AsyncIterator[None]:
     """Run `agents` on the store of `client` while the block runs. The first one releases all claims that expire."""
-    async with Node(retention=_retention(config, works=len(agents) > 1)) as node, AsyncExitStack() as stack:
+    has_workers = len(agents) > 1  # an app that only submits must not change the retention of the store
+    async with Node(retention=_retention(config) if has_workers else None) as node, AsyncExitStack() as stack:
         store, tasks = client.store, client.tasks
         discovery, mailboxes = DiscoveryService(store), StoreMailboxes(store)
         for agent in agents:
@@ -45,7 +46,7 @@ async def running(agents: Sequence[Agent], client: Client, config: Path) -> Asyn
         yield
 
 
-def _retention(file: Path, *, works: bool) -> Retention | None:
+def _retention(file: Path) -> Retention | None:
     """Return the retention in `file`, if any. Raises `ConfigError` for rules that would not be enforced here."""
     if not file.exists():
         return None
@@ -53,6 +54,6 @@ def _retention(file: Path, *, works: bool) -> Retention | None:
 
     config = load_config(file)
     for table, is_set in (("[approvals]", config.approvals.needed_for), ("[limits]", config.limits != Config().limits)):
-        if works and is_set:
+        if is_set:
             raise ConfigError(config.place(table), "only `converge run` enforces this; start the program with it")
     return config.retention
