@@ -188,7 +188,8 @@ async def test_a_message_that_is_sent_meanwhile_waits_for_the_connection(
 
 async def test_without_a_hub_a_send_gives_up_after_the_connect_timeout_and_a_stop_is_quick(agents: Agents) -> None:
     async with WebSocketHub() as hub:
-        alice = await agents(hub, ALICE, connect_timeout_sec=0.2)
+        alice = await agents(hub, ALICE)
+    alice._timeout = 0.2  # only now: the handshake may take longer on a busy machine
     await until(lambda: not alice.connected)
     with pytest.raises(Undeliverable, match=r"no connection to the hub at .* for 0\.2 s"):
         await alice.send(to(BOB, ALICE))
@@ -254,3 +255,15 @@ async def test_no_call_keeps_waiting_after_a_stop_or_a_failed_start(hub: WebSock
         await alice.start()
     with pytest.raises(TransportClosed):
         await alice.receive(1)
+
+
+async def test_a_stop_ends_a_send_that_waits_for_room(
+    hub: WebSocketHub, agents: Agents, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    alice = await agents(hub, ALICE)
+    monkeypatch.setattr(alice._outbox, "full_for", lambda _: "messages")
+    sending = asyncio.create_task(alice.send(Message().sign(ALICE)))
+    await asyncio.sleep(0)
+    await alice.stop()
+    with pytest.raises(TransportClosed):
+        await sending

@@ -167,6 +167,8 @@ class WebSocketTransport(Transport):
         """Make `send` and `receive` raise `TransportClosed`, including the calls that are waiting."""
         if self._inbox is not None:
             self._inbox.end(_STOPPED)
+        if self._outbox is not None:
+            self._outbox.room.set()
         self._inbox = self._outbox = None
         self._online.set()
 
@@ -202,6 +204,8 @@ class WebSocketTransport(Transport):
             await self._until_reachable(session, recipient)
         if outbox.full_for(len(frame)) is not None:
             await self._until_room(outbox, len(frame), recipient)
+        if self._outbox is not outbox:  # stopped while this call waited
+            raise TransportClosed(_STOPPED)
         outbox.offer(frame)
 
     def _require_started(self) -> Outbox:
@@ -279,7 +283,7 @@ class WebSocketTransport(Transport):
     async def _until_room(self, outbox: Outbox, size: int, recipient: str | None) -> None:
         try:
             async with asyncio.timeout(self._timeout):
-                while outbox.full_for(size) is not None:
+                while self._outbox is outbox and outbox.full_for(size) is not None:
                     outbox.room.clear()
                     await outbox.room.wait()
         except TimeoutError:
