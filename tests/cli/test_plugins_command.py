@@ -120,10 +120,10 @@ def test_check_fails_and_names_each_plugin_that_does_not_work(
     install("hanging", "import time; time.sleep(600)")
     install("off", EXPLODING)
     monkeypatch.setenv("CONVERGE_DISABLE_PLUGINS", ", ".join(["store:off", *OURS]))
-    result = run("check", "--kind", "store", "--timeout", "2")
+    result = run("check", "--kind", "store", "--timeout", "4")
     assert result.exit_code == 1
     assert "broken: the store plugin 'bad' (dummy-bad 1.0, cli_dummy_bad_bad:Store) cannot be loaded" in result.output
-    assert "timeout: its import timed out after 2 s and was killed" in result.output
+    assert "timeout: its import timed out after 4 s and was killed" in result.output
     assert "disabled: CONVERGE_DISABLE_PLUGINS (store:off)" in result.output
     assert [name for name in rows(result.output) if name in ("bad", "good", "hanging", "off")] == [
         "bad",

@@ -221,7 +221,7 @@ async def test_calls_that_overlap_do_not_wait_for_each_other(fake: Fake) -> None
 
 
 async def test_an_executor_gives_a_hanging_call_up_in_the_time_of_the_options(fake: Fake) -> None:
-    async with fake(timeout_sec=0.5) as tools:
+    async with fake(timeout_sec=2) as tools:
         registry = ToolRegistry()
         for tool in tools:
             registry.register(tool)

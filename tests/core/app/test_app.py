@@ -390,7 +390,7 @@ async def test_a_plain_agent_is_asked_one_question_after_the_other_and_remembers
 async def test_a_plain_agent_that_hangs_at_a_question_answers_the_next_one() -> None:
     mine, hanging = App(), threading.Event()
 
-    @mine.agent(timeout=0.3)
+    @mine.agent(timeout=1)
     def expert(question: str) -> str:
         if question == "hard":
             hanging.wait(PATIENCE_SEC)

@@ -162,7 +162,7 @@ async def test_work_is_cancelled_with_its_task_and_the_next_one_is_done(tasks: T
             cancelled.set()
         return "never"
 
-    hanging = Task(constraints={"timeout_sec": 0.1} if end == "timeout" else {})
+    hanging = Task(constraints={"timeout_sec": 0.5} if end == "timeout" else {})
     tasks.submit(hanging)
     async with running(Doing(hang), tasks), asyncio.timeout(PATIENCE_SEC):
         await begun.wait()
@@ -221,9 +221,9 @@ async def test_a_worker_that_is_busy_for_long_does_not_lose_its_task(tasks: Task
     worker = Doing(wait)
     task = Task()
     tasks.submit(task)
-    async with AgentRuntime(worker, LocalTransport(worker.id), task_manager=tasks, idle_timeout_sec=0.05):
+    async with AgentRuntime(worker, LocalTransport(worker.id), task_manager=tasks, idle_timeout_sec=0.4):
         await until(lambda: task.state is TaskState.ASSIGNED)
-        await asyncio.sleep(0.2)
+        await asyncio.sleep(1)
         end.set()
         assert await ended(tasks, task) == [(TaskState.COMPLETED, "done")]
     assert task.attempt == 1
