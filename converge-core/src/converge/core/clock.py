@@ -21,7 +21,7 @@ class Clock(Protocol):
     """The source of time for managers."""
 
     def time(self) -> float:
-        """Return the Unix time in seconds. Use this for stored times, which other hosts and later boots must understand."""
+        """Return Unix seconds. Use this for stored times, which other hosts and later boots must understand."""
 
     def monotonic(self) -> float:
         """Return monotonic seconds, comparable within this process only."""

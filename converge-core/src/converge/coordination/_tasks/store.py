@@ -8,7 +8,8 @@
 - `ended:<state>:<Unix time>:<random>` is a list of up to 100 tasks that had ended by then, written before their `open:`
   hints are removed. So those that are old enough to be forgotten are found without reading the others.
 
-A hint without such a task costs one read.
+A hint without such a task costs one read. Stores have no conditional delete, so one gap remains: if a task is forgotten
+and submitted again during a single call of `remove_hints`, its new hint is missing until that call puts it back.
 """
 
 from __future__ import annotations
