@@ -222,6 +222,13 @@ class Histories(RuleBasedStateMachine):
             assert self.store.changes(cursor)[1] == [], "a cursor does not outlive the object"
         self.replica = Replica(self.store)
 
+    @precondition(lambda self: self.armed is None)
+    @rule(fault=REFUSED)
+    def reopen_and_be_refused(self, fault: Armed) -> None:
+        """SQLite opens files at hardly any other time, so random faults would rarely hit these calls."""
+        self.armed = fault
+        self.reopen()
+
     @rule()
     def look_elsewhere(self) -> None:
         assert self.reader.stored(self.kind, self.place) == self.model
