@@ -236,11 +236,10 @@ def test_the_contract_catches_a_store_that_breaks_it(broken: type[Store], test: 
 @pytest.fixture
 def unshrunk() -> Iterator[None]:
     """Found is enough here; the smallest history would take half a minute."""
-    before = settings.get_current_profile_name()
     settings.register_profile("unshrunk", phases=[Phase.generate], derandomize=True)
     settings.load_profile("unshrunk")
     yield
-    settings.load_profile(before)
+    settings.load_profile("converge")
 
 
 @pytest.mark.parametrize("broken", [FoldsCase, FalseNo, ForgetsDeletions])
