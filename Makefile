@@ -61,6 +61,7 @@ $(VENV)/installed: $(MANIFESTS)
 	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("Converge needs Python 3.11 or newer; this is %s. Try: make PYTHON=python3.12" % sys.version.split()[0])'
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade 'pip>=25.1' 'hatchling>=1.27' 'editables>=0.5'
+	$(BIN)/python -m pip uninstall -qq --yes converge-cli  # the name of converge-commands in 0.1; both own the command
 	$(BIN)/python -m pip install --quiet --no-build-isolation --check-build-dependencies $(CONSTRAINTS) $(EDITABLE)  # one backend for all
 	$(BIN)/python -m compileall -q $(DISTRIBUTIONS:%=%/src)  # as pip does with a wheel
 	touch $@

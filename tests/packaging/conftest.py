@@ -25,6 +25,8 @@ from attrs import field, frozen
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from scripts.release import projects
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
@@ -32,6 +34,10 @@ Mode: TypeAlias = Literal["wheel", "editable"]
 
 ROOT = Path(__file__).parents[2]
 NAMES = tuple(sorted(folder.parent.name for folder in ROOT.glob("converge-*/pyproject.toml")))
+"""The folders of the distributions."""
+PROJECTS = projects(ROOT)
+FOLDERS = {project["name"]: folder for folder, project in PROJECTS.items()}
+VERSION = PROJECTS["converge-core"]["version"]
 PLANTED = ("src/converge/__pycache__/planted.cpython-311.pyc", "tests/test_planted.py", ".pytest_cache/planted")
 """What lies about in a checkout in use, relative to a distribution's folder; none of it may reach a user."""
 
@@ -101,10 +107,11 @@ class Environment:
         """What `code` prints as JSON; a warning there is an error."""
         return json.loads(self.run("python", "-I", "-W", "error", "-c", code, *arguments).stdout)
 
-    def pip(self, *arguments: str, isolated: bool = True) -> subprocess.CompletedProcess[str]:
-        """Run the tests' own pip on this environment; without any index when `isolated`."""
+    def pip(self, *arguments: str, isolated: bool = True, index: str = "") -> subprocess.CompletedProcess[str]:
+        """Run the tests' own pip on this environment; when `isolated`, without any index but `index`."""
         command = [sys.executable, "-m", "pip", "--python", str(self.python), "--disable-pip-version-check", *arguments]
-        environ = clean_environ() | {"PIP_CONFIG_FILE": os.devnull, "PIP_NO_INDEX": "1"} if isolated else None
+        source = {"PIP_INDEX_URL": index, "no_proxy": "127.0.0.1"} if index else {"PIP_NO_INDEX": "1"}
+        environ = clean_environ() | {"PIP_CONFIG_FILE": os.devnull} | source if isolated else None
         return subprocess.run(command, env=environ, capture_output=True, text=True, timeout=240)
 
 
@@ -172,7 +179,7 @@ def _link_dependencies(requirements: Iterable[str], extras: set[str], site_packa
         wanted = {name} if requirement.marker is None else set()
         if requirement.marker is not None and any(requirement.marker.evaluate({"extra": extra}) for extra in chosen):
             wanted = {name}
-        for found in wanted - set(NAMES):
+        for found in wanted - set(FOLDERS):
             further = {"", *requirement.extras}
             new = {(found, extra) for extra in further} - linked
             if new:

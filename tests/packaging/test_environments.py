@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.packaging.conftest import NAMES
+from tests.packaging.conftest import NAMES, VERSION
 
 if TYPE_CHECKING:
     from _pytest.mark.structures import ParameterSet
@@ -179,7 +179,8 @@ def test_a_plugin_that_is_not_installed_is_an_error_that_says_what_to_install(en
         "try:\n    default_manager().find('store', 'sqlite')\n"
         "except PluginUnknown as error:\n    print(json.dumps(str(error)))"
     )
-    assert "pip install converge-storage-sqlite" in str(environments.get({CORE: WHEEL}).evaluate(code))
+    text = str(environments.get({CORE: WHEEL}).evaluate(code))
+    assert "pip install ./converge-core ./converge-storage-sqlite" in text
 
 
 def test_the_transports_and_commands_that_are_found_are_those_of_the_installed_distributions(
@@ -205,10 +206,10 @@ def test_the_command_is_there_when_the_cli_is_installed_and_only_then(environmen
 
 @pytest.mark.parametrize("environment", ways(CLI), indirect=True)
 def test_the_command_runs_wherever_it_is_installed(environment: Environment) -> None:
-    assert environment.run("converge", "--version").stdout == "converge 0.1.0 (core 0.1.0)\n"
+    assert environment.run("converge", "--version").stdout == f"converge {VERSION} (core {VERSION})\n"
     listed = json.loads(environment.run("converge", "plugins", "list", "--json").stdout)
     assert {plugin["distribution"] for plugin in listed} == set(environment.modes) - {CLI}
-    assert {plugin["version"] for plugin in listed} == {"0.1.0"}
+    assert {plugin["version"] for plugin in listed} == {VERSION}
     table = environment.run("converge", "plugins", "list").stdout
     assert ("SQLiteStore" in table) == (SQLITE in environment.modes)
 

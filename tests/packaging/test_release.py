@@ -32,14 +32,11 @@ FIXED_IN = {
 
 @pytest.fixture
 def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The working directory, with our manifests and two fragments."""
+    """The working directory, with our manifests."""
     monkeypatch.chdir(tmp_path)
     for name in NAMES:
-        Path("changelog.d", name).mkdir(parents=True)
         Path(name).mkdir()
         shutil.copy(ROOT / name / "pyproject.toml", name)
-    Path("changelog.d/converge-core/a.md").write_text("Two\nlines.\n")
-    Path("changelog.d/converge-cli/b.md").write_text("- A list.\n")
     return tmp_path
 
 
@@ -57,12 +54,12 @@ def test_no_version_with_a_known_vulnerability_is_allowed(name: str) -> None:
 
 @pytest.mark.parametrize(("dependency", "advice"), [("h11", "add a lower bound"), ("h11>=0.1", "use the same bound")])
 def test_a_lower_bound_that_would_not_be_tested_is_an_error(checkout: Path, dependency: str, advice: str) -> None:
-    (checkout / "converge-cli/pyproject.toml").write_text(f'[project]\ndependencies = ["{dependency}"]')
+    (checkout / "converge-cli/pyproject.toml").write_text(f'[project]\nname = "x"\ndependencies = ["{dependency}"]')
     assert advice in run("lowest", code=1)
 
 
 def test_the_distributions_accept_each_others_versions() -> None:
-    ours = projects(ROOT)
+    ours = {project["name"]: project for project in projects(ROOT).values()}
     wanted = [(name, each) for name in ours for each in requirements(ours[name]) if each.name in ours]
     assert [(name, each) for name, each in wanted if ours[each.name]["version"] not in each.specifier] == []
 
@@ -74,25 +71,6 @@ def test_no_module_repeats_the_version_of_its_distribution() -> None:
         ] == []
 
 
-def test_every_fragment_reaches_the_changelog(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(ROOT)
-    draft = " ".join(run("changelog").split())
-    fragments = [file for file in ROOT.glob("changelog.d/**/*") if file.is_file() and file.name != "README.md"]
-    assert [file for file in fragments if " ".join(file.read_text().split()) not in draft] == []
-
-
-def test_a_release_moves_its_fragments_to_the_top_of_the_changelog(checkout: Path) -> None:
-    core = run("changelog converge-core --write")
-    cli = run("changelog --write")
-    assert core.startswith("## converge-core ")
-    assert core.endswith(")\n\n- Two\n  lines.\n")
-    assert cli.endswith(")\n\n- A list.\n")
-    assert run("changelog --write") == "No changes since the last release.\n"
-    assert (checkout / "CHANGELOG.md").read_text() == f"# Changelog\n\n{cli}\n{core}"
-
-
-def test_a_version_is_released_once(checkout: Path) -> None:
-    run("changelog converge-core --write")
-    (checkout / "changelog.d/converge-core/late.md").write_text("Late.")
-    assert "raise it in converge-core/pyproject.toml" in run("changelog --write", code=1)
-    assert len([*checkout.glob("changelog.d/*/*.md")]) == 2
+def test_the_changelog_has_the_present_version():
+    changelog = (ROOT / "CHANGELOG.md").read_text()
+    assert all(f"\n## {project['version']}\n" in changelog for project in projects(ROOT).values())

@@ -69,5 +69,7 @@ def test_an_ending_without_text_of_its_own_still_says_who() -> None:
 )
 def test_our_own_distributions_are_hinted_at(kind: str, name: str, package: str) -> None:
     text = str(PluginUnknown(kind, name))
-    assert text == f"no {kind} plugin is named {name!r}; installed: none. Install it: pip install {package}"
+    folders = "./converge-core " + "./converge-cli " * (name == "dashboard") + package.replace("conv", "./conv")
+    step = f"Install it from a clone of Converge: pip install {folders}"
+    assert text == f"no {kind} plugin is named {name!r}; installed: none. {step}"
     assert "pip" not in str(PluginUnknown("trust", name))

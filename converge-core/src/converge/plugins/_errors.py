@@ -112,9 +112,12 @@ class PluginUnknown(PluginError, LookupError):
             return f"{self._subject()} is disabled by {self.disabled}; remove that entry to use it"
         names = ", ".join(self.installed) or "none"
         hint = did_you_mean(self.name, self.installed)
-        step = (
-            f"Install it: pip install {self.package}" if self.package else "`converge plugins list` shows all of them"
-        )
+        step = "`converge plugins list` shows all of them"
+        if self.package:
+            # Name each folder that it depends on, or pip would look for that one on the package index.
+            needed = "./converge-core ./converge-cli" if self.package == "converge-dashboard" else "./converge-core"
+            folder = self.package.replace("converge-", "./converge-")
+            step = f"Install it from a clone of Converge: pip install {needed} {folder}"
         return f"no {self.kind} plugin is named {self.name!r}; installed: {names}.{hint} {step}"
 
 

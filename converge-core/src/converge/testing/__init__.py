@@ -1,7 +1,8 @@
 """Contract tests for plugin authors: subclass one and override a fixture to run the suite our own plugins pass.
 
-They need pytest (`pip install converge-core[testing]`). The contracts of stores, transports, executors, tools and LLM
-providers have modules of their own: `from converge.testing.store import StoreContract`. The others are here.
+They need pytest (in a clone, `pip install './converge-core[testing]'`). The contracts of stores, transports, executors,
+tools and LLM providers have modules of their own: `from converge.testing.store import StoreContract`. The others are
+here.
 
 `converge.testing.simulation` is for authors of agents, and does not need pytest.
 """

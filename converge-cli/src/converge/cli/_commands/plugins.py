@@ -78,7 +78,7 @@ def new_plugin(ctx: click.Context, kind: Kind, name: str) -> None:
 
     NAME is what users will call it in converge.toml.
     """
-    from converge.cli._templates import distribution_name, render
+    from converge.cli._templates import distribution_name, install_command, render
 
     try:
         files = render(kind, name)
@@ -103,7 +103,8 @@ def new_plugin(ctx: click.Context, kind: Kind, name: str) -> None:
             (draft / folder).rename(folder)
     except OSError as error:
         raise click.ClickException(f"cannot create {folder}: {error.strerror}; try in another folder") from None
-    click.echo(f'Created {folder}. Install and test it:\n  cd {folder}\n  pip install -e ".[test]"\n  pytest && mypy')
+    click.echo(f"Created {folder}. Set CLONE to the path of your clone of Converge, then install and test it:")
+    click.echo(f"  cd {folder}\n  {install_command(kind)}\n  pytest && mypy")
 
 
 def _report_plugin_errors(action: Callable[[], list[_T]]) -> list[_T]:

@@ -20,6 +20,12 @@ def distribution_name(kind: Kind, name: str) -> str:
     return f"converge-{kind}-{name}".replace("_", "-")
 
 
+def install_command(kind: Kind) -> str:
+    """Return the command that installs a new plugin, with the parts of Converge that it needs from `$CLONE`."""
+    folders = ["converge-core", *_read(kind).get("folders", [])]
+    return 'pip install -e ".[test]" ' + " ".join(f'"$CLONE/{folder}"' for folder in folders)
+
+
 def render(kind: Kind, name: str) -> dict[str, str]:
     """Return the text of each file, by path. Raises `ValueError` for an unusable name."""
     if not re.fullmatch(r"[a-z][a-z0-9]*([-_][a-z0-9]+)*", name) or len(name) > 40:
@@ -29,7 +35,8 @@ def render(kind: Kind, name: str) -> dict[str, str]:
     if re.search(rf"\b{class_name}\b", template["module"]):
         raise ValueError(f"Converge already has a class {class_name}; choose another name")
     major, minor = metadata.version("converge-core").split(".")[:2]
-    versions = f">={major}.{minor}," + (f"<0.{int(minor) + 1}" if major == "0" else f"<{int(major) + 1}")
+    versions = f">={major}.{minor}"  # no upper bound: plugins keep working with later versions
+    template.pop("folders", None)
     values = {
         "kind": kind,
         "name": name,
@@ -38,6 +45,7 @@ def render(kind: Kind, name: str) -> dict[str, str]:
         "package": distribution.replace("-", "_"),
         "Class": class_name,
         "target": class_name,
+        "install": install_command(kind),
         "dependencies": json.dumps(sorted([f"converge-core{versions}", *template.pop("requires", ["attrs>=24.2"])])),
     }
     values |= {key: Template(text).substitute(values) for key, text in template.items()}

@@ -391,7 +391,10 @@ class VendorProvider(Provider):
             if (error.name or "").partition(".")[0] != self._sdk.partition(".")[0]:
                 raise
         extra = self._key_variable.partition("_")[0].lower()
-        raise SDKMissing(f"{type(self).__name__} needs the vendor's library: pip install 'converge-llm[{extra}]'")
+        raise SDKMissing(
+            f"{type(self).__name__} needs the vendor's library. "
+            f"Install it from a clone of Converge: pip install ./converge-core './converge-llm[{extra}]'"
+        )
 
 
 def _check_url(url: str) -> None:
