@@ -72,6 +72,8 @@ def defined(name: str) -> set[str]:
         if isinstance(statement, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
             names.add(statement.name)
         names.update(assigned(statement))
+    if not names:  # importing a deprecated module would warn
+        return names
     module = importlib.import_module(name)
     return {
         made

@@ -32,6 +32,7 @@ from converge.coordination._tasks.cache import (
 from converge.coordination._tasks.record import Claim, FailedAttempt, TaskEvent, TaskRecord, retry_id
 from converge.coordination._tasks.store import TaskStore
 from converge.coordination.errors import ClaimLost, InvalidTransition, TaskConflict, UnknownTask
+from converge.core._deprecated import keep_old_names
 from converge.core._store.memory import MemoryStore
 from converge.core.clock import AwakeClock, Clock, SystemClock
 from converge.core.errors import OutcomeUnknown
@@ -1234,3 +1235,6 @@ def _expire(record: TaskRecord, due: TaskRecord, now: float) -> TaskRecord:
 def _check_agent(agent_id: object, task_id: str) -> None:
     if not isinstance(agent_id, str) or not agent_id:
         raise ClaimLost(f"an agent id is a non-empty str, not {agent_id!r}", task_id)
+
+
+keep_old_names(__name__)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from attrs import define, field, frozen
 
+from converge.core._deprecated import keep_old_names
 from converge.core._store.memory import MemoryStore
 from converge.core._store.records import Follower
 from converge.core.capability import capability_names
@@ -150,6 +151,9 @@ class DiscoveryService:
         (ValueError) when the descriptor is too large, or is unsigned while `require_signed` is set or the current
         descriptor is signed. Nothing changes on these errors, or on store errors.
         """
+        if hasattr(descriptor, "_register_with"):  # the deprecated SignedDescriptor
+            descriptor._register_with(self, ttl_sec)
+            return
         if ttl_sec is not None and node_id is not None:
             raise ValueError("give ttl_sec or node_id, not both: an agent of a node needs no lease")
         if ttl_sec is not None:
@@ -404,3 +408,6 @@ class DiscoveryService:
                 self._refuse(descriptor.id, error)
             return False
         return True
+
+
+keep_old_names(__name__)

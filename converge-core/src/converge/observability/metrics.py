@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias
 
 from attrs import define, field
 
+from converge.core._deprecated import OLD_METRICS
 from converge.observability.errors import MetricError
 
 if TYPE_CHECKING:
@@ -127,6 +128,9 @@ class MetricsCollector:
             if kind == metric.kind:
                 for labels, value in metric.series.items():
                     series[labels] = series.get(labels, 0) + value
+        for old, new in OLD_METRICS.items():
+            if new in metrics:
+                metrics.setdefault(old, metrics[new])
         return [Family(name, kind, sorted(series.items())) for name, (kind, series) in sorted(metrics.items())]
 
     def snapshot(self) -> dict[str, dict[str, float]]:
@@ -184,6 +188,8 @@ def format_families(families: Iterable[Family]) -> str:
     """Return `families` in the Prometheus text exposition format, version 0.0.4."""
     lines: list[str] = []
     for name, kind, series in families:
+        if name in OLD_METRICS:
+            lines.append(f"# HELP {name} Deprecated; use {OLD_METRICS[name]}.")
         lines.append(f"# TYPE {name} {kind}")
         lines.extend(f"{name}{_braces(labels)} {_number(value)}" for labels, value in series)
     return "".join(f"{line}\n" for line in lines)

@@ -9,6 +9,7 @@ from typing import cast
 import attrs
 from attrs import frozen
 
+from converge.core._deprecated import old_arguments
 from converge.plugins._errors import PluginBroken, PluginOptionsError
 from converge.plugins._options import PLUGIN_KIND, InvalidOptions, InvalidOptionsClass, Secret, structure
 
@@ -61,7 +62,7 @@ def prepare(
     from_options = getattr(driver, "from_options", None)
     if callable(from_options) and options is not None:
         parameters = _parameters(from_options)
-        named = _accepted(parameters, context)
+        named = _accepted(parameters, context) | old_arguments(from_options, parameters or (), context)
         _check_required(kind, name, parameters, named, positional=1)
         return Call(from_options, (options,), named)
     make = cast("Callable[..., object]", driver)
@@ -69,6 +70,7 @@ def prepare(
     given = {} if options is None else _arguments(options)
     _check_taken(kind, name, parameters, given)
     offered = {key: value for key, value in _accepted(parameters, context).items() if key not in table}
+    offered |= old_arguments(make, parameters or (), context)
     _check_required(kind, name, parameters, given | offered)
     return Call(make, (), given | offered)
 

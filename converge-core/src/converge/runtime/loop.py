@@ -16,6 +16,7 @@ from attrs import evolve
 from converge.coordination.ballots import BallotBox
 from converge.coordination.errors import TaskError
 from converge.coordination.task_manager import FailedAttempt
+from converge.core._deprecated import keep_old_names, with_old_arguments
 from converge.core._store.notices import as_of_now
 from converge.core._user_code import (
     GRACE_SEC,
@@ -192,7 +193,7 @@ class AgentRuntime:
         self._gate = gate_of(agent, approvals, approval_policy, executor_kwargs.get("custom_handlers"), task_manager)
         if self._gate is not None:
             executor_kwargs["approvals"] = self._gate
-        make = StandardExecutor if executor_factory is None else executor_factory
+        make = StandardExecutor if executor_factory is None else with_old_arguments(executor_factory)
         self._executor: Executor = make(
             agent.id,
             self._network,
@@ -1169,3 +1170,6 @@ def _has(outcomes: Iterable[Outcome], kind: type[Decision], status: str | None =
         if isinstance(outcome.decision, kind) and (outcome.status == status if status else outcome.status != "waiting"):
             return True
     return False
+
+
+keep_old_names(__name__)

@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
 
 from attrs import field, frozen
 
+from converge.core._deprecated import keep_old_names
+
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
 
@@ -127,3 +129,6 @@ class ChatProvider(Protocol):
     ) -> AsyncIterator[str | Reply]:
         """Yield the text in non-empty pieces, always followed by the complete `Reply`."""
         ...
+
+
+keep_old_names(__name__)
