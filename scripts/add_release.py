@@ -1,0 +1,103 @@
+"""Record the public API of a release and the stores that it writes, so that `make test` guards them.
+
+Run it in the development environment, then commit the new folder in tests/releases.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import runpy
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+
+
+def run(*command: str | Path, cwd: Path = ROOT) -> str:
+    """Return what a command prints. It can import tests.releases, and does not see the caller's Converge settings."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("CONVERGE_")}
+    environment["PYTHONPATH"] = str(ROOT)
+    return subprocess.check_output(command, cwd=cwd, env=environment, encoding="utf-8")  # noqa: S603  # our own commands
+
+
+def export(commit: str, source: Path) -> None:
+    """Write the files of a commit into the folder `source`."""
+    source.mkdir(exist_ok=True)
+    with tempfile.NamedTemporaryFile(suffix=".tar") as archive:
+        run("git", "archive", "--output", archive.name, commit)
+        run("tar", "-xf", archive.name, cwd=source)
+
+
+def install(source: Path, environment: Path) -> Path:
+    """Install the distributions in `source` into a new virtual environment, and return its Python."""
+    run(sys.executable, "-m", "venv", "--without-pip", environment)
+    python = environment / "bin/python"
+    # By path and all at once, so that pip never asks the index for one of our names.
+    ours = [manifest.parent for manifest in source.glob("converge-*/pyproject.toml")]
+    for_testing = ["pytest", "pytest-asyncio", "hypothesis"]  # converge.testing imports them
+    run(sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-compile", *ours, *for_testing)
+    return python
+
+
+def write_store(python: Path, kind: str, folder: Path) -> None:
+    """Let a release fill a store in `folder`. A PostgreSQL store is saved there as a dump."""
+    command = (python, "-m", "tests.releases.record", "store")
+    if kind != "postgres":
+        run(*command, json.dumps({"use": kind, "path": "store"}), cwd=folder)
+        return
+    with runpy.run_path(str(ROOT / "examples/cluster/local_postgres.py"))["LocalPostgres"]() as server:
+        run(*command, json.dumps({"use": kind, "url": f"{server.url}?schema=released"}), cwd=folder)
+        dump = run(server.programs / "pg_dump", "--schema=released", "--no-owner", "--rows-per-insert=1000", server.url)
+    # Only psql knows the backslash commands, and older servers do not know every setting.
+    lines = [line for line in dump.splitlines(keepends=True) if not line.startswith(("\\", "SET "))]
+    (folder / "store.sql").write_text("".join(lines), encoding="utf-8")
+
+
+def anonymize(member: tarfile.TarInfo) -> tarfile.TarInfo:
+    """Remove the owner and the date of a file in an archive."""
+    member.uid = member.gid = member.mtime = 0
+    member.uname = member.gname = ""
+    return member
+
+
+def record(python: Path, source: Path, target: Path) -> None:
+    """Write api.txt, and an archive for each kind of store that the release has, into `target`."""
+    target.mkdir(exist_ok=True)
+    (target / "api.txt").write_text(run(python, "-m", "tests.releases.record", "api", source), encoding="utf-8")
+    for distribution in source.glob("converge-storage-*"):
+        kind = distribution.name.removeprefix("converge-storage-")
+        with tempfile.TemporaryDirectory() as folder:
+            write_store(python, kind, Path(folder))
+            with tarfile.open(target / f"{kind}.tar.xz", "w:xz") as archive:
+                archive.add(folder, ".", filter=anonymize)
+
+
+def main() -> None:
+    """Add the release that the command line names."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("commit", help="the commit or tag of the release")
+    parser.add_argument("--replace", action="store_true", help="record a release again, after adding a kind of record")
+    arguments = parser.parse_args()
+    try:
+        commit = run("git", "rev-parse", "--quiet", "--verify", f"{arguments.commit}^{{commit}}").strip()
+    except subprocess.CalledProcessError:
+        parser.error(f"commit not found: {arguments.commit}; in a shallow clone, run `git fetch --unshallow`")
+    target = ROOT / "tests/releases" / commit[:7]
+    if target.exists() and not arguments.replace:
+        parser.error(f"{target.relative_to(ROOT)} already exists; pass --replace to record it again")
+    with tempfile.TemporaryDirectory() as folder:
+        source, recorded = Path(folder, "source"), Path(folder, "recorded")
+        export(commit, source)
+        record(install(source, Path(folder, "environment")), source, recorded)
+        shutil.copytree(recorded, target, dirs_exist_ok=True)
+    sys.stdout.write(f"Recorded {target.relative_to(ROOT)}. Run `make test`, then commit it.\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,92 @@
+"""A private copy of each store that a release wrote. In `make soak`, the releases also write them afresh."""
+
+import tarfile
+from functools import cache
+from typing import NamedTuple
+
+import psycopg
+import pytest
+from local_postgres import LocalPostgres
+
+from converge.plugins import default_manager
+from scripts import add_release
+from tests.releases.recorded import FOLDER, STORES
+from tests.releases.samples import WRITTEN_AT, clock_set_to
+
+
+class Written(NamedTuple):
+    release: str
+    table: dict  # the store, as a config file names it
+    address: str  # and as the command line does
+
+
+@pytest.fixture(scope="session")
+def install(tmp_path_factory):
+    """Installs a release from the git history, once, and returns its Python and its source."""
+
+    @cache
+    def install(release):
+        folder = tmp_path_factory.mktemp(release)
+        add_release.export(release, folder / "source")
+        return add_release.install(folder / "source", folder / "environment"), folder / "source"
+
+    return install
+
+
+@pytest.fixture(scope="session")
+def record_again(install, tmp_path_factory):
+    """Records a release as scripts/add_release.py does, once, and returns the folder."""
+
+    @cache
+    def record(release):
+        folder = tmp_path_factory.mktemp("recorded")
+        add_release.record(*install(release), folder)
+        return folder
+
+    return record
+
+
+@pytest.fixture(scope="module")
+def postgres():
+    with LocalPostgres() as server:
+        yield server
+
+
+def pytest_generate_tests(metafunc):
+    """All kinds of store hold the same records, so `make test` runs most tests on SQLite alone."""
+    if "written" not in metafunc.fixturenames:
+        return
+    cases = []
+    for release, kind in STORES:
+        is_quick = kind == "sqlite" or getattr(metafunc.function, "on_every_kind", False)
+        cases.append(pytest.param((release, kind, "committed"), marks=() if is_quick else pytest.mark.soak))
+        cases.append(pytest.param((release, kind, "fresh"), marks=pytest.mark.soak))
+    metafunc.parametrize("written", cases, indirect=True, ids="-".join)
+
+
+@pytest.fixture
+def written(request, tmp_path, record_again):
+    """A store that the present code has never opened, unpacked in `tmp_path`, ten minutes after it was written."""
+    release, kind, origin = request.param
+    folder = FOLDER / release if origin == "committed" else record_again(release)
+    with tarfile.open(folder / f"{kind}.tar.xz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
+        archive.extractall(tmp_path)
+    if kind == "postgres":
+        server = request.getfixturevalue("postgres")
+        with psycopg.connect(server.url) as connection:
+            connection.execute("DROP SCHEMA IF EXISTS released CASCADE; SET check_function_bodies = false")
+            connection.execute((tmp_path / "store.sql").read_bytes())
+        address = f"{server.url}?schema=released"
+        table = {"use": kind, "url": address}
+    else:
+        address = f"{kind}:{tmp_path / 'store'}"
+        table = {"use": kind, "path": str(tmp_path / "store")}
+    with clock_set_to(WRITTEN_AT + 600):
+        yield Written(release, table, address)
+
+
+@pytest.fixture
+def store(written):
+    with default_manager().build("store", written.table) as opened:
+        yield opened

@@ -1,0 +1,9 @@
+"""The releases that have a folder here."""
+
+from pathlib import Path
+
+FOLDER = Path(__file__).parent
+ROOT = FOLDER.parents[1]
+FIRST_RELEASE = "f3a8d3c"
+RELEASES = sorted(file.parent.name for file in FOLDER.glob("*/api.txt"))
+STORES = sorted((file.parent.name, file.name.removesuffix(".tar.xz")) for file in FOLDER.glob("*/*.tar.xz"))

@@ -1,0 +1,371 @@
+"""The present code reads what each release stored (see write_store.py), and finishes the work that was left open."""
+
+import math
+import time
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from converge.app import App
+from converge.cli.main import cli
+from converge.coordination.approvals import Approvals
+from converge.coordination.ballots import BallotBox, PoolBallots, recount
+from converge.coordination.bidding import BiddingProtocol
+from converge.coordination.contract_net import ContractNet
+from converge.coordination.delegation import DelegationProtocol
+from converge.coordination.negotiation import NegotiationProtocol
+from converge.coordination.pool_manager import PoolManager
+from converge.coordination.retention import Retention, Sweeper
+from converge.coordination.task_manager import TaskManager
+from converge.coordination.task_trust import TaskTrust
+from converge.core.agent import Agent
+from converge.core.decisions import SubmitTask
+from converge.core.message import Message
+from converge.core.task import Task, TaskState
+from converge.core.topic import Topic
+from converge.extensions.llm import Budget, ChatMessage, LLMAgent, RecordingProvider, ScriptedProvider
+from converge.network.discovery import DiscoveryQuery, DiscoveryService
+from converge.network.replay_window import StoredReplayWindow
+from converge.network.transport.local import LocalTransport
+from converge.network.transport.store import StoreTransport
+from converge.observability.replay import ReplayLog
+from converge.policy.approval import ApprovalPolicy
+from converge.policy.limits import Limit, Limits, SharedLimiter
+from converge.policy.trust import TrustModel
+from converge.runtime.dead_letters import DeadLetterQueue
+from converge.runtime.executor import StandardExecutor
+from converge.runtime.limits import DecisionLimits
+from converge.runtime.loop import AgentRuntime
+from tests.releases.recorded import FIRST_RELEASE, FOLDER, RELEASES
+from tests.releases.samples import (
+    AGED_TASKS,
+    CROWD,
+    DAY,
+    LONG_KEY,
+    POOL,
+    VALUE,
+    WRITTEN_AT,
+    Model,
+    clock_set_to,
+    identity,
+    until,
+)
+
+ANN, BOB = identity("ann"), identity("bob")
+
+
+@pytest.fixture
+def tasks(store):
+    with closing(TaskManager(store)) as manager:
+        yield manager
+
+
+def on_every_kind(test):
+    """Run a test on the file and PostgreSQL stores in `make test` too, not only in `make soak`."""
+    test.on_every_kind = True
+    return test
+
+
+def finish(tasks, agent, task_id):
+    assert tasks.claim(agent, task_id), task_id
+    tasks.report(agent, task_id, 1)
+    assert tasks.get_task(task_id).state is TaskState.COMPLETED
+
+
+def sweep(store, retention=None):
+    sweeper = Sweeper(store, retention)
+    for minute in range(3):  # the first turn after a jump in time is skipped
+        with clock_set_to(time.time() + 61 * minute):
+            while sweeper.step():
+                pass
+
+
+@on_every_kind
+def test_store_check_calls_it_sound_and_changes_no_record(written, store):
+    before = store.get_many(store.list())
+    result = CliRunner().invoke(cli, ["store", "check", written.address], catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    assert "sound" in result.output
+    assert store.get_many(store.list()) == before
+    assert max(version for _, version in before.values()) == before["mine:last"][1], "opening the store wrote to it"
+
+
+@on_every_kind
+def test_values_keep_their_versions(store):
+    version = store.get("mine:version")
+    assert store.get_versioned(LONG_KEY) == (VALUE, version)
+    assert store.get("mine:deleted") is None
+    assert store.compare_and_set(LONG_KEY, 1, version) > version
+
+
+def test_tasks_are_as_they_were(store, tasks):
+    for name, state, result, error in (
+        ("pending", TaskState.PENDING, None, None),
+        ("held", TaskState.ASSIGNED, None, None),
+        ("done", TaskState.COMPLETED, VALUE, None),
+        ("failed", TaskState.FAILED, None, "boom"),
+        ("cancelled", TaskState.CANCELLED, None, "cancelled"),
+    ):
+        task = tasks.get_task(name)
+        assert (task.state, task.result, task.error) == (state, result, error)
+        assert (task.objective, task.inputs, task.priority) == (name, VALUE, 3)
+        assert task.constraints == {"claim_ttl_sec": DAY}
+    assert len(tasks.history("retried")) == store.get("mine:history")
+    assert tasks.submit(Task(idempotency_key="invoice-7")) == store.get("mine:invoice")
+
+
+@on_every_kind
+def test_ended_tasks_are_listed(tasks):
+    def listed(state):
+        return {task.id for task in tasks.list_tasks(state, limit=1000)}
+
+    assert listed(TaskState.COMPLETED) >= {"done", "fulfilled", *AGED_TASKS}
+    assert listed(TaskState.CANCELLED) == {"cancelled"}
+    assert listed(TaskState.FAILED) == {task.id for task in tasks.list_dead()} >= {"failed"}
+
+
+@on_every_kind
+def test_open_tasks_are_finished(tasks):
+    assert {task.id for task in tasks.list_pending_tasks()} >= {"pending", "retried"}
+    assert not tasks.claim("bob", "after")
+    tasks.requeue("failed")
+    for name in ("pending", "after", "retried", "failed~2"):
+        finish(tasks, "bob", name)
+
+
+def test_a_claim_lasts_until_it_expires(store):
+    clock = SimpleNamespace(time=time.time, monotonic=time.monotonic)
+    with closing(TaskManager(store, clock=clock)) as tasks:
+        tasks.release_expired_claims()
+        clock.monotonic = lambda: time.monotonic() + 120
+        tasks.release_expired_claims()
+        finish(tasks, "bob", "abandoned")
+        assert not tasks.claim("bob", "held")
+        assert tasks.get_task("held").assigned_to == "ann"
+
+
+def test_what_was_stored_to_stay_is_deleted_only_on_request(written, store, tasks):
+    with clock_set_to(WRITTEN_AT + 365 * DAY):
+        sweep(store)
+        assert [name for name in [*AGED_TASKS, "done"] if tasks.get_task(name) is None] == []
+        assert NegotiationProtocol(store).get_session("aged")
+        if written.release == FIRST_RELEASE:
+            assert tasks.get_task("failed")
+            assert tasks.get_task("cancelled")
+            assert PoolBallots(PoolManager(store)).get("closed")
+            assert BiddingProtocol.open(store, "sold").result()
+            assert DeadLetterQueue(BOB.fingerprint, store).stored()
+    with clock_set_to(WRITTEN_AT + 366 * DAY):
+        sweep(store, Retention(completed_tasks_sec=DAY))
+        assert [name for name in AGED_TASKS if tasks.get_task(name)] == []
+
+
+def test_a_contract_is_awarded_to_an_earlier_bid(store, tasks):
+    net = ContractNet(tasks, store)
+    net.bid("bob", "announced", 5.0)
+    assert net.award("boss", "announced", early=True).agent_id == "ann"
+    finish(tasks, "ann", "announced")
+    assert [(bid.agent_id, bid.amount) for bid in net.get("fulfilled").ranking()] == [("ann", 3.0)]
+
+
+def test_pools_keep_their_members_and_rules(store):
+    pools = PoolManager(store)
+    pools.create_pool(POOL)  # as every start of `converge run` does
+    assert [pools.join_pool(name, "listed") for name in ("bob", "eve")] == [True, False]
+    assert sorted(pools.get_pool("listed").agents) == ["ann", "bob"]
+    assert sorted(pools.get_pool("crowd").agents) == CROWD
+    assert [pools.join_pool("cy", "token", token=token) for token in ("no", "open sesame")] == [False, True]
+
+
+@on_every_kind
+def test_open_ballots_count_the_earlier_votes(store):
+    ballots = PoolBallots(PoolManager(store))
+    assert ballots.close_due() == ["due"]
+    assert [ballot.id for ballot in ballots.list_open("cy")] == ["open"]
+    assert not ballots.vote("open", "ann", "merge")
+    assert ballots.votes("large") == dict.fromkeys(CROWD[1:], "wait")
+    ballots.vote("open", "cy", "wait")
+    ballots.vote("large", CROWD[0], "merge")
+    assert [ballots.result(name).option for name in ("due", "open", "large")] == ["merge", "merge", "wait"]
+
+
+def test_a_closed_ballot_keeps_its_votes_and_result(store):
+    ballots = PoolBallots(PoolManager(store))
+    assert ballots.votes("closed") == {"ann": "merge", "bob": "merge", "cy": "wait"}
+    assert ballots.result("closed").option == recount(ballots.get("closed")).option == "merge"
+
+
+def test_votes_without_a_pool_are_kept(store):
+    box = BallotBox(store)
+    box.cast("order", "bob", ["y", "x"])
+    assert box.votes("order") == {"ann": ["x", "y"], "bob": ["y", "x"]}
+
+
+def test_auctions_keep_their_bids(store):
+    BiddingProtocol.open(store, "open").submit_bid("cy", 9)
+    for name, price in (("open", 9), ("sold", 8)):
+        auction = BiddingProtocol.open(store, name)
+        assert (auction.resolve(), auction.result().price) == ("ann", price)
+        assert {"hours": 2} in [bid.content for bid in auction.bids()]
+
+
+def test_negotiations_keep_their_proposals(store):
+    talks = NegotiationProtocol(store)
+    talks.accept("open", "ann", proposal_number=2)
+    for name, state in (("open", "accepted"), ("accepted", "accepted"), ("rejected", "rejected")):
+        session = talks.get_session(name)
+        assert (session.state.value, session.proposal.content) == (state, {"price": 8})
+
+
+def test_delegations_hold_until_they_are_revoked(store):
+    grants = DelegationProtocol(store)
+    assert [grants.allows(name, "spend", on_behalf_of="ann", amount=20) for name in ("cy", "eve")] == [True, False]
+    grants.revoke(store.get("mine:grant"), agent_id="ann")
+    assert not grants.allows("cy", "spend", on_behalf_of="ann", amount=1)
+
+
+def test_trust_is_kept_and_no_outcome_counts_twice(store, tasks):
+    model = TrustModel(store=store, name="builders", half_life_sec=math.inf)
+    assert not model.record_outcome("cy", success=True, key="build#1")
+    before = store.get("mine:trust")
+    with closing(TaskTrust(store, model)) as follower:
+        follower.poll()
+        assert {name: model.get_trust(name) for name in before} == pytest.approx(before)
+        finish(tasks, "cy", "pending")
+        follower.poll()
+    assert model.get_trust("cy") > before["cy"]
+
+
+def test_agents_stay_registered_while_their_leases_last(store):
+    found = DiscoveryService(store).query(DiscoveryQuery(capabilities=["review"]), refresh_from_store=True)
+    assert {agent.id: list(agent.topics) for agent in found} == {
+        "lasting": [Topic("code", {"lang": "python"})],
+        "leased": [],
+    }
+
+
+def test_a_signed_registration_still_verifies(store):
+    service = DiscoveryService(store, require_signed=True)
+    found = service.query(DiscoveryQuery(capabilities=["sign"]), refresh_from_store=True)
+    assert [agent.id for agent in found] == [ANN.fingerprint]
+
+
+async def test_unread_mail_is_delivered_before_new_mail(store):
+    async with StoreTransport(BOB.fingerprint, store) as bob, StoreTransport(ANN.fingerprint, store) as ann:
+        await ann.send(Message(recipient=BOB.fingerprint, payload={"n": 3}).sign(ANN))
+        for number in (1, 2, 3):
+            message = await bob.receive_verified(timeout=20)
+            assert message.payload == {"n": number}
+            await bob.acknowledge([message])
+
+
+async def test_a_message_that_was_accepted_cannot_be_replayed(store):
+    seen, unseen = map(Message.from_bytes, store.get("mine:frames"))
+    bob = LocalTransport(BOB.fingerprint)
+    bob.replay_window = StoredReplayWindow(store, BOB.fingerprint, max_age_sec=DAY)
+    async with bob, LocalTransport(ANN.fingerprint) as ann:
+        await ann.send(seen)
+        assert await bob.receive_verified(timeout=20) is None
+        await ann.send(unseen)
+        assert await bob.receive_verified(timeout=20) == unseen
+
+
+async def test_a_dead_letter_can_be_requeued(store):
+    received = []
+
+    class Reader(Agent):
+        def decide(self, messages, tasks):
+            received.extend(message.payload for message in messages)
+            return []
+
+    queue = DeadLetterQueue(BOB.fingerprint, store)
+    async with AgentRuntime(Reader(BOB), LocalTransport(BOB.fingerprint), dead_letters=queue) as runtime:
+        (letter,) = runtime.dead_letters
+        assert (letter.error, letter.failures) == ("boom", 5)
+        assert WRITTEN_AT < letter.since < WRITTEN_AT + 600
+        await runtime.requeue(letter.message.id)
+        await until(lambda: not queue.stored())
+    assert received == [{"order": 7}]
+
+
+async def test_a_shared_limit_remembers_what_was_used(store):
+    limits, manager = DecisionLimits([SharedLimiter(Limits(tasks=Limit(total=3)), "pool p", store)]), TaskManager()
+    await StandardExecutor("ann", task_manager=manager, limits=limits).execute([SubmitTask(Task()), SubmitTask(Task())])
+    assert len(manager.list_pending_tasks()) == 1
+
+
+async def test_approved_decisions_are_executed_once(store):
+    clerk, desk, manager, ids = Agent(identity("clerk")), Approvals(store), TaskManager(), store.get("mine:approvals")
+    assert [each.id for each in desk.waiting()] == [ids["waiting"]]
+    assert desk.get(ids["denied"]).reason == "too dear"
+    desk.approve(ids["waiting"], by="cy")
+    policy = ApprovalPolicy(["SubmitTask"])
+    async with AgentRuntime(
+        clerk, LocalTransport(clerk.id), task_manager=manager, approvals=Approvals(store), approval_policy=policy
+    ):
+        await until(lambda: all(desk.get(ids[wish]).outcome for wish in ("approved", "waiting")))
+    assert sorted(task.inputs["wish"] for task in manager.list_pending_tasks()) == ["approved", "waiting"]
+
+
+async def test_an_llm_agent_remembers_its_conversation_and_its_spending(store):
+    model = Model()
+    agent = LLMAgent(identity("assistant"), model, budget=Budget(requests=10))
+    assert WRITTEN_AT < store.get(f"checkpoint:{agent.id}") < time.time()
+    async with AgentRuntime(agent, LocalTransport(agent.id), store=store), LocalTransport(ANN.fingerprint) as ann:
+        await ann.send(Message(recipient=agent.id, payload={"text": "which word?"}).sign(ANN))
+        await until(lambda: model.prompts)
+    assert "heliotrope" in model.prompts[0]
+    assert agent.spent.requests == 2
+
+
+async def test_the_budget_of_a_task_stays_used_up(written, tasks):
+    if written.release == FIRST_RELEASE:
+        pytest.skip("the first release had no budgets for tasks")
+    model, subtask = Model(), Task(id="subtask", objective="one more call", priority=9)
+    subtask.spend_from(tasks.get_task("budgeted"))
+    tasks.submit(subtask)
+    agent = LLMAgent(identity("newcomer"), model)
+    async with AgentRuntime(agent, LocalTransport(agent.id), task_manager=tasks):
+        await until(lambda: tasks.get_task("subtask").error)
+    assert "used up" in tasks.get_task("subtask").error
+    assert "one more call" not in "".join(model.prompts)
+
+
+async def test_an_app_runs_the_waiting_call_and_catches_up_with_its_schedule(written, store):
+    if written.release == FIRST_RELEASE:
+        pytest.skip("the first release had no App")
+    app, refreshed = App(store), []
+
+    @app.task
+    async def add(a: int, b: int) -> int:
+        return a + b
+
+    @app.every(60)
+    async def refresh() -> None:
+        refreshed.append(True)
+
+    done, waiting = store.get("mine:calls")
+    async with app.workers():
+        await until(lambda: refreshed and app.tasks.get_task(waiting).result)
+        assert [app.tasks.get_task(call).result for call in (done, waiting)] == [3, 7]
+
+
+@pytest.mark.usefixtures("written")
+async def test_the_replay_log_and_the_llm_recording_are_read(tmp_path):
+    log = ReplayLog()
+    log.load(tmp_path / "replay.jsonl")
+    message = Message.from_dict(log.events[0]["data"])
+    assert (message.verify(), message.sender, message.payload) == (True, ANN.fingerprint, VALUE)
+    provider = RecordingProvider(ScriptedProvider(["asked again"]), tmp_path / "recording.json", mode="replay")
+    assert (await provider.complete([ChatMessage(role="user", content="hello")])).text == "recorded"
+    await provider.aclose()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("release", RELEASES)
+def test_nothing_was_taken_out_of_what_a_release_records(release, record_again):
+    committed, fresh = FOLDER / release, record_again(release)
+    assert {file.name for file in fresh.iterdir()} <= {file.name for file in committed.iterdir()}
+    assert (committed / "api.txt").read_text("utf-8") == (fresh / "api.txt").read_text("utf-8")
