@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -141,7 +142,7 @@ class ParkedMessage(_ParkedFields):
         return self[3]
 
     @property
-    def parked_at(self) -> float:  # type: ignore[override]  # the same field, with a warning
+    def parked_at(self) -> float:
         """The same as `since`."""
         warn("ParkedMessage.parked_at", "DeadLetter.since")
         return self[3]
@@ -181,7 +182,7 @@ class Snapshot:
     """A message as it was at one moment, for any number of receivers in this process."""
 
     def __init__(self, message: Message) -> None:
-        self._copy = message.copier()
+        self._copy = message.copier(sys.maxsize)
 
     def message(self) -> Message:
         """Return a copy with a payload of its own."""
@@ -397,10 +398,10 @@ def release_expired(service: DiscoveryService) -> list[str]:
     with service._lock:
         service._refresh(refresh_from_store=True)
         for agent_id, known in sorted(service._known.items()):
-            # Stores have no conditional delete. An agent that renews between the look-up and the deletion is
-            # registered again by its next renewal.
             if known.over_since is None:
                 continue
+            # Stores have no conditional delete. An agent that renews between the look-up and the deletion is
+            # registered again by its next renewal.
             service._look_up(agent_id)
             if service._known.get(agent_id) is known and known.is_stored:
                 service._store.delete(discovery._PREFIX + agent_id)

@@ -92,7 +92,7 @@ def fill_old_module(name: str) -> None:
     scope = vars(sys.modules[name])
     scope.update(_is_old_module=True, __all__=[*moved], __getattr__=partial(_resolve, name))
     homes = {table.SUCCESSORS[new] if home == _ROOT + table.ADAPTERS else home for home, new in moved.values()}
-    public = {home for home in homes if "._" not in home}
+    public = {home for home in homes if "._" not in home and home.rpartition(".")[0] not in homes}
     if homes:  # an old package only holds modules, which warn for themselves
         warn(name, " or ".join(sorted(public or homes)))
 
@@ -222,7 +222,7 @@ def _watch_overrides(owner: type[Any], old: str, new: str) -> None:
     def forward(self: object, *args: object, **kwargs: object) -> object:
         return getattr(self, old)(*args, **kwargs)
 
-    def init_subclass(cls: type[Any], **kwargs: object) -> None:
+    def init_subclass(cls: type[Any], /, **kwargs: object) -> None:
         if previous is None:
             super(owner, cls).__init_subclass__(**kwargs)
         else:
@@ -237,7 +237,7 @@ def _watch_overrides(owner: type[Any], old: str, new: str) -> None:
             setattr(cls, new, forward)
 
     vars(forward)["forwards_to"] = old
-    owner.__init_subclass__ = classmethod(init_subclass)
+    owner.__init_subclass__ = classmethod(init_subclass)  # type: ignore[assignment]  # bound at look-up
 
 
 # -- plugins
