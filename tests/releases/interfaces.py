@@ -39,7 +39,9 @@ def config_keys():
     except ModuleNotFoundError:  # the first release
         from converge.runtime.config import Config
     for key in keys_of(Config, ""):
-        if not re.fullmatch(r"file|agents_elsewhere.*|agents\.(driver|kind|place)", key):  # derived, not written
+        if not re.fullmatch(
+            r"file|agents_elsewhere.*|agents\.(driver|is_class|kind|place)", key
+        ):  # derived, not written
             yield f"config {key}"
 
 

@@ -1,16 +1,31 @@
 """Signatures as short text, such as `async (a, b=, *, c=)`, and whether one accepts every call of another."""
 
 import inspect
+import warnings
+from contextlib import suppress
 from inspect import Parameter
 
 POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 NAMED = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 
 
+def parameters_of(function):
+    """The parameters, with the optional keywords that a constructor passes on to its bases in `**options`."""
+    found = dict(inspect.signature(function).parameters)
+    latest = list(found.values())
+    for base in getattr(function, "__mro__", ())[1:]:
+        if latest and latest[-1].kind is Parameter.VAR_KEYWORD and inspect.isfunction(vars(base).get("__init__")):
+            latest = list(inspect.signature(base.__init__).parameters.values())
+            for each in latest:
+                if each.kind in NAMED and each.default is not each.empty:
+                    found.setdefault(each.name, each.replace(kind=Parameter.KEYWORD_ONLY))
+    return sorted(found.values(), key=lambda each: each.kind)
+
+
 def signature_of(function):
     """The signature without types and default values, or an empty string if there is none."""
     try:
-        found = inspect.signature(function).parameters.values()
+        found = parameters_of(function)
     except (TypeError, ValueError):
         return ""
     parameters = [
@@ -26,13 +41,15 @@ def parse(text):
     return inspect.signature(eval(f"lambda {text.removeprefix('async ')[1:-1].replace('=', '=None')}: None")).parameters
 
 
-def takes_unlisted(function, keyword):
-    """Whether a wrapper takes a deprecated keyword that the signature, which has no `**`, does not show."""
-    try:
-        function(**{keyword: None}, no_such_keyword=None)  # the error names the first unknown one; the body never runs
-    except TypeError as error:
-        return "no_such_keyword" in str(error)
-    return False
+def is_deprecated_keyword(function, keyword):
+    """Whether a wrapper takes a keyword that the signature does not show, and warns about it."""
+    arguments = {keyword: None, "no_such_keyword": None}
+    with suppress(TypeError):
+        inspect.signature(function).bind(**arguments)
+        return False  # the call would run the function itself
+    with warnings.catch_warnings(record=True, action="always") as caught, suppress(TypeError):
+        function(**arguments)
+    return any(each.category is DeprecationWarning and keyword in str(each.message) for each in caught)
 
 
 def broken_calls(old_text, function):
@@ -58,9 +75,12 @@ def broken_calls(old_text, function):
             if was.kind not in kinds:
                 yield f"lost {was}"
         elif now is None or now.kind not in NAMED:
-            # `**options` is no proof that the argument still works.
-            if was.kind in POSITIONAL or Parameter.VAR_KEYWORD in kinds or not takes_unlisted(function, was.name):
+            if not is_deprecated_keyword(function, was.name):  # `**options` is no proof that it still works
                 yield f"lost {was.name}"
+            elif was.kind in POSITIONAL:
+                now = places.get(place)  # its successor must stand in its place
+                if now is None or now.name in old:
+                    yield f"moved {was.name}"
         elif was.kind in POSITIONAL and places.get(place) is not now:
             yield f"moved {was.name}"
         if now is not None and was.default is was.empty:
