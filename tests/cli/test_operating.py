@@ -192,7 +192,7 @@ def test_a_second_retry_does_not_pass_off_an_old_failure_as_new(converge: Conver
 
 
 def test_a_warning_about_a_broken_record_cannot_control_the_terminal(converge: Converge, tasks: TaskManager) -> None:
-    tasks.store.put("pool:broken", {HOSTILE: 1})
+    tasks.store.put(f"pool:{HOSTILE}", {HOSTILE: 1})
     with patch.object(logging.getLogger(), "handlers", []):  # as outside of pytest
         warnings = converge("pools").err
     assert r"x\x1b[2J" in warnings

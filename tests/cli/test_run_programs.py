@@ -100,7 +100,9 @@ def running(folder: Path, *arguments: str, says: str) -> Iterator[None]:
         finally:
             process.send_signal(signal.SIGTERM)
             said = process.communicate(timeout=60)[1]
-        assert (process.returncode, said) == (130, f"{says}; stop with kill {process.pid}\n")
+        first, retention = said.splitlines()
+        assert (process.returncode, first) == (130, f"{says}; stop with kill {process.pid}")
+        assert "retention keeps completed tasks, cancelled tasks, approvals for 7 days;" in retention
 
 
 def python(folder: Path, *arguments: str) -> str:

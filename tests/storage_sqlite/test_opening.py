@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import pickle
+import zlib
 from pathlib import Path
 
 import apsw
@@ -123,3 +124,26 @@ def test_errors_carry_their_data_through_pickle() -> None:
     )
     refused = pickle.loads(pickle.dumps(StoreFormatError("s.db", "no store")))
     assert (refused.path, refused.reason, str(refused)) == ("s.db", "no store", "s.db: no store")
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "CREATE TABLE meta(schema, seq, floor); INSERT INTO meta VALUES (1, 7, 3); CREATE TABLE kv({})",
+        "CREATE TABLE meta(schema, floor, crc); INSERT INTO meta VALUES (2, 3, 0); CREATE TABLE kv({}) WITHOUT ROWID",
+    ],
+    ids=["1", "2"],
+)
+def test_a_store_of_an_earlier_schema_keeps_its_values_and_versions(path, script):
+    old = apsw.Connection(str(path))
+    old.execute(
+        script.format("key BLOB PRIMARY KEY NOT NULL, version INTEGER NOT NULL, crc INTEGER NOT NULL, value BLOB")
+    )
+    old.execute("CREATE UNIQUE INDEX kv_version ON kv(version)")
+    old.execute("CREATE INDEX kv_deleted ON kv(version) WHERE value IS NULL")
+    old.execute("INSERT INTO kv VALUES (?, 7, ?, ?)", (b"k", zlib.crc32(b"7\x001\x00k\x00\x2a"), b"\x2a"))
+    old.close()
+    with SQLiteStore(path) as store:
+        assert store.changes(3) == (7, [("k", 42, 7)])
+        assert store.compare_and_set("k", 43, 7) == 8
+        assert [*store.check()] == []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Literal
 
+from converge.core._store.format import migrate
 from converge.extensions.storage.memory import MemoryStore
 
 if TYPE_CHECKING:
@@ -20,6 +21,10 @@ class CrashingStore(MemoryStore):
     """Raises `Crashed` at the next conditional write when `crash` says so."""
 
     crash: Crash = None
+
+    def __init__(self):
+        super().__init__()
+        migrate(self)
 
     def compare_and_set(self, key: str, value: Plain, expected: int) -> int:
         crash, self.crash = self.crash, None

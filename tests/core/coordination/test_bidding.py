@@ -444,7 +444,6 @@ def sold() -> dict[str, Any]:
         {"rules": None},
         {"rules": {"type": "lottery"}},
         {"rules": {"type": ["english"]}},
-        {"rules": {"type": "english", "colour": "red"}},
         {"rules": {"type": "english", "min_increment": "1"}},
         {"rules": {"type": "english", "bidders": ["b", "a"]}},
         {"bids": None},
@@ -453,7 +452,6 @@ def sold() -> dict[str, Any]:
         {"bids": [["", 10, None, 1.0]]},
         {"bids": [["a", 10, None, "now"]]},
         {"bids": 5},
-        {"more": 1},
     ],
     ids=repr,
 )
@@ -464,7 +462,7 @@ def test_what_is_no_auction_of_this_version_is_left_alone(change: dict[str, Any]
         BiddingProtocol.open(store, "x")
     with pytest.raises(ForeignRecord, match="auction:x"):
         BiddingProtocol(FIRST, store, auction_id="x")
-    assert store.changes()[0] == 1
+    assert store.changes()[0] == 2  # one write is the format number
 
 
 @pytest.mark.parametrize("value", [None, [], "x", 5])

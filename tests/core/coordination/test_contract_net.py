@@ -260,7 +260,7 @@ def test_an_award_that_was_overtaken_is_not_made(both: tuple[ContractNet, TaskMa
     "change",
     [
         {"task_id": "other"}, {"state": "no"}, {"bids": [["a"]]}, {"bids": 1}, {"awards": [["a", "1"]]},
-        {"closes_at": "x"}, {"extra": 1}, {"initiator": None},
+        {"closes_at": "x"}, {"initiator": None},
     ],
 )  # fmt: skip
 def test_what_is_no_contract_is_refused(change: dict[str, Plain]) -> None:

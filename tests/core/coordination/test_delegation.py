@@ -325,7 +325,6 @@ def test_what_an_agent_holds_is_what_is_active(grants: DelegationProtocol, store
         {"expires_at": "soon"},
         {"revoked_at": True},
         {"created_at": None},
-        {"more": 1},
     ],
     ids=repr,
 )
@@ -343,7 +342,7 @@ def test_what_is_no_delegation_of_this_version_is_left_alone_and_allows_nothing(
         grants.revoke("d", agent_id="a")
     assert not grants.allows("b", "x", on_behalf_of="a")
     assert "delegation:d" in caplog.text
-    assert store.changes()[0] == 2
+    assert store.changes()[0] == 3  # one write is the format number
 
 
 def test_a_damaged_parent_takes_the_child_out_of_force_and_nothing_else(

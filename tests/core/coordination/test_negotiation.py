@@ -295,7 +295,6 @@ def test_a_session_that_is_not_there_is_unknown(talks: NegotiationProtocol) -> N
         {"ended_at": 1.0},
         {"opened_at": None},
         {"max_rounds": "3"},
-        {"more": 1},
     ],
     ids=repr,
 )
@@ -310,7 +309,7 @@ def test_what_is_no_session_of_this_version_is_left_alone(change: dict[str, Any]
     for move in (lambda: talks.get_session("s"), *moves(talks, "s", "b")):
         with pytest.raises(ForeignRecord, match="negotiation:s"):
             move()
-    assert store.changes()[0] == 2
+    assert store.changes()[0] == 3  # one write is the format number
 
 
 def test_what_is_no_record_at_all_is_foreign() -> None:

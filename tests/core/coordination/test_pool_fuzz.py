@@ -61,7 +61,7 @@ def stored() -> dict[str, Any]:
         ballots.open("p", ["yes", "no"], deadline=clock.now + 60, ballot_id=name, rules={"fallback": "no"})
         ballots.vote(name, "a", "yes")
     ballots.vote("closed", "b", "yes")
-    return {key: store.get(key) for key in store.list()}
+    return {key: store.get(key) for key in store.list() if key != "converge:format"}
 
 
 RECORDS = stored()

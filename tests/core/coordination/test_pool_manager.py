@@ -283,7 +283,7 @@ def test_a_pool_with_an_unrestorable_trust_model_lets_nobody_reach_its_threshold
     assert not PoolManager(store).join_pool("a", "p")
 
 
-@pytest.mark.parametrize("record", [5, {}, {"id": "q"}, {"id": "p", "members": [1]}, {"id": "p", "new": 1}])
+@pytest.mark.parametrize("record", [5, {}, {"id": "q"}, {"id": "p", "members": [1]}])
 def test_a_foreign_record_spoils_nothing_but_itself(
     open_store: Callable[[], VersionedStore], open_pools: Callable[[], PoolManager], record: Plain
 ) -> None:

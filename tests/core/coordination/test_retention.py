@@ -146,18 +146,6 @@ def test_whoever_dies_at_any_moment_loses_nothing_that_is_to_be_kept(clock: Manu
         pytest.fail("the sweep never came to its end")
 
 
-def test_what_earlier_versions_left_is_found_too(clock: ManualClock) -> None:
-    store = MemoryStore()
-    manager = TaskManager(store, clock=clock)
-    manager.submit_many([Task(id=f"t{number}") for number in range(250)])
-    finish(manager, *(f"t{number}" for number in range(249)))
-    manager.close()
-    store.delete_many(store.list("ended:"))
-    clock.advance(8 * DAY)
-    sweep(Sweeper(store, clock=clock), clock)
-    assert stored_tasks(store) == ["t249"]
-
-
 def test_processes_take_turns_and_one_with_a_wrong_clock_deletes_nothing(
     open_store: Callable[[], VersionedStore], clock: ManualClock
 ) -> None:

@@ -156,7 +156,7 @@ def records_without_failing(store: Failing) -> dict[str, Plain]:
 def test_a_batch_on_a_store_without_commits_can_be_submitted_again() -> None:
     for allowed in range(8):
         store = WithoutCommits()
-        store.writes_left = allowed
+        store.writes_left = allowed + 1  # and the format number
         with pytest.raises(OSError, match="No space left"):
             TaskManager(store).submit_many([Task(id=name) for name in "abcd"])
         store.writes_left = 1_000

@@ -245,7 +245,6 @@ def test_a_record_survives_its_plain_form() -> None:
         {"topic": {"no": "topic"}},
         {"constraints": {"claim_ttl_sec": -1}},
         {"attempt": "1"},
-        {"from_the_future": 1},
     ],
 )
 def test_a_stored_value_that_is_no_record_is_refused(change: dict[str, Any]) -> None:

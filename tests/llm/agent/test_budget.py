@@ -188,7 +188,6 @@ def test_a_budget_that_is_none_is_refused(limits: dict[str, Any], complaint: str
         {"since": 0.0, "requests": "1"},
         {"since": float("nan")},
         {"since": 0.0, "money": float("inf")},
-        {"since": 0.0, "more": 1},
     ],
 )
 def test_a_record_of_what_was_spent_that_is_none_is_refused(record: dict[str, Any]) -> None:

@@ -141,7 +141,7 @@ async def test_a_restart_keeps_the_conversation_and_what_was_spent(tmp_path: Pat
 
 
 @pytest.mark.parametrize("stored", [1, {"x": 1}, {"memory": {}, "spent": {}}, b"\x00", [1] * 100])
-async def test_a_memory_that_is_damaged_is_a_fresh_start_and_counted(stored: Any, me: Identity) -> None:
+async def test_a_memory_that_is_damaged_is_counted_and_never_overwritten(stored: Any, me: Identity) -> None:
     store = MemoryStore()
     store.put(f"conversation:{me.fingerprint}", stored)
     model = Model()
@@ -150,8 +150,17 @@ async def test_a_memory_that_is_damaged_is_a_fresh_start_and_counted(stored: Any
         await send("hello")
     assert agent.counts.values["memory_lost"] == 2, "of what was said and of what was spent"
     assert len(model.shown[0]) == 1
-    kept: Any = store.get(f"conversation:{me.fingerprint}")
-    assert kept["memory"] == [["hello", "[]"]]
+    assert store.get(f"conversation:{me.fingerprint}") == stored
+
+
+@pytest.mark.parametrize(("memory", "after"), [([], [["hello", "[]"]]), ("unreadable", "unreadable")])
+async def test_saving_keeps_unknown_fields_and_an_unreadable_memory(memory, after, me):
+    store, key = MemoryStore(), f"conversation:{me.fingerprint}"
+    store.put(key, {"memory": memory, "spent": {"since": 1.0, "cached": "x"}, "mood": "fine"})
+    async with running(LLMAgent(me, Model()), store) as send:
+        await send("hello")
+    kept = store.get(key)
+    assert (kept["memory"], kept["mood"], kept["spent"]["cached"], kept["spent"]["requests"]) == (after, "fine", "x", 1)
 
 
 async def test_a_budget_whose_record_is_damaged_allows_no_call(me: Identity) -> None:

@@ -100,7 +100,7 @@ class Timetable:
             return
         era = last["era"]
         if last["at"] > now + _MAX_CLOCK_SKEW_SEC:  # the clock was set back, and the same times come once more
-            store.put(key, {**period, "task": "", "era": era + 1})
+            store.put(key, {**last, **period, "task": "", "era": era + 1})
             return
         if due <= last["at"]:
             return
@@ -110,7 +110,7 @@ class Timetable:
         task = self._make_task(f"{self.name} at {due:.0f}" + (f" ({era})" if era else ""))
         with suppress(TaskConflict):  # another version of the function has submitted it
             tasks.submit(task)
-        store.put(key, {**period, "task": task.id, "era": era})
+        store.put(key, {**last, **period, "task": task.id, "era": era})
 
     async def follow(self, context: AgentContext) -> NoReturn:
         """Submit each task when it is due, until cancelled."""

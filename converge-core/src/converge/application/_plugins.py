@@ -9,13 +9,14 @@ import logging
 import os
 import sys
 from collections.abc import Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from attrs import Factory, define, evolve
 
 from converge.application._keys import Member
 from converge.coordination.approvals import DECISIONS
+from converge.core._store.format import migrate
 from converge.core._user_code import call_with_timeout, describe_import
 from converge.core.agent import Agent
 from converge.core.capability import Capability
@@ -107,6 +108,15 @@ class ConfiguredPlugins:
         return self._config.transport or {"use": default}
 
     def open_store(self) -> Store:
+        """Open the store of `[store]` for a run, and migrate it. Raises `StoreError` for a newer format."""
+        with ExitStack() as stack:
+            store = self.build_store()
+            stack.callback(store.close)
+            migrate(store)
+            stack.pop_all()
+        return store
+
+    def build_store(self) -> Store:
         """Open the store of `[store]`; a relative `path` is relative to the folder of the config file."""
         table, place = dict(self._config.store), self._config.place("[store]")
         if isinstance(table.get("path"), str):

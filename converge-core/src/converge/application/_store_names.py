@@ -14,6 +14,7 @@ from attrs import frozen
 
 from converge.application._plugins import ConfiguredPlugins
 from converge.application.config import Config, load_config
+from converge.core._store.format import format_of
 from converge.core.errors import ConvergeError, StoreError
 from converge.core.store import Store
 from converge.plugins import PluginError, PluginOptionsError, PluginUnknown, default_manager
@@ -62,6 +63,16 @@ class NamedStore:
         return self.config.place("[store]") if self.config else self.text
 
     def open(self, *, create: bool) -> Store:
+        """Like `open_raw`, and raise `StoreError` if the records have a newer format. Migrates nothing."""
+        store = self.open_raw(create=create)
+        try:
+            format_of(store)
+        except BaseException:
+            store.close()
+            raise
+        return store
+
+    def open_raw(self, *, create: bool) -> Store:
         """Open the store. Without `create`, raises `FileNotFoundError` if `path` does not exist.
 
         Also raises `ConfigError`, `PluginError`, an OSError, or, for any other error of the plugin, a `StoreError`.
@@ -77,7 +88,7 @@ class NamedStore:
 
     def _open(self) -> Store:
         if self.config is not None:
-            return ConfiguredPlugins(self.config).open_store()
+            return ConfiguredPlugins(self.config).build_store()
         store = default_manager().build("store", self.table, where=self.where)
         if not isinstance(store, Store):
             raise StoreError(

@@ -27,6 +27,7 @@ from converge.coordination.delegation import DelegationProtocol
 from converge.coordination.errors import PoolExists
 from converge.coordination.negotiation import NegotiationProtocol
 from converge.coordination.pool_manager import PoolManager
+from converge.coordination.retention import Sweeper
 from converge.coordination.task_manager import TaskManager, TaskProgress
 from converge.coordination.task_trust import TaskTrust
 from converge.core._user_code import call_in_thread
@@ -108,6 +109,8 @@ def log_as_configured(config: Config) -> None:
         configure_logging(log.level, json=log.format == "json", file=file)
     except OSError as error:
         raise ConfigError(config.place("[log] file"), f"{file} cannot be written: {error.strerror}") from None
+    tells_retention = log.level == "warning" and config.run.until is None and config.store["use"] != "memory"
+    logging.getLogger("converge.coordination.retention").setLevel(logging.INFO if tells_retention else logging.NOTSET)
 
 
 def create_pools(config: Config, pools: PoolManager) -> None:
@@ -159,7 +162,7 @@ class Application:
         plugins: PluginManager | None = None,
         agents: Iterable[Member] | None = None,
     ) -> None:
-        self._config, self._watch = config, watch
+        self._config, self._process, self._watch = config, process, watch
         self._plugins = ConfiguredPlugins(config, plugins)
         self._members = members(config, process) if agents is None else list(agents)
         self._until = {member.name for member in self._members if member.config.name == config.run.until}
@@ -235,6 +238,8 @@ class Application:
             tasks, pools = TaskManager(store), PoolManager(store, plugins=self._plugins.manager)
             stack.callback(tasks.close)
             create_pools(self._config, pools)
+            if self._process == 0:
+                Sweeper(store, self._config.retention, tasks=tasks)._log_retention()
             if any(pool.trust is not None for pool in self._config.pools):
                 trust = TaskTrust(store, pools=pools)
                 stack.callback(trust.close)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import asdict, evolve, field, fields_dict, frozen, has
 
+from converge.core._store.updates import known_fields
 from converge.core.plain import pack, same, unpack
 from converge.core.pool import Pool
 from converge.core.topic import Topic
@@ -58,7 +59,7 @@ class PoolRecord:
         if not isinstance(data, dict):
             raise ValueError(f"it is {type(data).__name__}, not a dict")
         try:
-            record = cls(**data)
+            record = cls(**known_fields(cls, data))
         except TypeError as error:
             raise ValueError(str(error)) from None
         _check_id(record.id)

@@ -225,8 +225,7 @@ class StoreView:
         if self._cursor is None:
             cursor = self._tasks.cursor()  # taken first, so that the feed repeats what changes while this reads
             ids = [*self._tasks.open_ids(), *self._tasks.dead_ids()[: self._history]]
-            for state in ("completed", "failed", "cancelled"):
-                ids += self._tasks.ended_last(state, self._history)
+            ids += self._tasks.latest_ended(self._history)
             self._listed = {task.id: task for task, _ in self._tasks.read_many(dict.fromkeys(ids)).values()}
             self._cursor, self._trim_at = cursor, len(self._listed) + self._history
             self._looked_up.clear()  # they are older than the cursor

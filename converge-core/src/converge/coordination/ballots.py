@@ -268,6 +268,7 @@ class PoolBallots:
 
     def _list(self) -> list[Ballot]:
         """Return the unclosed ballots. `ballot-open:<id>` is written before a ballot and deleted after its end."""
+        self._records.format.migrate()
         found = []
         for key in self._store.list(_OPEN):
             try:
@@ -353,8 +354,14 @@ def _count(ballot: Ballot, model: GovernanceModel) -> BallotResult:
     return BallotResult(check_option(decided.option))
 
 
+class _BallotRecords(Records[Ballot]):
+    def find(self, record_id: str) -> Ballot | None:
+        self.format.migrate()  # older ballots and votes cannot be read in place
+        return super().find(record_id)
+
+
 def _records(store: Store) -> Records[Ballot]:
-    return Records(store, _PREFIX, Ballot, UnknownBallot)
+    return _BallotRecords(store, _PREFIX, Ballot, UnknownBallot)
 
 
 def _of_pool(ballot: Ballot) -> Ballot:

@@ -23,6 +23,7 @@ from attrs import asdict, evolve, field, frozen
 
 from converge.coordination.errors import ContractRefused, InvalidTransition, UnknownTask
 from converge.core._store.records import Records
+from converge.core._store.updates import known_fields
 from converge.core.clock import Clock, SystemClock
 from converge.core.plain import Plain, check
 from converge.core.task import Task, TaskState
@@ -81,7 +82,8 @@ class Contract:
     @classmethod
     def from_plain(cls, data: Any) -> Contract:  # noqa: ANN401  # what a store holds
         """Parse a stored contract. Raises `ValueError` or `TypeError` if this version cannot read it."""
-        contract = cls(**{**data, "bids": [*map(_bid, data["bids"])], "awards": [*map(_award, data["awards"])]})
+        lists = {"bids": [*map(_bid, data["bids"])], "awards": [*map(_award, data["awards"])]}
+        contract = cls(**known_fields(cls, data | lists))
         for value, types in (
             (contract.task_id, str),
             (contract.initiator, str),

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import logging
 import math
+import time
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
-from attrs import asdict, field, fields_dict, frozen
+from attrs import asdict, field, frozen
 
 from converge.coordination.task_manager import TaskManager
+from converge.core._store.format import FormatGate, kept_until
+from converge.core._store.updates import UNREADABLE, copy_aside, known_fields
 from converge.core.clock import Clock, SystemClock
 from converge.core.errors import VersionConflict
 from converge.core.store import versioned
 from converge.core.task import TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from attrs import Attribute
 
     from converge.core.store import Store
@@ -24,10 +27,11 @@ if TYPE_CHECKING:
 __all__ = ["Retention", "Sweeper"]
 
 _DAY = 86_400.0
-_TIMES, _TURN, _SEARCHED = "retention:times", "retention:turn", "retention:searched"
+_TIMES, _TURN = "retention:times", "retention:turn"
 _TURN_SEC = 60.0
 _JUMP_SEC = 2 * _DAY
 _AT_ONCE = 100  # records that are read in one step
+_LOG_EVERY = 10_000  # deletions, while there are more
 _LIST_EVERY_SEC = 3_600.0
 _RECORDS = {
     "approval:": ("approvals_sec", "ended_at", "deadline"),
@@ -39,6 +43,7 @@ _RECORDS = {
     "negotiation:": ("negotiations_sec", "ended_at", "deadline"),
 }
 """Prefix of the keys -> the option, the field with the time of the end, and the one with the time limit."""
+_log = logging.getLogger(__name__)
 
 
 def _check(_retention: object, attribute: Attribute[float], seconds: float) -> None:
@@ -66,7 +71,8 @@ class Sweeper:
     """Deletes expired records from `store`, in small steps.
 
     The retention times are kept in the store, so all processes use the same ones. `retention` replaces them; without it
-    the stored times apply, or the defaults if there are none.
+    the stored times apply, or the defaults if there are none. The defaults spare what a release without retention
+    stored. What is deleted is logged.
 
     Call `step` about once a minute, and again soon when it returns True. Any number of processes may do so: they take
     turns. `tasks` is the task manager of this process, if it has one. Not thread-safe; the store may block.
@@ -85,15 +91,21 @@ class Sweeper:
         self._store = versioned(store)
         self._tasks = TaskManager(store, clock=clock) if tasks is None else tasks
         self._unsaved, self._retention = retention, Retention()
-        self._search: Iterator[None] | None = None
+        self._format = FormatGate(self._store)
+        self._kept_until, self._is_configured = -math.inf, False
+        self._deleted: Counter[str] = Counter()  # since the last line in the log
         self._due: dict[str, float] = {}  # when the other records are to be deleted, by key
         self._unread: list[str] = []
         self._listed_at = -math.inf
 
     def save(self) -> None:
         """Write `retention` to the store now, rather than at the first step. Store errors propagate."""
+        self._format.migrate()
         if self._unsaved is not None:
-            self._store.put(_TIMES, asdict(self._unsaved))
+            stored = self._store.get(_TIMES)
+            if not isinstance(stored, dict | None):
+                copy_aside(self._store, _TIMES)
+            self._store.put(_TIMES, (stored if isinstance(stored, dict) else {}) | asdict(self._unsaved))
             self._unsaved = None
 
     def step(self) -> bool:
@@ -102,18 +114,52 @@ class Sweeper:
         A crash in the middle never loses records that should be kept.
         """
         self.save()
-        if not self._has_turn():
-            return False
-        if (retention := self._stored_retention()) != self._retention:
-            self._retention, self._due = retention, {}
-        return self._forget_tasks() or self._search_tasks() or self._forget_records()
+        has_more = False
+        try:
+            if self._has_turn():
+                self._read_retention()
+                has_more = self._forget_tasks() or self._forget_records()
+        finally:
+            if not has_more or self._deleted.total() >= _LOG_EVERY:
+                self._log_deleted()
+        return has_more
 
-    def _stored_retention(self) -> Retention:
-        times: Any = self._store.get(_TIMES) or {}
-        try:  # a newer version may have added fields
-            return Retention(**{name: times[name] for name in times.keys() & fields_dict(Retention)})
-        except (AttributeError, TypeError, ValueError) as error:
+    def _log_deleted(self) -> None:
+        deleted, self._deleted = +self._deleted, Counter()
+        text = ", ".join(f"{count} {_kind(name)}" for name, count in deleted.items())
+        if text and self._is_configured:
+            _log.info("retention deleted %s", text)
+        elif text:
+            _log.warning("retention deleted %s, by its default times; set your own in [retention]", text)
+
+    def _log_retention(self) -> None:
+        self.save()
+        try:
+            self._read_retention()
+        except ValueError as error:
+            _log.warning("nothing is deleted: %s", error)
+            return
+        kinds: dict[str, list[str]] = {}
+        for option, seconds in asdict(self._retention).items():
+            kinds.setdefault(_period(seconds), []).append(_kind(option))
+        parts = [f"{', '.join(names)} {period}" for period, names in kinds.items()]
+        if self._kept_until > -math.inf:
+            day = time.strftime("%Y-%m-%d", time.localtime(self._kept_until))
+            parts.append(f"what ended before the upgrade on {day} until [retention] is configured")
+        _log.info("retention keeps %s", "; ".join(parts))
+
+    def _read_retention(self) -> None:
+        times: Any = self._store.get(_TIMES)
+        try:
+            retention = Retention() if times is None else Retention(**known_fields(Retention, times))
+        except UNREADABLE as error:
             raise ValueError(f"the record {_TIMES} is invalid; start a run with [retention] to replace it") from error
+        self._is_configured = times is not None
+        until = None if self._is_configured else kept_until(self._store)
+        rules = retention, -math.inf if until is None else until
+        if rules != (self._retention, self._kept_until):
+            self._retention, self._kept_until = rules
+            self._due, self._listed_at = {}, -math.inf
 
     def _has_turn(self) -> bool:
         """Return whether no other process has had its turn within the last minute.
@@ -134,25 +180,12 @@ class Sweeper:
         return not has_jumped
 
     def _forget_tasks(self) -> bool:
-        keep = self._retention
-        return any(
-            seconds < math.inf and self._tasks.forget_ended(seconds, state=state, limit=1)
-            for state, seconds in (
-                (TaskState.COMPLETED, keep.completed_tasks_sec),
-                (TaskState.CANCELLED, keep.cancelled_tasks_sec),
-                (TaskState.FAILED, keep.failed_tasks_sec),
-            )
-        )
-
-    def _search_tasks(self) -> bool:
-        """Look for the ended tasks that earlier versions left, once in the life of a store."""
-        if self._search is None and self._store.get(_SEARCHED) is not None:
-            return False
-        search, self._search = self._search or self._tasks.find_ended(), None  # if it raises, the next one begins again
-        for _ in search:
-            self._search = search
-            return True
-        self._store.put(_SEARCHED, value=True)
+        for state in (TaskState.COMPLETED, TaskState.CANCELLED, TaskState.FAILED):
+            option = f"{state.value}_tasks_sec"
+            seconds = getattr(self._retention, option)
+            if seconds < math.inf and (count := self._tasks._forget_ended(self._kept_until, seconds, state, 1)):
+                self._deleted[option] += count
+                return True
         return False
 
     def _forget_records(self) -> bool:
@@ -168,6 +201,7 @@ class Sweeper:
         opened = [f"ballot-open:{key.removeprefix('ballot:')}" for key in old if key.startswith("ballot:")]
         if old:
             self._store.delete_many([*old, *opened])
+            self._deleted.update(_RECORDS[key[: key.index(":") + 1]][0] for key in old)
         return bool(self._unread)
 
     def _is_old(self, key: str, record: object, now: float) -> bool:
@@ -177,8 +211,18 @@ class Sweeper:
         keep: float = getattr(self._retention, option)
         ended_at = record.get(end)
         if isinstance(ended_at, int | float):
-            self._due[key] = ended_at + keep
+            self._due[key] = ended_at + keep if ended_at > self._kept_until else math.inf
         else:
             rules = record.get("rules")
             ended_at = record.get(limit, rules.get(limit) if isinstance(rules, dict) else None)
-        return isinstance(ended_at, int | float) and ended_at + keep <= now
+        return isinstance(ended_at, int | float) and self._kept_until < ended_at <= now - keep
+
+
+def _kind(option: str) -> str:
+    return option.removesuffix("_sec").replace("_", " ")
+
+
+def _period(seconds: float) -> str:
+    if seconds == math.inf:
+        return "forever"
+    return f"for {seconds / _DAY:g} days" if seconds >= 2 * _DAY else f"for {seconds:g} s"

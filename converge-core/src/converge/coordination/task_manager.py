@@ -242,7 +242,7 @@ class TaskManager:
     def list_tasks(self, state: TaskState | None = None, *, limit: int = 100) -> list[Task]:
         """Return up to `limit` tasks, most recently changed first, optionally only those in `state`.
 
-        Meant for display. Tasks that an earlier version ended long ago appear once retention has indexed them.
+        Meant for display.
         """
         if limit < 0:
             raise ValueError(f"a limit must be 0 or more, not {limit}")
@@ -689,20 +689,24 @@ class TaskManager:
         be missed until that process has listed them, which it does 100 at a time and when it closes.
         `converge.coordination.retention` calls this regularly.
         """
+        return self._forget_ended(-math.inf, older_than_sec, state, limit)
+
+    def _forget_ended(self, after: float, older_than_sec: float, state: TaskState | None, limit: int | None) -> int:
+        """Like `forget_ended`, for the tasks that ended after the Unix time `after`."""
         self._fail_dependents()
-        if limit is None:
-            self._tasks.remove_hints()
+        self._tasks.remove_hints()
         before, forgotten = self._clock.time() - older_than_sec, 0
         for each in TaskState if state is None else [state]:
-            for key in self._tasks.ended_lists(each, before):
+            for key in self._tasks.ended_lists(each, after, before):
                 if limit is not None and forgotten >= limit:
                     return forgotten
-                forgotten += self._tasks.forget_list(key, before)
+                forgotten += self._tasks.forget_list(key, after, before)
         return forgotten
 
     def find_ended(self) -> Iterator[None]:
-        """Index the ended tasks that earlier versions stored, for `forget_ended`. Each iteration handles 100."""
-        return self._tasks.find_ended()
+        """Index the ended tasks that earlier versions stored. Not needed: the migration of a store does it."""
+        self._tasks.format.migrate()
+        yield
 
     # -- following the store
 

@@ -221,6 +221,7 @@ class StoredScores:
                     self._set_mark(leaving)
                 recent = [*recent[1 - _KEYS_IN_RECORD :], key]
             return {
+                **(value if isinstance(value, dict) else {}),
                 "score": moved.score,
                 "successes": moved.successes,
                 "failures": moved.failures,
@@ -254,7 +255,7 @@ def _encoded(name: str) -> str:
 
 def _read(key: str, value: Plain) -> tuple[Standing, list[str]]:
     """Return the standing in a record, and the keys of its latest outcomes."""
-    if not isinstance(value, dict) or {*value} != {*_FIELDS}:
+    if not isinstance(value, dict) or not {*value} >= {*_FIELDS}:
         raise ForeignRecord(key, f"it is not a dict of {', '.join(_FIELDS)}")
     recent = value["recent"]
     if not isinstance(recent, list) or not all(isinstance(each, str) for each in recent):

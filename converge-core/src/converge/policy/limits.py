@@ -349,7 +349,9 @@ class SharedLimiter(Limiter):
         """Return how many of `count` the record allows now, and the wait for one more; changes `record`."""
         limit = self._limits_by_name[name]
         own = {meter.key: meter for meter in limit.meters()}
-        entry = record[name] if isinstance(record.get(name), dict) else {}
+        entry = record.get(name, {})
+        if not isinstance(entry, dict):
+            raise ValueError(f"limits:{self.owner} holds no dict for {name}; delete the record to start again")
         counts = entry.get("counts", {})
         if entry.get("limit") == repr(limit):  # the earlier format, which had the counts of one limit only
             counts = dict(zip(own, entry["meters"], strict=True))
@@ -369,5 +371,6 @@ class SharedLimiter(Limiter):
                 meter.take(now)
             taken += 1
         if taken or new:
-            record[name] = {"counts": {key: meter.state() for key, meter in meters.items()}, "latest": [*own]}
+            kept = {key: value for key, value in entry.items() if key not in ("limit", "meters")}
+            record[name] = kept | {"counts": {key: meter.state() for key, meter in meters.items()}, "latest": [*own]}
         return taken, wait

@@ -6,6 +6,8 @@ import hashlib
 import logging
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
+from converge.core._store.format import migrate
+from converge.core._store.updates import copy_aside
 from converge.core._user_code import describe
 from converge.core.clock import SystemClock
 from converge.core.errors import MessageDecodeError, StoreError
@@ -71,6 +73,7 @@ class DeadLetterQueue:
         """Whether there has been a dead letter. Most agents never have one, and have nothing to look up."""
         self._prefix, self._store, self._now = f"{_PREFIX}{agent_id}:", store, now
         self._max = max_messages
+        self._is_loaded = False
         self._letters: dict[str, DeadLetter] = {}
         self._requeued: dict[str, DeadLetter] = {}  # shown again; their records stay until they are handled
 
@@ -92,10 +95,11 @@ class DeadLetterQueue:
     def stored(self) -> dict[str, DeadLetter]:
         """Read the stored letters for `adopt`, including those that were requeued but never handled.
 
-        Only reads the store, and is thread-safe. A record that cannot be read is left alone and logged.
+        Thread-safe. Migrates an older store. A record that cannot be read is left alone and logged.
         """
         if self._store is None:
             return {}
+        migrate(self._store)
         found = {key: self._read(key) for key in self._store.list(self._prefix) if self._is_own(key)}
         return {key: letter for key, letter in found.items() if letter is not None}
 
@@ -103,6 +107,7 @@ class DeadLetterQueue:
         """Add the letters returned by `stored`."""
         new = {key: letter for key, letter in stored.items() if key not in self._requeued}
         self.in_use = self.in_use or bool(new)
+        self._is_loaded = True
         self._letters = dict(sorted({**self._letters, **new}.items(), key=lambda item: item[1].since))
 
     async def add(self, message: Message, error: str, failures: int, on_store: OnStore) -> int:
@@ -130,7 +135,9 @@ class DeadLetterQueue:
         return [self._requeued[key].message for key in keys]
 
     def restore(self) -> None:
-        """Put requeued, unhandled messages back. Called when the runtime stops."""
+        """Put requeued, unhandled messages back. A queue that has not adopted its stored letters yet reads them."""
+        if not self._is_loaded:
+            self.adopt(self.stored())
         self._letters, self._requeued = {**self._requeued, **self._letters}, {}
 
     async def handled(self, message: Message, on_store: OnStore) -> None:
@@ -177,11 +184,16 @@ class DeadLetterQueue:
         except (TypeError, ValueError) as error:
             _log.warning("a dead letter is kept in memory only: it cannot be encoded (%s)", type(error).__name__)
             return
-        record: Plain = {"frame": frame, "error": letter.error, "failures": letter.failures, "since": letter.since}
-        self._store.put(key, record)
+        migrate(self._store)
+        stored: Any = self._store.get(key)
+        if stored is not None and self._read(key) is None:
+            copy_aside(self._store, key)
+            stored = None
+        record = {"frame": frame, "error": letter.error, "failures": letter.failures, "since": letter.since}
+        self._store.put(key, (stored or {}) | record)
 
     def _read(self, key: str) -> DeadLetter | None:
-        assert self._store is not None  # only `stored` calls this
+        assert self._store is not None  # the callers have checked it
         try:
             return DeadLetter.from_plain(self._store.get(key))
         except (MessageDecodeError, StoreError) as error:

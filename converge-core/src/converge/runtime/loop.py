@@ -17,6 +17,7 @@ from converge.coordination.ballots import BallotBox
 from converge.coordination.errors import TaskError
 from converge.coordination.task_manager import FailedAttempt
 from converge.core._deprecated import keep_old_names, with_old_arguments
+from converge.core._store.format import migrate
 from converge.core._store.notices import as_of_now
 from converge.core._user_code import (
     GRACE_SEC,
@@ -425,6 +426,9 @@ class AgentRuntime:
             undo.append((node.__aexit__,))
         if (close := getattr(self._executor, "close", None)) is not None:
             undo.append((self._step, "closing the executor", close))
+
+        if self._store is not None:
+            await node.caller(self._store)(migrate, self._store)
 
         undo.append((self._step, "stopping the transport", self.transport.stop))
         await call_user_code(self.transport.bind_identity, agent.identity)

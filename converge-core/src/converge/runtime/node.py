@@ -317,6 +317,7 @@ class TaskService:
             job.cancel()
         if self._jobs:
             await asyncio.wait(self._jobs)
+        self._sweeper._log_deleted()
 
     def add(self, agent: Agent, wake: Callable[[], None], renewal_failed: Callable[[], None]) -> None:
         """Serve an agent until `remove`: `wake` is called when its tasks may have changed, on the event loop."""

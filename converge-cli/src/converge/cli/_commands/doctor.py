@@ -11,11 +11,13 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 import click
 
+from converge.application._record_check import unreadable_records
 from converge.application._store_names import named_store, same_data
 from converge.application.application import check
 from converge.application.config import load_config
 from converge.cli._options import CONFIG, json_option, store_option
 from converge.cli._output import counted, print_json, table
+from converge.cli._upgrade import LEFTOVER, REPAIR, has_old_distribution
 from converge.coordination._view import StoreView
 from converge.coordination._why import Level, duration
 from converge.core.errors import ConvergeError
@@ -24,6 +26,8 @@ from converge.plugins import default_manager
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    from converge.core.store import Store
 
 __all__ = ["doctor"]
 
@@ -77,6 +81,8 @@ def _plugins() -> Iterator[_Finding]:
     for (kind, name), each in clashes.items():
         text = f"the {kind} {name!r} is offered by {each.distribution} and by {', '.join(each.clash)}"
         yield _Finding("problem", "plugins", text, "uninstall one, or name it in CONVERGE_DISABLE_PLUGINS")
+    if has_old_distribution():
+        yield _Finding("warning", "plugins", LEFTOVER, REPAIR)
     if not clashes:
         yield _Finding("ok", "plugins", f"{len(plugins)} installed; `converge plugins check` imports them all")
 
@@ -123,10 +129,18 @@ def _store(name: str | None) -> Iterator[_Finding]:
             text = "it lives in one process, so commands cannot see its tasks"
             yield _Finding("warning", "store", text, 'set [store] use = "sqlite" and path = "converge.db"')
             return
+        yield from _records(store)
         view = StoreView(store, history=1)
         found = [*_agents(view), *_tasks(view)]
     yield _Finding("ok", "store", f"{named.table['use']} can be read")
     yield from found
+
+
+def _records(store: Store) -> Iterator[_Finding]:
+    problems = unreadable_records(store)
+    if (first := next(problems, None)) is not None:
+        text = f"{counted(1 + sum(1 for _ in problems), 'record')} cannot be read: {first}"
+        yield _Finding("problem", "records", text, "`converge store check` lists them; --repair moves them aside")
 
 
 def _agents(view: StoreView) -> Iterator[_Finding]:

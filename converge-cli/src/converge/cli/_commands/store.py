@@ -15,7 +15,8 @@ from attrs import asdict, frozen
 from converge.application._store_names import named_store, same_data
 from converge.cli._options import json_option
 from converge.cli._output import print_json, printable, readable_json
-from converge.core.errors import StoreCorruption, StoreError
+from converge.core._store.format import format_of, lower_format
+from converge.core.errors import ConvergeError, ForeignRecord, StoreCorruption, StoreError
 from converge.core.plain import pack, to_json
 from converge.core.store import VersionedStore, check_key, versioned
 
@@ -141,8 +142,10 @@ def _copy(
     if same_data(one, other):
         raise click.UsageError(f"{printable(one.text)} and {printable(other.text)} are the same store.")
     started = time.monotonic()
-    with one.open(create=False) as read, other.open(create=True) as written, _bar(progress) as on_progress:
+    with one.open_raw(create=False) as read, other.open_raw(create=True) as written, _bar(progress) as on_progress:
         from_, to = versioned(read), versioned(written)
+        if prefix:  # the format number is not copied
+            lower_format(to, format_of(from_))
         try:
             done = copy(from_, to, prefix, overwrite=overwrite, skip_damaged=skip_damaged, on_progress=on_progress)
         except StoreCorruption as error:
@@ -155,14 +158,14 @@ def _copy(
 @click.option("--repair", is_flag=True, help="Move damaged records aside, so that the rest can be used.")
 @json_option
 def _check(name: str, repair: bool, as_json: bool) -> None:
-    """Read all records and print the damaged ones.
+    """Read all records and print those that are damaged, or that this version cannot read.
 
     The exit code is 0 when no record is damaged, else 1. With --repair, damaged records are moved aside and printed,
     and the store is checked again for the exit code.
     """
     with _opened(name) as opened:
-        moved = _print_problems(opened.repair(), "moved aside: ", quiet=as_json) if repair else []
-        problems = _print_problems(opened.check(), "", quiet=as_json)
+        moved = _print_problems(_repair(opened), "moved aside: ", quiet=as_json) if repair else []
+        problems = _print_problems(_problems(opened), "", quiet=as_json)
     if as_json:
         print_json({"sound": not problems, "problems": _plain(problems), "repaired": _plain(moved)})
     else:
@@ -171,6 +174,33 @@ def _check(name: str, repair: bool, as_json: bool) -> None:
         click.echo(f"{_count(len(problems), 'problem')} found" if problems else "sound: no problems found")
     if problems:
         raise SystemExit(1)
+
+
+def _problems(opened: Store) -> Iterator[ConvergeError]:
+    is_damaged = False
+    for problem in opened.check():
+        is_damaged = True
+        yield problem
+    try:
+        yield from _unreadable(opened)
+    except StoreError as error:
+        if not is_damaged:  # else it is what was just reported
+            yield error
+
+
+def _unreadable(opened: Store) -> Iterator[ForeignRecord]:
+    from converge.application._record_check import unreadable_records
+
+    return (problem for problem in unreadable_records(opened) if isinstance(problem, ForeignRecord))
+
+
+def _repair(opened: Store) -> Iterator[ConvergeError]:
+    from converge.application._record_check import repair_records
+
+    if any(opened.check()) or not any(_unreadable(opened)):
+        yield from opened.repair()
+    if any(_unreadable(opened)):
+        yield from repair_records(opened)
 
 
 @store.command("compact")
@@ -183,7 +213,7 @@ def _compact(name: str) -> None:
 
 
 def _opened(name: str) -> Store:
-    return named_store(name).open(create=False)
+    return named_store(name).open_raw(create=False)
 
 
 @frozen
@@ -270,7 +300,7 @@ def _print_copied(done: Copied, seconds: float) -> None:
         raise StoreError(f"{_count(len(done.damaged), 'damaged record')} skipped")
 
 
-def _print_problems(problems: Iterable[StoreError], said: str, *, quiet: bool) -> list[StoreError]:
+def _print_problems(problems: Iterable[ConvergeError], said: str, *, quiet: bool) -> list[ConvergeError]:
     """Print each problem as it is found, unless `quiet`, and return them all."""
     found = []
     for problem in problems:
@@ -280,7 +310,7 @@ def _print_problems(problems: Iterable[StoreError], said: str, *, quiet: bool) -
     return found
 
 
-def _plain(problems: list[StoreError]) -> list[dict[str, Json]]:
+def _plain(problems: list[ConvergeError]) -> list[dict[str, Json]]:
     return [
         {
             "error": type(problem).__name__,

@@ -23,6 +23,7 @@ from attrs import asdict, evolve, field, fields, frozen, has, validators
 from converge.coordination._protocols.checks import check_agent, is_time
 from converge.coordination.errors import ApprovalRefused
 from converge.core import decisions as _decisions
+from converge.core._store.updates import known_fields
 from converge.core.message import Message
 from converge.core.plain import Plain, check_text, pack, unpack_own
 from converge.core.task import Task
@@ -83,7 +84,7 @@ class ApprovalRecord:
         """Parse a stored record. Raises `ValueError` or `TypeError` if this version cannot read it."""
         if not isinstance(data, dict):
             raise ValueError(f"it is {type(data).__name__}, not a dict")
-        record = cls(**data)
+        record = cls(**known_fields(cls, data))
         check_agent(record.agent_id)
         ApprovalState(record.state)
         if not isinstance(record.decision, dict):

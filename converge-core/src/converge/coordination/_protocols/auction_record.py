@@ -18,6 +18,7 @@ from attrs import asdict, evolve, field, fields, frozen
 
 from converge.coordination._protocols.checks import Amount, agent_ids, amount_of, bounded, check_agent, is_time
 from converge.coordination.errors import AuctionRefused
+from converge.core._store.updates import known_fields
 from converge.core.plain import MAX_INT, Plain, same
 
 __all__ = ["MAX_BIDDERS", "MAX_CONTENT_BYTES", "MAX_HISTORY", "AuctionRecord", "AuctionResult", "AuctionType", "Bid"]
@@ -195,9 +196,9 @@ class AuctionRecord:
         """Parse a stored record. Raises `ValueError` or `TypeError` if this version cannot read it."""
         if not isinstance(data, dict) or not isinstance(data.get("rules"), dict):
             raise ValueError("it is not a dict with rules")
-        rules = {**data["rules"], "type": AuctionType(data["rules"].get("type"))}
+        rules = {**known_fields(AuctionRules, data["rules"]), "type": AuctionType(data["rules"].get("type"))}
         bids = [_stored_bid(bid) for bid in data.get("bids", [])]
-        record = cls(**{**data, "rules": AuctionRules(**rules), "bids": bids})
+        record = cls(**{**known_fields(cls, data), "rules": AuctionRules(**rules), "bids": bids})
         record._check()
         return record
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from attrs import asdict, evolve, field, frozen
 
 from converge.coordination.errors import VoteRefused
+from converge.core._store.updates import known_fields
 from converge.core.plain import Plain, same
 from converge.policy._common import is_amount
 from converge.policy._votes import option_key
@@ -78,8 +79,10 @@ class Ballot:
         """Parse a stored ballot. Raises `ValueError` if this version cannot read it."""
         if not isinstance(data, dict):
             raise ValueError(f"it is {type(data).__name__}, not a dict")
+        if "opening" in data:
+            raise ValueError("it has an older format")
         try:
-            ballot = cls(**data)
+            ballot = cls(**known_fields(cls, data))
         except TypeError as error:
             raise ValueError(str(error)) from None
         ballot.check()

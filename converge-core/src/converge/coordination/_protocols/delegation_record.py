@@ -21,6 +21,7 @@ from attrs import asdict, evolve, frozen
 
 from converge.coordination._protocols.checks import amount_of, check_agent, is_time
 from converge.coordination.errors import DelegationRefused
+from converge.core._store.updates import known_fields
 from converge.core.plain import check_text, same
 
 if TYPE_CHECKING:
@@ -103,7 +104,7 @@ class DelegationRecord:
         """Parse a stored record. Raises `ValueError` or `TypeError` if this version cannot read it."""
         if not isinstance(data, dict):
             raise ValueError(f"it is {type(data).__name__}, not a dict")
-        record = cls(**data)
+        record = cls(**known_fields(cls, data))
         check_agent(record.delegator_id)
         check_agent(record.delegatee_id)
         read_scope(record.scope)

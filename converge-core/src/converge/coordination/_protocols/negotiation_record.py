@@ -18,6 +18,7 @@ from attrs import asdict, evolve, field, frozen
 
 from converge.coordination._protocols.checks import agent_ids, bounded, check_agent, is_time
 from converge.coordination.errors import NegotiationRefused
+from converge.core._store.updates import known_fields
 from converge.core.plain import Plain, same
 
 __all__ = [
@@ -117,7 +118,7 @@ class NegotiationSession:
             raise ValueError("participants, accepted_by or proposals is not a list")
         tuples: dict[str, Any] = {name: tuple(value) for name, value in lists.items() if isinstance(value, list)}
         tuples["proposals"] = tuple(Proposal(*proposal) for proposal in tuples["proposals"])
-        session = cls(**data | tuples)
+        session = cls(**known_fields(cls, data) | tuples)
         session._check()
         return session
 

@@ -51,6 +51,7 @@ _RETRY_ID = re.compile(r"(?P<base>.*)~(?P<number>[1-9][0-9]*)", re.DOTALL)
 _MAX_DEATHS = 5  # a task that kills its process takes the work of others with it each time
 _PENDING, _ASSIGNED = TaskState.PENDING.value, TaskState.ASSIGNED.value  # .value is a property, slow in a hot path
 _COMPLETED, _FAILED = TaskState.COMPLETED.value, TaskState.FAILED.value
+_UNKNOWN = "_unknown"
 _NUMBER = (int, float)
 _OPEN = frozenset({_PENDING, _ASSIGNED})
 _STATE_NAMED = {state.value: state for state in TaskState}
@@ -213,15 +214,18 @@ class TaskRecord:
         """Parse a stored record. Raises `ValueError` if this version cannot read it."""
         if not isinstance(data, dict):
             raise ValueError(f"it is {type(data).__name__}, not a dict")
-        if unknown := data.keys() - _DEFAULTS.keys():
-            raise ValueError(f"it has the unknown fields {', '.join(map(str, unknown))}")
-        record = _record(data.copy())
+        values = data.copy()
+        if unknown := data.keys() - _DEFAULTS.keys():  # kept apart, where they cannot hide a method
+            values[_UNKNOWN] = {name: values.pop(name) for name in sorted(unknown)}
+        record = _record(values)
         record._check()
         return record
 
     def to_plain(self) -> dict[str, Plain]:
         """Return the record as plain data."""
-        return self.__dict__.copy()
+        values = self.__dict__.copy()
+        values.update(values.pop(_UNKNOWN, ()))
+        return values
 
     def same_task_as(self, other: TaskRecord) -> bool:
         """Return whether all fields that never change are equal. It does not matter whose budget pays for the task."""

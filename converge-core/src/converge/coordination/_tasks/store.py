@@ -18,19 +18,22 @@ import logging
 import threading
 import time
 from collections import OrderedDict
-from itertools import takewhile
+from contextlib import suppress
+from heapq import nlargest
 from typing import TYPE_CHECKING, cast
 from uuid import uuid4
 
 from converge.coordination._tasks.kinds import EndedTasks
 from converge.coordination._tasks.record import TaskRecord
+from converge.core._store.format import FormatGate, format_of
 from converge.core._store.notices import LastRead
 from converge.core._store.records import decoded, resolve
+from converge.core._store.updates import UNREADABLE, scan
 from converge.core.errors import CursorExpired, ForeignRecord, OutcomeUnknown, VersionConflict
 from converge.core.store import DELETED, Store, Write, versioned
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterable, Sequence
 
     from converge.core.clock import AwakeClock
     from converge.core.plain import Plain
@@ -56,6 +59,7 @@ class TaskStore:
 
     def __init__(self, store: Store, count: Callable[[str, int], None], clock: AwakeClock) -> None:
         self.store, self._clock = versioned(store), clock
+        self.format = FormatGate(self.store)
         self.last_read = LastRead()
         self._count = count
         self._lock = threading.Lock()
@@ -67,6 +71,7 @@ class TaskStore:
 
     def read(self, task_id: str) -> tuple[TaskRecord, int] | None:
         """Return the record and its version, None if it does not exist. Raises `ForeignRecord` if it is not a task."""
+        self.format.check()
         found = self.store.get_versioned(_TASK + task_id)
         return None if found is None else (self._decoded(_TASK + task_id, *found), found[1])
 
@@ -80,6 +85,7 @@ class TaskStore:
 
     def read_many(self, task_ids: Iterable[str]) -> dict[str, tuple[TaskRecord, int]]:
         """Like `read_valid` for each task that exists, by id, in one call of the store."""
+        self.format.check()
         found: dict[str, tuple[TaskRecord, int]] = {}
         for key, (value, version) in self.store.get_many(_TASK + task_id for task_id in task_ids).items():
             try:
@@ -132,6 +138,7 @@ class TaskStore:
 
         Reads all open tasks when there are not enough among the latest changes.
         """
+        self.format.migrate()
         try:
             changes = self.changes(max(0, self.cursor() - _LATEST_WRITES))[1]
         except CursorExpired:
@@ -165,6 +172,7 @@ class TaskStore:
 
         One commit where the store has commits.
         """
+        self.format.migrate()
         with_hints: list[Write] = []
         places: list[int] = []  # of the records among the hints
         stamp = self._clock.stamp()
@@ -253,19 +261,19 @@ class TaskStore:
 
     # -- forgetting
 
-    def ended_lists(self, state: TaskState, before: float) -> list[str]:
-        """Return the keys of the lists of tasks that had ended in this state before a Unix time, oldest first."""
-        keys = self.store.list(f"{_ENDED}{state.value}:")
-        return [*takewhile(lambda key: int(key.split(":")[2]) <= before, keys)]
+    def ended_lists(self, state: TaskState, after: float, before: float) -> list[str]:
+        """Return the keys of the lists of tasks that ended in this state between two Unix times, oldest first."""
+        self.format.migrate()
+        return [key for key in self.store.list(f"{_ENDED}{state.value}:") if after < int(key.split(":")[2]) <= before]
 
-    def forget_list(self, key: str, before: float) -> int:
+    def forget_list(self, key: str, after: float, before: float) -> int:
         """Delete the tasks of such a list, and then the list. Return the number deleted.
 
         A task that was submitted again under the same id, after the first one was forgotten, stays.
         """
         listed = self.store.get(key)
         found = self.read_many(map(str, listed) if isinstance(listed, list) else ())
-        old = [record.id for record, _ in found.values() if not record.is_open and record.ended_at <= before + 1]
+        old = [each.id for each, _ in found.values() if not each.is_open and after < each.ended_at <= before + 1]
         self.forget(old)
         self.store.delete(key)
         return len(old)
@@ -274,13 +282,17 @@ class TaskStore:
         """Delete everything stored about these tasks."""
         self.store.delete_many(prefix + task_id for task_id in task_ids for prefix in (_TASK, _OPEN, _DEAD, _CONTRACT))
 
-    def find_ended(self) -> Iterator[None]:
-        """List the ended tasks that an earlier version has stored, which had no lists; 100 tasks at each step."""
-        keys = self.store.list(_TASK)
-        for start in range(0, len(keys), _HINTS_PER_COMMIT):
-            found = self.read_many(key.removeprefix(_TASK) for key in keys[start : start + _HINTS_PER_COMMIT])
-            self.store.put_many(_lists(record for record, _ in found.values() if not record.is_open))
-            yield
+    def latest_ended(self, limit: int) -> list[str]:
+        """Return the ids of the latest `limit` or more tasks in each final state. Never writes."""
+        states = ("completed", "failed", "cancelled")
+        if format_of(self.store):
+            return [task_id for state in states for task_id in self.ended_last(state, limit)]
+        ended: dict[str, list[tuple[float, str]]] = {state: [] for state in states}
+        for _, value in scan(self.store, _TASK):  # the lists are complete only after the migration
+            with suppress(*UNREADABLE):
+                record = TaskRecord.from_plain(value)
+                ended.get(record.state, []).append((record.ended_at, record.id))
+        return [task_id for tasks in ended.values() for _, task_id in nlargest(limit, tasks)]
 
     # -- remembered records
 

@@ -1,63 +1,23 @@
-"""Records that several processes change in one store: the compare-and-set loop, typed records, and following them."""
+"""Records that several processes change in one store: typed records, and following them."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeVar
 
+from converge.core._store.format import FormatGate
 from converge.core._store.memory import MemoryStore
-from converge.core.errors import CursorExpired, ForeignRecord, OutcomeUnknown, VersionConflict
-from converge.core.plain import check_text, same
-from converge.core.store import Store, Write, versioned
+from converge.core._store.updates import resolve, update, with_unknown_fields
+from converge.core.errors import CursorExpired, ForeignRecord
+from converge.core.plain import check_text
+from converge.core.store import Store, versioned
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
     from converge.core.plain import Plain
     from converge.core.store import Change, VersionedStore
 
 __all__ = ["Follower", "Record", "Records", "decoded", "resolve", "update"]
-
-
-def update(store: VersionedStore, key: str, change: Callable[[Plain], Plain], *, is_counter: bool = False) -> Plain:
-    """Store and return `change(value)` for the value of `key`, which is None if the key is absent.
-
-    This is the one compare-and-set loop: when another write came first, `change` is called again with the newer value.
-    When it returns the value it got, nothing is written; when it raises, the store is unchanged. A stored None is a
-    `ForeignRecord`. The change is never made twice: `OutcomeUnknown` is raised when `resolve` cannot confirm it, as for
-    a value that `is_counter`, which two writers would change in the same way.
-    """
-    while True:
-        value, version = store.get_versioned(key) or (None, 0)
-        if value is None and version:
-            raise ForeignRecord(key, "it is None")
-        changed = change(value)
-        if changed is value:
-            return value
-        try:
-            store.compare_and_set(key, changed, version)
-        except VersionConflict:
-            continue
-        except OutcomeUnknown as unknown:
-            if is_counter or resolve(store, [Write(key, changed, version)], unknown) == [None]:
-                raise
-        return changed
-
-
-def resolve(store: VersionedStore, writes: Sequence[Write], unknown: OutcomeUnknown) -> list[int | None]:
-    """Return the new versions of conditional writes that raised `unknown`; None where the key holds another value now.
-
-    Repeating them is safe, because only one of two writes can find the expected version. Where the repeat is too late,
-    an equal value counts as the first write. Raises `unknown` when the store still fails.
-    """
-    try:
-        versions = store.compare_and_set_many(writes)
-        found = store.get_many(write.key for write, version in zip(writes, versions, strict=True) if version is None)
-    except Exception as error:
-        raise unknown from error
-    return [
-        found[key][1] if key in found and same(found[key][0], value) else version
-        for (key, value, _), version in zip(writes, versions, strict=True)
-    ]
 
 
 class Record(Protocol):
@@ -88,18 +48,20 @@ class Records(Generic[_R]):
     """The records of `kind` under `prefix` in `store`, or in memory when there is none.
 
     Thread-safe, and between processes that share the store; it caches nothing. `unknown` makes the error for an id that
-    does not exist. A value that is not a record of this version raises `ForeignRecord`.
+    does not exist. A value that is not a record of this version raises `ForeignRecord`. Unknown fields are kept.
     """
 
     def __init__(self, store: Store | None, prefix: str, kind: type[_R], unknown: Callable[[str], Exception]) -> None:
         self.store: VersionedStore = versioned(MemoryStore() if store is None else store)
         self.prefix = prefix
+        self.format = FormatGate(self.store)
         self._kind, self._unknown = kind, unknown
 
     def find(self, record_id: str) -> _R | None:
         """Return the record from the store, or None if there is none."""
         check_text(record_id, "an id")
         key = self.prefix + record_id
+        self.format.check()
         found = self.store.get_versioned(key)
         return None if found is None else self.decoded(key, found[0])
 
@@ -121,6 +83,7 @@ class Records(Generic[_R]):
             return plain if existing is None else value
 
         check_text(record.id, "an id")
+        self.format.migrate()
         update(self.store, self.prefix + record.id, insert)
         return existing
 
@@ -137,9 +100,10 @@ class Records(Generic[_R]):
                 raise self._unknown(record_id)
             record = self.decoded(self.prefix + record_id, value)
             moved = move(record)
-            return value if moved is record else moved.to_plain()
+            return value if moved is record else with_unknown_fields(moved.to_plain(), record.to_plain(), value)
 
         check_text(record_id, "an id")
+        self.format.migrate()
         update(self.store, self.prefix + record_id, replace)
         assert moved is not None  # `replace` has run
         return moved

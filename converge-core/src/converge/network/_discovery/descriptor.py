@@ -197,6 +197,9 @@ def _verified(agent_id: str, value: dict[str, Any]) -> tuple[Any, Any, dict[str,
     if not verify_signature(public_key, signature, PURPOSE + body):
         raise ValueError("the signature does not match")
     decoded = unpack(body)
+    match decoded:
+        case [2, issued_us, lifetime, fields, bytes()]:  # 0.1 added a key that could renew it; signed, so not migrated
+            decoded = [_FORMAT, issued_us, lifetime, fields]
     if type(decoded) is not list or len(decoded) != 4 or type(decoded[0]) is not int or decoded[0] != _FORMAT:
         raise ValueError(f"what is signed is not a descriptor of format {_FORMAT}")
     _, issued_us, lifetime, fields = decoded

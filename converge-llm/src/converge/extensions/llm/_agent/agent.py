@@ -187,6 +187,8 @@ class LLMAgent(Agent):
         self._clock: Clock = SystemClock() if clock is None else clock
         self._ledger = Ledger(Budget() if budget is None else budget, self._clock)
         self._loaded_from: object = None  # the context whose store was read
+        self._record: dict[str, Any] | None = {"spent": {}}  # as loaded; None if it must not be overwritten
+        self._saves_memory = True
         self._memory, self._has_news = Memory(memory), False  # whether there is something to be stored
         self._work: dict[tuple[str, int], Talk] = {}  # about the tasks that it holds, by id and attempt
         self._mail: list[Talk] = []  # about messages and events
@@ -326,7 +328,9 @@ class LLMAgent(Agent):
             new = [task for task in pending if (task.id, task.attempt) not in self._seen_tasks]
             self._seen_tasks = frozenset((task.id, task.attempt) for task in pending)
             if new:
-                self._mail.append(Talk(pending_text(new, self._room // 2)))
+                text = pending_text(new, self._room // 2)
+                self._mail.append(Talk(text))
+                self.counts.add("not_shown", len(new) - text.count("\n{"))  # each task is a line of JSON
         self.counts.add("not_kept", max(len(self._mail) - _MAX_WAITING, 0))
         self._mail = self._mail[-_MAX_WAITING:]
 
@@ -733,24 +737,30 @@ class LLMAgent(Agent):
         return True
 
     def _restore(self, stored: object) -> None:
-        record = stored if isinstance(stored, dict) else {}
+        record = self._record = stored if isinstance(stored, dict) else {}
         try:
             self._memory.restore(record.get("memory"))
         except ValueError:
             self.counts.add("memory_lost")
-            _log.exception("%s: its memory in %r is damaged; it starts a new one", self.name, self._key)
+            self._saves_memory = False
+            _log.exception(
+                "%s: its memory in %r cannot be read and is kept; a new one is not stored", self.name, self._key
+            )
         try:
             self._ledger.restore(record.get("spent"))
         except ValueError:
             self.counts.add("memory_lost")
-            _log.exception("%s: its spending record in %r is damaged", self.name, self._key)
+            self._record = None
+            _log.exception("%s: its spending record in %r is damaged; see `converge store check`", self.name, self._key)
 
     async def _save(self) -> bool:
         """Store the memory and spending. Return False on failure."""
         context, self._has_news = self._context, False
-        if context is None or context.store is None:
+        if context is None or context.store is None or self._record is None:
             return True
-        record = {"memory": self._memory.to_plain(), "spent": self._ledger.spent.to_plain()}
+        record = {**self._record, "spent": self._record["spent"] | self._ledger.spent.to_plain()}
+        if self._saves_memory:
+            record["memory"] = self._memory.to_plain()
         try:
             await context.run(context.store.put, self._key, record)
         except Exception:  # noqa: BLE001  # only a restart would miss the record

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
-from attrs import Attribute, asdict, define, field, frozen
+from attrs import Attribute, asdict, define, field, fields_dict, frozen
 
 from converge.core.clock import Clock, SystemClock
 from converge.extensions.llm.chat import Usage
@@ -107,6 +107,7 @@ class Spent:
     @classmethod
     def from_plain(cls, data: Mapping[str, Any]) -> Spent:
         """Read a `to_plain` record. Raises `ValueError` for any other data."""
+        data = {name: value for name, value in data.items() if name in fields_dict(cls)}
         for name, value in data.items():
             if not _is_number(value) or (isinstance(value, float) and name not in ("since", "money")):
                 raise ValueError(f"invalid spending record: {name} is {value!r}")

@@ -104,7 +104,8 @@ class Reservation:
             record = _Record({}, {}, 0.0) if value is None else msgspec.convert(value, _Record)
             change(record)
             reserved: Plain = {call: [until, {**amounts}] for call, (until, amounts) in record.reserved.items()}
-            return {"spent": {**record.spent}, "reserved": reserved, "used_at": self._clock.time()}
+            stored = value if isinstance(value, dict) else {}
+            return {**stored, "spent": {**record.spent}, "reserved": reserved, "used_at": self._clock.time()}
 
         key = _PREFIX + task_id
         try:

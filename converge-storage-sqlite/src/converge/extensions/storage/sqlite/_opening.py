@@ -125,6 +125,7 @@ def _write_something(connection: apsw.Connection, *, new: bool) -> None:
                 connection.execute(statement)
             connection.execute("INSERT INTO meta VALUES (?, 0, ?, 0)", (SCHEMA_VERSION, floor_checksum(0)))
         else:
+            _upgrade_schema(connection)
             connection.execute(TOUCH)
         connection.execute("COMMIT")
     finally:
@@ -132,11 +133,24 @@ def _write_something(connection: apsw.Connection, *, new: bool) -> None:
             connection.execute("ROLLBACK")
 
 
+def _upgrade_schema(connection: apsw.Connection) -> None:
+    """Rebuild the tables of schema 1 or 2, in the caller's transaction. Their rows in `kv` are the same."""
+    schema, floor = connection.execute("SELECT schema, floor FROM meta").get
+    if schema < SCHEMA_VERSION:
+        connection.execute(
+            "DROP TABLE meta; DROP INDEX kv_version; DROP INDEX kv_deleted; ALTER TABLE kv RENAME TO old"
+        )
+        for statement in SCHEMA:
+            connection.execute(statement)
+        connection.execute("INSERT INTO kv SELECT key, version, crc, value FROM old ORDER BY version; DROP TABLE old")
+        connection.execute("INSERT INTO meta VALUES (?, ?, ?, 0)", (SCHEMA_VERSION, floor, floor_checksum(floor)))
+
+
 def _require_ours(connection: apsw.Connection, tables: set[apsw.SQLiteValue], shown: Path) -> None:
     if not {"kv", "meta"} <= tables:
         raise StoreFormatError(str(shown), "this SQLite database is not a Converge store; name another path")
     found = list(connection.execute("SELECT * FROM meta"))
-    if len(found) != 1 or found[0][0] != SCHEMA_VERSION:
+    if len(found) != 1 or found[0][0] not in range(1, SCHEMA_VERSION + 1):
         raise StoreFormatError(
             str(shown),
             f"this store has schema {found[0][0] if found else 'nothing'}, this version of converge-storage-sqlite "

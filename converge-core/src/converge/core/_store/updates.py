@@ -1,0 +1,109 @@
+"""Reading and changing stored values without losing any: the compare-and-set loop, unknown fields, damaged records."""
+
+from __future__ import annotations
+
+import zlib
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
+
+from attrs import fields
+
+from converge.core.errors import ForeignRecord, OutcomeUnknown, StoreCorruption, VersionConflict
+from converge.core.plain import pack, same
+from converge.core.store import Write
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+
+    from converge.core.plain import Plain
+    from converge.core.store import Store, VersionedStore
+
+__all__ = ["UNREADABLE", "copy_aside", "known_fields", "resolve", "scan", "update", "with_unknown_fields"]
+
+UNREADABLE: Final = (AttributeError, KeyError, TypeError, ValueError)
+"""What reading a damaged record, or one of another shape, raises."""
+
+_SCANNED_AT_ONCE = 200
+
+
+def update(store: VersionedStore, key: str, change: Callable[[Plain], Plain], *, is_counter: bool = False) -> Plain:
+    """Store and return `change(value)` for the value of `key`, which is None if the key is absent.
+
+    This is the one compare-and-set loop: when another write came first, `change` is called again with the newer value.
+    When it returns the value it got, nothing is written; when it raises, the store is unchanged. A stored None is a
+    `ForeignRecord`. The change is never made twice: `OutcomeUnknown` is raised when `resolve` cannot confirm it, as for
+    a value that `is_counter`, which two writers would change in the same way.
+    """
+    while True:
+        value, version = store.get_versioned(key) or (None, 0)
+        if value is None and version:
+            raise ForeignRecord(key, "it is None")
+        changed = change(value)
+        if changed is value:
+            return value
+        try:
+            store.compare_and_set(key, changed, version)
+        except VersionConflict:
+            continue
+        except OutcomeUnknown as unknown:
+            if is_counter or resolve(store, [Write(key, changed, version)], unknown) == [None]:
+                raise
+        return changed
+
+
+def resolve(store: VersionedStore, writes: Sequence[Write], unknown: OutcomeUnknown) -> list[int | None]:
+    """Return the new versions of conditional writes that raised `unknown`; None where the key holds another value now.
+
+    Repeating them is safe, because only one of two writes can find the expected version. Where the repeat is too late,
+    an equal value counts as the first write. Raises `unknown` when the store still fails.
+    """
+    try:
+        versions = store.compare_and_set_many(writes)
+        found = store.get_many(write.key for write, version in zip(writes, versions, strict=True) if version is None)
+    except Exception as error:
+        raise unknown from error
+    return [
+        found[key][1] if key in found and same(found[key][0], value) else version
+        for (key, value, _), version in zip(writes, versions, strict=True)
+    ]
+
+
+def scan(store: VersionedStore, prefix: str) -> Iterator[tuple[str, Any]]:
+    """Yield the keys under `prefix` with their values, reading a few at a time; `StoreCorruption` for a damaged one."""
+    keys = store.list(prefix)
+    for start in range(0, len(keys), _SCANNED_AT_ONCE):
+        yield from _read(store, keys[start : start + _SCANNED_AT_ONCE])
+
+
+def _read(store: VersionedStore, keys: list[str]) -> list[tuple[str, Any]]:
+    try:
+        return [(key, value) for key, (value, _) in store.get_many(keys).items()]
+    except StoreCorruption as error:
+        return [(keys[0], error)] if len(keys) == 1 else [each for key in keys for each in _read(store, [key])]
+
+
+def copy_aside(store: Store, key: str) -> None:
+    """Copy an unreadable value to `unreadable:<key>:<checksum>`, so that its key can be used again."""
+    value = store.get(key)
+    store.put(f"unreadable:{key[:200]}:{zlib.crc32(key.encode() + pack(value)):08x}", value)
+
+
+def known_fields(kind: type, stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of `stored` that the attrs class `kind` takes. A later version may have added others."""
+    names = _argument_names(kind)
+    return {name: value for name, value in stored.items() if name in names}
+
+
+@cache
+def _argument_names(kind: type) -> frozenset[str]:
+    return frozenset(each.alias for each in fields(kind))
+
+
+def with_unknown_fields(changed: Plain, known: Plain, stored: Plain) -> Plain:
+    """Return `changed` with the fields, at any depth, that were dropped when `stored` was read as `known`."""
+    if known is stored or not (isinstance(changed, dict) and isinstance(known, dict) and isinstance(stored, dict)):
+        return changed
+    unknown = {name: value for name, value in stored.items() if name not in known}
+    return unknown | {
+        name: with_unknown_fields(new, known.get(name), stored.get(name)) for name, new in changed.items()
+    }
