@@ -189,7 +189,7 @@ class DeadLetterQueue:
         if stored is not None and self._read(key) is None:
             copy_aside(self._store, key)
             stored = None
-        record = {"frame": frame, "error": letter.error, "failures": letter.failures, "since": letter.since}
+        record: Any = {"frame": frame, "error": letter.error, "failures": letter.failures, "since": letter.since}
         self._store.put(key, (stored or {}) | record)
 
     def _read(self, key: str) -> DeadLetter | None:

@@ -74,7 +74,7 @@ def converted(store: VersionedStore, key: str, value: Any) -> tuple[str, Plain]:
         exchanges = value["conversation"]["exchanges"]
         if value["conversation"]["format"] != 1:
             raise ValueError("the conversation has an unknown format")
-        memory = [["\n".join(map(_text, each["said"])), _text(each["reply"])] for each in exchanges]
+        memory: Plain = [["\n".join(map(_text, each["said"])), _text(each["reply"])] for each in exchanges]
         return key, _without(value, "conversation") | {"memory": memory}
     if kind == "vote":
         if None in value.values():
@@ -108,7 +108,7 @@ def _convert(store: VersionedStore, key: str) -> None:
 def _in_place(store: VersionedStore, key: str, value: Plain) -> Plain:
     new = None if value is None else converted(store, key, value)[1]
     match new:
-        case {"id": ballot_id, "closed_at": None} if new is not value:
+        case {"id": str(ballot_id), "closed_at": None} if new is not value:
             store.put_if_absent(f"ballot-open:{ballot_id}", value=True)
     return new
 
