@@ -33,7 +33,9 @@ def run(folder, *arguments, python=sys.executable):
     """What Python prints in `folder`, with the packages in its folder `site`. It must succeed."""
     environment = {name: value for name, value in os.environ.items() if not name.endswith("_API_KEY")}
     environment["PYTHONPATH"] = str(folder / "site")
-    done = subprocess.run([python, *arguments], cwd=folder, env=environment, capture_output=True, text=True)
+    done = subprocess.run(
+        [python, *arguments], cwd=folder, env=environment, capture_output=True, text=True, timeout=240
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -64,7 +66,10 @@ def test_the_research_team_answers_and_does_so_again_after_an_upgrade(release, s
 
 
 @every_release
-def test_the_examples_pass_their_own_tests(source):
+def test_the_examples_pass_their_own_tests(release, source):
+    if release == FIRST_RELEASE:  # one of its tests quotes an error text that the next release reworded
+        test = source / "tests/examples/research/test_research.py"
+        test.write_text(test.read_text("utf-8").replace("or give api_key", "or pass api_key"), "utf-8")
     run(source, *PYTEST, "tests/examples")
 
 
