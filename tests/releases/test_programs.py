@@ -33,7 +33,6 @@ def run(folder, *arguments, python=sys.executable):
     """What Python prints in `folder`, with the packages in its folder `site`. It must succeed."""
     environment = {name: value for name, value in os.environ.items() if not name.endswith("_API_KEY")}
     environment["PYTHONPATH"] = str(folder / "site")
-    environment["TMPDIR"] = "/tmp"  # the datagram tutorial needs short paths for its sockets
     done = subprocess.run(
         [python, *arguments], cwd=folder, env=environment, capture_output=True, text=True, timeout=240
     )
