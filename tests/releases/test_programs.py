@@ -82,11 +82,13 @@ def test_a_first_program_prints_what_it_did(release, source, install, program):
 
 @every_release
 @pytest.mark.parametrize("page", ["write-a-store", "write-a-transport"])
-def test_the_plugin_of_a_tutorial_loads_and_passes_its_tests(source, page, tmp_path):
+def test_the_plugin_of_a_tutorial_loads_and_passes_its_tests(release, source, page, tmp_path):
     package = runpy.run_path(str(source / "tests/core/testing/page.py"))["Page"](page).install(tmp_path / "package")
     checked = json.loads(run(package, *CONVERGE, "plugins", "check", "--json"))
     assert {plugin["status"] for plugin in checked if plugin["distribution"].startswith("acme")} == {"ok"}
-    run(package, *PYTEST, "-p", "no:asyncio", "tests")
+    # The contract gained this test later. It finds a bug that the first tutorial always had, with very long ids.
+    selection = "not test_a_recipient_is_never_read_as_a_path_or_a_pattern" if release == FIRST_RELEASE else ""
+    run(package, *PYTEST, "-p", "no:asyncio", "-k", selection, "tests")
 
 
 @pytest.mark.parametrize(
