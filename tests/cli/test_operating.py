@@ -199,6 +199,17 @@ def test_a_warning_about_a_broken_record_cannot_control_the_terminal(converge: C
     assert warnings.strip().isprintable()
 
 
+def test_a_raw_control_character_in_a_warning_is_escaped(converge):
+    from converge.cli._commands.status import pools
+
+    with (
+        patch.object(logging.getLogger(), "handlers", []),
+        patch.object(logging.lastResort, "formatter", None),  # an earlier command has set it
+        patch.object(pools, "callback", lambda **_: logging.getLogger("acme").warning("bad %s", HOSTILE)),
+    ):
+        assert converge("pools").err == r"bad x\x1b[2J\n[red]\u202e" + "\n"
+
+
 def test_an_empty_name_or_pool_submits_nothing(converge: Converge, tasks: TaskManager) -> None:
     assert "NAME is empty" in converge("submit", "").err
     assert "--pool is empty" in converge("submit", "add", "--pool", "").err

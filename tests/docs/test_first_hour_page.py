@@ -14,8 +14,8 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from converge.coordination._view import StoreView
 from converge.extensions.storage.sqlite import SQLiteStore
+from converge.inspection import StoreView
 from converge.network.discovery import DiscoveryQuery, DiscoveryService
 
 if TYPE_CHECKING:

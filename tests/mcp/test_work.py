@@ -18,13 +18,13 @@ import mcp
 import pytest
 from attrs import evolve
 
-from converge.coordination._view import StoreView
 from converge.coordination.ballots import PoolBallots
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
 from converge.core.message import Message
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
+from converge.inspection import StoreView
 from converge.mcp_server._http import serve_http
 from converge.mcp_server._work.claims import claim_next
 from converge.mcp_server._work.remote import TeamServer

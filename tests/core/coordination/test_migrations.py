@@ -11,7 +11,6 @@ from itertools import count
 import pytest
 from click.testing import CliRunner
 
-from converge.application._record_check import repair_records, unreadable_records
 from converge.cli.main import cli
 from converge.coordination.approvals import Approvals
 from converge.coordination.ballots import BallotBox, PoolBallots
@@ -30,6 +29,7 @@ from converge.core.task import Task, TaskState
 from converge.extensions.storage.file import FileStore
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
+from converge.inspection import repair_records, unreadable_records
 from converge.policy.trust import TrustModel
 from converge.runtime.dead_letters import DeadLetterQueue
 from tests.core.coordination.conftest import ManualClock

@@ -6,10 +6,10 @@ from unittest.mock import patch
 
 import pytest
 
-from converge.coordination._view import StoreView
 from converge.coordination.errors import ClaimLost, InvalidTransition
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
+from converge.inspection import StoreView
 from converge.network.nodes import AgentStatus, NodeDirectory, NodeRecord
 from tests.core.coordination.conftest import ManualClock
 
@@ -57,6 +57,18 @@ def test_old_tasks_leave_the_listing_but_are_still_counted_and_found(manager: Ta
     assert [task.id for task in view.tasks()] == ["8-mail", "7-mail", "open"]
     assert view.counts() == {"failed": 9, "waiting": 1}
     assert [task.id for task in view.find("0-", limit=5)] == ["0-mail"]
+
+
+def test_nothing_that_a_summary_returns_can_change_the_view(manager):
+    manager.submit(Task("t", ["sum"], {"of": [1]}))
+    view = StoreView(manager.store)
+    [task] = view.tasks()
+    before = repr(view.describe(task))
+    for values in (task.objective, task.inputs["of"], task.events(), task.to_task().required_capabilities):
+        values.append("x")
+    with pytest.raises(AttributeError):
+        task.state = "failed"
+    assert repr(view.describe(view.task("t"))) == before
 
 
 def test_a_killed_process_is_hidden_once_its_agents_run_again(manager: TaskManager) -> None:

@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 
 from converge.coordination._protocols.approval_record import ApprovalRecord
 from converge.coordination._tasks.record import TaskRecord
-from converge.coordination._view import StoreView
-from converge.coordination._why import Facts, Level, Name, Reason, Time, why
 from converge.coordination.contract_net import Contract, ContractBid
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task, TaskState
 from converge.core.topic import Topic
+from converge.inspection import StoreView
+from converge.inspection._why import Facts, Level, Name, Reason, Time, why
 from converge.network.discovery import AgentDescriptor, DiscoveryService
 from converge.network.nodes import AgentStatus, NodeDirectory, NodeRecord
 from tests.core.coordination.conftest import ManualClock

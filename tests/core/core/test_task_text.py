@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from converge.core._task_text import call_text, shorten_ids
+from converge.core._task_text import call_text
 from converge.core.plain import Plain
+from converge.core.text import shorten_ids
 
 
 @pytest.mark.parametrize(

@@ -1,3 +1,3 @@
 """The `converge` command."""
 
-import converge.core._deprecated as _old_modules  # noqa: F401  # makes old module paths importable
+import converge.core as _old_modules  # noqa: F401  # makes old module paths importable

@@ -11,10 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from converge.application._keys import agent_names
-from converge.application._store_names import NamedStore, named_store
+from converge.application import NamedStore, find_config, named_store
 from converge.cli._output import printable
-from converge.coordination._view import StoreView
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import ConvergeError
 from converge.core.plain import from_json
@@ -24,9 +22,9 @@ if TYPE_CHECKING:
 
     from converge.core.plain import Plain
     from converge.core.store import Store
+    from converge.inspection import StoreView
 
 __all__ = [
-    "CONFIG",
     "chosen_store",
     "complete_id",
     "full_id",
@@ -38,7 +36,6 @@ __all__ = [
     "wait_option",
 ]
 
-CONFIG: Final = "converge.toml"
 _MAX_COMPLETIONS: Final = 200
 
 
@@ -54,7 +51,7 @@ def _seconds(context: click.Context, parameter: click.Parameter, text: str | Non
 store_option = click.option(
     "--store",
     envvar="CONVERGE_STORE",
-    help="Such as sqlite:converge.db, a URL or a config file.  [env: CONVERGE_STORE; default: ./converge.toml]",
+    help="Such as sqlite:converge.db, a URL or a config file.  [env: CONVERGE_STORE; default: converge.toml]",
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON for scripts.")
 wait_option = click.option(
@@ -63,14 +60,14 @@ wait_option = click.option(
 
 
 def chosen_store(name: str | None) -> NamedStore:
-    """Return the store named by `--store`, or else by the config file in this folder."""
-    if not name and not Path(CONFIG).exists():
+    """Return the store named by `--store`, or else by the project's config file."""
+    if not name and find_config() is None:
         raise click.UsageError(
             "Which store? Name the one that your workers use, for instance with\n"
             "  export CONVERGE_STORE=sqlite:converge.db\n"
             "or start a new project with `converge init`."
         )
-    return named_store(name or CONFIG)
+    return named_store(name)
 
 
 @contextmanager
@@ -88,10 +85,11 @@ def open_store(named: NamedStore, *, create: bool = False) -> Iterator[Store]:
 @contextmanager
 def open_view(name: str | None, *, history: int = 500) -> Iterator[StoreView]:
     """Open a view of the chosen store, which also knows the names of stopped agents whose keys are here."""
+    from converge.inspection import StoreView  # `store` and `plugins` need none
+
     named = chosen_store(name)
-    state = Path(".converge") if named.config is None else named.config.state
     with open_store(named) as store:
-        yield StoreView(store, history=history, names=agent_names(state))
+        yield StoreView(store, history=history, names=named.agent_names())
 
 
 def full_id(manager: TaskManager, start: str) -> str:

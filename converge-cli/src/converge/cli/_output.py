@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 import click
 
+from converge.core.text import printable, readable_json
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from rich.console import Console
-
-    from converge.core.plain import Plain
 
 __all__ = [
     "EXIT_INTERRUPTED",
@@ -63,16 +63,6 @@ def is_in_foreground() -> bool:
         return os.tcgetpgrp(2) == os.getpgrp()
     except OSError:
         return False
-
-
-def printable(text: str, *, lines: bool = False) -> str:
-    r"""Return `text` with control characters escaped, such as `\x1b`, so that it cannot control a terminal.
-
-    With `lines`, line breaks are kept.
-    """
-    return "".join(
-        letter if letter.isprintable() or (lines and letter == "\n") else ascii(letter)[1:-1] for letter in text
-    )
 
 
 class _PrintableFormatter(logging.Formatter):
@@ -131,12 +121,3 @@ def _styled(cell: str, *, bold: bool) -> str:
 def print_json(value: object) -> None:
     """Print `value` as ASCII JSON, for scripts."""
     click.echo(json.dumps(value, indent=2, allow_nan=False))
-
-
-def readable_json(value: Plain) -> str:
-    """Return `value` as indented JSON for people to read; bytes are encoded as in `converge.core.plain`."""
-    from converge.core.plain import to_json  # imported late: most commands print no values
-
-    text = json.dumps(to_json(value), indent=2, allow_nan=False, ensure_ascii=False)
-    # Unprintable characters occur only inside strings, where JSON escapes are valid.
-    return "".join(letter if letter.isprintable() or letter == "\n" else json.dumps(letter)[1:-1] for letter in text)

@@ -93,9 +93,9 @@ class Display:
 
     def _name(self, agent_id: str) -> str:
         if agent_id not in self._names:
-            from converge.application._keys import agent_names
+            from converge.application import NamedStore
 
-            self._names = agent_names(self._config.state)
+            self._names = NamedStore.of(self._config).agent_names()
         return self._names.get(agent_id, agent_id[:8])
 
 

@@ -10,7 +10,7 @@ import sys
 import click
 from click.shell_completion import CompletionItem
 
-from converge.core._did_you_mean import did_you_mean
+from converge.core.text import did_you_mean
 
 __all__ = ["cli", "main"]
 

@@ -13,6 +13,7 @@ import attrs
 from attrs import frozen
 
 from converge.application._plugins import ConfiguredPlugins
+from converge.application._project import find_config
 from converge.application.config import Config, load_config
 from converge.core._store.format import format_of
 from converge.core.errors import ConvergeError, StoreError
@@ -32,14 +33,20 @@ _OPTION: Final = re.compile(
 
 @frozen
 class NamedStore:
-    """A store named in one string, not opened yet.
+    """A store that is not opened yet, as `named_store` returns it.
 
-    `text` has no password. `table` is its `use` table, `config` the config file that it comes from, if any.
+    `text` is its name without the password. `table` is its `use` table, which may hold one. `config` is the
+    configuration that it comes from, if any.
     """
 
     text: str
     table: dict[str, object] = attrs.field(repr=False)
     config: Config | None = None
+
+    @classmethod
+    def of(cls, config: Config) -> NamedStore:
+        """Return the store of a configuration."""
+        return cls(str(config.file), config.store, config)
 
     @property
     def path(self) -> Path | None:
@@ -62,29 +69,46 @@ class NamedStore:
         """Where this store was named, for error texts."""
         return self.config.place("[store]") if self.config else self.text
 
-    def open(self, *, create: bool) -> Store:
-        """Like `open_raw`, and raise `StoreError` if the records have a newer format. Migrates nothing."""
-        store = self.open_raw(create=create)
-        try:
-            format_of(store)
-        except BaseException:
-            store.close()
-            raise
-        return store
+    @property
+    def state(self) -> Path:
+        """The folder with the agents' keys: that of `config`, or else `.converge` in the project or current folder."""
+        if self.config is not None:
+            return self.config.state
+        file = find_config()
+        return Path(".converge") if file is None else file.with_name(".converge")
 
-    def open_raw(self, *, create: bool) -> Store:
-        """Open the store. Without `create`, raises `FileNotFoundError` if `path` does not exist.
+    def agent_names(self) -> dict[str, str]:
+        """Return the names, by id, of the agents whose keys are in `state`, whether or not they are running."""
+        from converge.application._keys import agent_names  # not needed to open a store
 
+        return agent_names(self.state)
+
+    def is_same_as(self, other: NamedStore) -> bool:
+        """Return whether both name the same data, judging by their options: the same path, or equal options."""
+        return same_data(self, other)
+
+    def open(self, *, create: bool, check_format: bool = True) -> Store:
+        """Open the store, which the caller closes. Migrates nothing.
+
+        Without `create`, raises `FileNotFoundError` if `path` does not exist. With `check_format`, raises `StoreError`
+        if the records have a newer format; turn it off only to handle keys and values without interpreting them.
         Also raises `ConfigError`, `PluginError`, an OSError, or, for any other error of the plugin, a `StoreError`.
         """
         if not create and (path := self.path) is not None and not path.exists():
             raise FileNotFoundError(f"there is no store at {path}; check the path, or create it with `converge run`")
         try:
-            return self._open()
+            store = self._open()
         except (ConvergeError, OSError):
             raise
         except Exception as error:
             raise StoreError(f"{self.text}: cannot open it: {type(error).__name__}: {error}") from error
+        try:
+            if check_format:
+                format_of(store)
+        except BaseException:
+            store.close()
+            raise
+        return store
 
     def _open(self) -> Store:
         if self.config is not None:
@@ -97,11 +121,16 @@ class NamedStore:
         return store
 
 
-def named_store(text: str) -> NamedStore:
+def named_store(text: str | None = None) -> NamedStore:
     """Parse a store name: `NAME:PATH`, `NAME:key=value,…`, a URL `NAME://…`, the path of a `*.toml`, or `NAME`.
 
+    Without `text`, the name comes from `CONVERGE_STORE`, or else it is the file that `find_config` finds.
     Raises `FileNotFoundError` and `ConfigError` for a config file, `PluginError` for a name or options that are wrong.
     """
+    text = text or os.environ.get("CONVERGE_STORE")
+    if not text:
+        file = find_config()
+        return _configured("converge.toml" if file is None or file.parent == Path.cwd() else str(file))
     plugin, text = _PLUGIN.fullmatch(text), without_password(text)
     if plugin is None and text.endswith(".toml"):
         return _configured(text)

@@ -1,4 +1,4 @@
-"""Tasks for other programs: the HTTP API, and what the commands share with it."""
+"""The HTTP API for tasks."""
 
 from __future__ import annotations
 
@@ -11,24 +11,20 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
-from converge.coordination._view import StoreView
 from converge.coordination.errors import TaskConflict, UnknownTask
 from converge.coordination.task_manager import TaskManager
 from converge.core._footprint import has_too_many_values
 from converge.core._user_code import call_in_thread
 from converge.core.errors import StoreError
 from converge.core.plain import from_json, to_json
-from converge.core.task import Task
+from converge.inspection import StoreView, TaskSubmitter
 from converge.observability._http import Response
 
 if TYPE_CHECKING:
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.core.plain import Plain
     from converge.core.store import Store
-    from converge.network.discovery import DiscoveryService
     from converge.observability._http import Request
 
-__all__ = ["MAX_REQUESTS", "MAX_WAIT_SEC", "TaskApi", "describe_task", "submit_call"]
+__all__ = ["MAX_REQUESTS", "MAX_WAIT_SEC", "TaskApi"]
 
 MAX_WAIT_SEC: Final = 300
 MAX_REQUESTS: Final = 100
@@ -36,48 +32,16 @@ MAX_REQUESTS: Final = 100
 
 _MAX_VALUES: Final = 50_000
 _STORE_TIMEOUT_SEC: Final = 30.0
-_FUNCTION_CONSTRAINTS: Final = ("max_retries", "max_attempts", "retry_backoff_sec", "timeout_sec", "claim_ttl_sec")
 _PARAMETERS: Final = {"GET": ("wait",), "POST": ("wait", "pool", "priority")}
 _log = logging.getLogger(__name__)
-
-
-def submit_call(tasks: TaskManager, discovery: DiscoveryService, task: Task) -> None:
-    """Submit `task`, adding the constraints, such as retries, that the running workers of its function publish."""
-    from converge.network.discovery import DiscoveryQuery  # most commands submit nothing
-
-    if (submitted := tasks.get_task(task.id)) is not None:  # perhaps before the function got other options
-        defaults = submitted.constraints
-    else:
-        agents = discovery.query(DiscoveryQuery(capabilities=task.required_capabilities), refresh_from_store=True)
-        offered = (each for agent in agents for each in agent.capabilities if each.name == task.objective)
-        published = next((each.constraints for each in offered if each.constraints), {})
-        defaults = {name: value for name, value in published.items() if name in _FUNCTION_CONSTRAINTS}
-    task.constraints = defaults | task.constraints
-    tasks.submit(task)
-
-
-def describe_task(view: StoreView, record: TaskRecord) -> dict[str, Plain]:
-    """Describe a task as the API and `--json` return it."""
-    task, reason = record.to_task(), view.why(record)
-    progress = ("result", "error", "attempt", "assigned_to", "submitted_by")
-    request = ("objective", "inputs", "constraints", "pool_id", "priority", "required_capabilities", "depends_on")
-    return {
-        "id": task.id,
-        "state": task.state.value,
-        "why": reason.text(view.now),
-        "why_code": reason.code,
-        **{name: getattr(task, name) for name in (*progress, *request)},
-        "history": [event._asdict() for event in record.events()],
-    }
 
 
 class TaskApi:
     """`POST /tasks/NAME` and `GET /tasks/ID` on `store`, for clients that have `token`. Use it from one event loop."""
 
     def __init__(self, store: Store, token: str) -> None:
-        from converge.network.discovery import DiscoveryService  # as above
-
-        self._tasks, self._discovery = TaskManager(store), DiscoveryService(store)
+        self._tasks = TaskManager(store)
+        self._submitter = TaskSubmitter(self._tasks)
         self._view, self._view_lock = StoreView(store), threading.Lock()
         self._token = token.encode()
         self._slots = asyncio.Semaphore(MAX_REQUESTS)
@@ -140,24 +104,21 @@ class TaskApi:
         priority = request.query.get("priority", "0")
         if not priority.removeprefix("-").isdecimal():
             raise ValueError(f"priority must be an integer, not {priority!r}")
-        task = Task(
-            objective=request.path,
-            inputs=inputs,
-            required_capabilities=[request.path],
-            pool_id=request.query.get("pool"),
+        return self._submitter.submit(
+            request.path,
+            inputs,
+            pool=request.query.get("pool"),
             priority=int(priority),
-            idempotency_key=request.headers.get("idempotency-key") or None,
-            submitted_by="http",
+            key=request.headers.get("idempotency-key") or None,
+            by="http",
         )
-        submit_call(self._tasks, self._discovery, task)
-        return task.id
 
     def _show(self, task_id: str) -> Response:
         with self._view_lock:
             self._view.refresh()
             if (task := self._view.task(task_id)) is None:
                 raise UnknownTask(task_id)
-            described = describe_task(self._view, task)
+            described = self._view.describe(task)
         location = ("Location", f"/tasks/{quote(task_id, safe='')}")
         return _json(202 if task.is_open else 200, to_json(described), location)
 

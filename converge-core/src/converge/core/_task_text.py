@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import getpass
 import os
-import re
 from functools import cache
 from reprlib import Repr
 from typing import TYPE_CHECKING
+
+from converge.core.text import shorten_ids
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -17,7 +18,6 @@ if TYPE_CHECKING:
 __all__ = ["call_text", "current_user", "shorten_ids"]
 
 _MAX_LENGTH = 100
-_ID = re.compile(r"\b([0-9a-f]{8})(?:(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{56})\b")
 
 
 class _ShortRepr(Repr):
@@ -40,11 +40,6 @@ def current_user() -> str:
         return getpass.getuser()
     except (ImportError, KeyError, OSError):  # a container may run under an id that has no account
         return f"uid {os.getuid()}" if hasattr(os, "getuid") else "unknown"
-
-
-def shorten_ids(text: str) -> str:
-    """Shorten each UUID and agent id in `text` to 8 digits, as git does with hashes."""
-    return _ID.sub(r"\1", text)
 
 
 def call_text(objective: Plain, inputs: Mapping[str, Plain], required_capabilities: Collection[str]) -> str:

@@ -12,6 +12,7 @@ from logging.handlers import WatchedFileHandler
 from typing import TYPE_CHECKING, TextIO, TypeAlias, Union
 
 from converge.core.errors import OutcomeUnknown, StoreUnavailable
+from converge.core.text import printable
 from converge.observability.tracing import current_span
 
 if TYPE_CHECKING:
@@ -154,7 +155,7 @@ class TextFormatter(logging.Formatter):
             lines.extend(f"    {line}" for line in _exception(self, record).split("\n"))
         if record.stack_info:
             lines.extend(f"    {line}" for line in _clip(record.stack_info).split("\n"))
-        return "\n".join(_escape(line) for line in lines)
+        return "\n".join(printable(line) for line in lines)
 
 
 class _Handler(logging.StreamHandler[TextIO]):
@@ -236,12 +237,6 @@ def _exception(formatter: logging.Formatter, record: logging.LogRecord) -> str:
         return _clip(record.exc_text or "")
     except Exception as error:  # noqa: BLE001  # an exception that cannot be shown must not cost the record
         return f"[{type(error).__name__} while formatting the exception]"
-
-
-def _escape(text: str) -> str:
-    if text.isprintable():
-        return text
-    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
 
 
 def _jsonable(value: object) -> _Json:

@@ -11,16 +11,16 @@ import socket
 import sys
 import threading
 from contextlib import suppress
-from pathlib import Path
 from tempfile import NamedTemporaryFile
+from typing import TYPE_CHECKING
 
 import click
 
-from converge.application._keys import agent_names
-from converge.application._store_names import NamedStore, named_store
-from converge.application.config import load_config
-from converge.core._task_text import current_user
-from converge.observability._http import Address
+from converge.application import NamedStore, named_store
+from converge.observability.http import Address
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 __all__ = ["dashboard"]
 
@@ -31,9 +31,7 @@ _NICENESS = 5  # when processors are scarce, agents go first
 @click.command()
 @click.option(
     "--store",
-    envvar="CONVERGE_STORE",
-    default="converge.toml",
-    help="What to show, such as sqlite:converge.db.  [env: CONVERGE_STORE; default: the store of ./converge.toml]",
+    help="What to show, such as sqlite:converge.db.  [env: CONVERGE_STORE; default: the store of converge.toml]",
 )
 @click.option(
     "--listen",
@@ -46,7 +44,7 @@ _NICENESS = 5  # when processors are scarce, agents go first
 )
 @click.option("--allow-host", "hosts", multiple=True, metavar="NAME", help="A host name that browsers may use for it.")
 @click.option("--with-run", is_flag=True, hidden=True)
-def dashboard(store: str, address: Address, hosts: tuple[str, ...], with_run: bool) -> None:
+def dashboard(store: str | None, address: Address, hosts: tuple[str, ...], with_run: bool) -> None:
     """Show in a browser what is running, what is stuck and why.
 
     The link that it prints contains a key. Anyone who has it can see all tasks, and approve, retry and cancel in your
@@ -59,16 +57,16 @@ def dashboard(store: str, address: Address, hosts: tuple[str, ...], with_run: bo
             "TLS in front of it and pass its host name: converge dashboard --allow-host NAME"
         )
     from converge.dashboard._server import Dashboard  # `converge run` imports this module, and needs no web server
+    from converge.inspection import current_user
 
-    state = Path(".converge") if named.config is None else named.config.state
     with named.open(create=with_run) as opened, _listen(address) as listener:
         if not opened.shared:
             raise click.UsageError(
                 f"{named.where}: the store {named.table['use']!r} lives in one process, so the dashboard cannot see "
                 "it. Use one that processes share, such as sqlite:converge.db."
             )
-        key, host = _key(state / "dashboard.key"), address.host if address.is_local else hosts[0]
-        server = Dashboard(opened, key=key, user=current_user(), hosts=[host, *hosts], names=agent_names(state))
+        key, host = _key(named.state / "dashboard.key"), address.host if address.is_local else hosts[0]
+        server = Dashboard(opened, key=key, user=current_user(), hosts=[host, *hosts], names=named.agent_names())
         click.echo(f"Dashboard: http://{Address(host, listener.getsockname()[1])}/#key={key}", err=with_run)
         gc.freeze()  # a full collection would add 0.2 s to a page with 10,000 open tasks (benchmarks/dashboard.py)
         os.nice(_NICENESS)
@@ -78,15 +76,15 @@ def dashboard(store: str, address: Address, hosts: tuple[str, ...], with_run: bo
 
 def _attach_to_run() -> NamedStore:
     """The store of the `converge run` at the other end of standard input. This process ends when that one does."""
+    from converge.application import load_target
 
     def exit_with_run() -> None:
         os.read(sys.stdin.fileno(), 1)
         os._exit(0)  # at once, because the next run needs the port; there is nothing to save
 
-    file, settings = json.loads(sys.stdin.readline())
+    target, settings = json.loads(sys.stdin.readline())
     threading.Thread(target=exit_with_run, daemon=True).start()
-    config = load_config(file, settings)
-    return NamedStore(file, config.store, config)
+    return NamedStore.of(load_target(target, settings))
 
 
 def _listen(address: Address) -> socket.socket:

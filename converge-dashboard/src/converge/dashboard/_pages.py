@@ -13,18 +13,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import jinja2
 
-from converge.cli._output import printable, readable_json
-from converge.coordination._protocols.ballot_record import Ballot
-from converge.coordination._view import StoreView, Table
-from converge.coordination._why import Level, Reason, Time
-from converge.core._task_text import call_text, shorten_ids
+from converge.core.text import printable, readable_json, shorten_ids
 from converge.dashboard._replay import REPLAY_KEY, summarize
-from converge.runtime.dead_letters import DeadLetter
+from converge.inspection import Level, Reason, StoreView, TaskSummary, Time
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from converge.coordination._tasks.record import TaskRecord
     from converge.core.store import Store
 
 __all__ = ["Pages"]
@@ -42,7 +37,7 @@ class _Group(NamedTuple):
     """Tasks that are where they are for the same reason, and how many others wait for them."""
 
     reason: Reason
-    tasks: list[TaskRecord]
+    tasks: list[TaskSummary]
     blocked: int
 
 
@@ -51,8 +46,6 @@ class Pages:
 
     def __init__(self, store: Store, names: Mapping[str, str] | None = None) -> None:
         self._view = view = StoreView(store, history=_HISTORY, names=names)
-        self._ballots = Table(view.store, "ballot:", Ballot.from_plain)
-        self._dead_letters = Table(view.store, "dead-letter:", DeadLetter.from_plain)
         self._lock = threading.Lock()
         self._cursor, self._read_at = -1, -math.inf
         self._rendered: dict[object, str] = {}  # since the last reading
@@ -73,7 +66,7 @@ class Pages:
             trim_blocks=True,
             lstrip_blocks=True,
         )
-        environment.filters |= {"call": _call, "json": readable_json, "number": "{:,}".format, "short": shorten_ids}
+        environment.filters |= {"json": readable_json, "number": "{:,}".format, "short": shorten_ids}
         self._macros = vars(environment.get_template("pages.html").make_module({"view": view, "ROWS": _ROWS}))
 
     def render(self, page: str, query: Mapping[str, str]) -> str:
@@ -104,7 +97,7 @@ class Pages:
         )
         agents = {agent.id for node in view.nodes() for agent in node.agents}
         bars, held = _timeline(tasks, view), _by_holder(tasks)
-        done = [task.ended_at for task in tasks if task.state == "completed"]
+        done = [task.changed_at for task in tasks if task.state == "completed"]
         is_partial = len(done) >= _HISTORY and done[-1] > view.now - _SLOTS * _SLOT_SEC
         return {
             "counts": counts,
@@ -117,7 +110,7 @@ class Pages:
                 for agent_id in sorted({*agents, *bars}, key=lambda each: (each not in bars, view.name(each), each))
             ],
             "complete_since": done[-1] if is_partial else None,
-            "ballots": [ballot for ballot in self._pool_ballots() if not ballot.is_closed],
+            "ballots": [ballot for ballot in view.ballots() if not ballot.is_closed],
         }
 
     def _tasks(self, query: Mapping[str, str]) -> _Context:
@@ -135,7 +128,7 @@ class Pages:
         start = int(query["start"][:9]) if query.get("start", "").isdecimal() else 0
         return {"found": tasks, "counts": counts, "start": start, "query": query, "history": _HISTORY}
 
-    def _searchable(self, task: TaskRecord) -> str:
+    def _searchable(self, task: TaskSummary) -> str:
         return f"{task.id} {task.objective!r} {task.inputs} {self._view.sentence(task)}".casefold()
 
     def _task(self, query: Mapping[str, str]) -> _Context:
@@ -157,54 +150,47 @@ class Pages:
         return {
             "counts": Counter((task.pool_id, view.status(task)) for task in view.tasks()),
             "running": {agent.id for node in view.nodes() for agent in node.agents},
-            "ballots": self._pool_ballots(),
+            "ballots": view.ballots(),
         }
-
-    def _pool_ballots(self) -> list[Ballot]:
-        ballots = (ballot for ballot in self._ballots.read().values() if ballot.pool_id is not None)
-        return sorted(ballots, key=lambda ballot: (ballot.is_closed, -ballot.opened_at))
 
     def _messages(self, _query: Mapping[str, str]) -> _Context:
-        store = self._view.store
-        backlog = Counter(key.removeprefix("mail:").rpartition(":")[0] for key in store.list("mail:"))
-        dead = sorted(self._dead_letters.read().items(), key=lambda item: -item[1].since)
         return {
-            "backlog": backlog.most_common(),
-            "dead": [(key.rpartition(":")[0], letter) for key, letter in dead],
+            "backlog": self._view.backlog().most_common(),
+            "dead": self._view.dead_letters(),
             "summarize": summarize,
-            "log": store.get(REPLAY_KEY),
+            "log": self._view.store.get(REPLAY_KEY),
         }
 
 
-def _group(explained: Iterable[tuple[TaskRecord, Reason]]) -> list[_Group]:
+def _group(explained: Iterable[tuple[TaskSummary, Reason]]) -> list[_Group]:
     """Tasks of one kind whose sentences differ only in times. Those behind a stuck task are counted with that one."""
-    groups: dict[object, tuple[Reason, list[TaskRecord]]] = {}
+    groups: dict[object, tuple[Reason, list[TaskSummary]]] = {}
     blocked: Counter[str] = Counter()
     for task, reason in explained:
         if reason.blocker is not None and reason.level is Level.STUCK:
             blocked[reason.blocker] += 1
             continue
         words = [part for part in reason.parts if not isinstance(part, Time)]
-        key = task.id if task.is_assigned else (*task.required_capabilities, *words)
+        key = task.id if task.state == "assigned" else (*task.required_capabilities, *words)
         groups.setdefault(key, (reason, []))[1].append(task)
     found = [_Group(reason, tasks, sum(blocked.get(task.id, 0) for task in tasks)) for reason, tasks in groups.values()]
     return sorted(found, key=attrgetter("reason.level"))
 
 
-def _by_holder(tasks: Iterable[TaskRecord]) -> defaultdict[str | None, list[TaskRecord]]:
+def _by_holder(tasks: Iterable[TaskSummary]) -> defaultdict[str | None, list[TaskSummary]]:
     held = defaultdict(list)
     for task in tasks:
-        if task.is_assigned:
+        if task.state == "assigned":
             held[task.assigned_to].append(task)
     return held
 
 
-def _timeline(tasks: Iterable[TaskRecord], view: StoreView) -> dict[str, list[tuple[float, float, Level]]]:
+def _timeline(tasks: Iterable[TaskSummary], view: StoreView) -> dict[str, list[tuple[float, float, Level]]]:
     """The bars of each agent as start, width (both in percent) and level. Where attempts overlap, the worst shows."""
     origin = (view.now // _SLOT_SEC + 1 - _SLOTS) * _SLOT_SEC
     lanes: defaultdict[str, list[int]] = defaultdict(lambda: [-1] * _SLOTS)
     for task in tasks:
-        if not task.attempt or (task.ended_at < origin and not task.is_assigned):
+        if not task.attempt or (task.changed_at < origin and task.state != "assigned"):
             continue
         events = task.events()
         for start, end in zip_longest(events, events[1:]):
@@ -233,7 +219,7 @@ class _Graph(NamedTuple):
     hidden: int
 
 
-def _graph(task: TaskRecord, view: StoreView) -> _Graph:
+def _graph(task: TaskSummary, view: StoreView) -> _Graph:
     dependents = defaultdict(list)
     for other in view.tasks():
         for name in other.depends_on:
@@ -252,10 +238,6 @@ def _graph(task: TaskRecord, view: StoreView) -> _Graph:
     return _Graph({name: (x - left, y) for name, (x, y) in places.items()}, len(seen) - len(places))
 
 
-def _call(task: TaskRecord) -> str:
-    return call_text(task.objective, task.inputs, task.required_capabilities)
-
-
 def _visible(value: object) -> object:
     """Spell out the characters that could hide or reorder text. Markup from a macro has been through this already."""
-    return printable(value, lines=True) if type(value) is str and not value.isprintable() else value
+    return printable(value, lines=True) if type(value) is str else value

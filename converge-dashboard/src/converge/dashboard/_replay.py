@@ -9,9 +9,8 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING
 
-from converge.core._store.records import update
 from converge.core.plain import to_json
-from converge.core.store import versioned
+from converge.core.store import update, versioned
 from converge.plugins import hookimpl
 
 if TYPE_CHECKING:

@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING
 
 import click
 
-from converge.application._keys import agent_names
 from converge.cli._options import chosen_store, json_option, store_option
 from converge.cli._output import print_json, printable, readable_json
 from converge.coordination.approvals import Approvals, ApprovalState
-from converge.core._task_text import current_user, shorten_ids
 from converge.core.plain import to_json
+from converge.core.text import shorten_ids
+from converge.inspection import current_user
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from converge.application._store_names import NamedStore
+    from converge.application import NamedStore
     from converge.coordination.approvals import ApprovalRecord
 
 __all__ = ["approvals"]
@@ -48,7 +48,7 @@ def _list(store: str | None, everything: bool, as_json: bool) -> None:
     if as_json:
         print_json([_plain(record) for record in records])
         return
-    names = _names(named)
+    names = named.agent_names()
     for record in records:
         click.echo(_line(record, names))
     if not records:
@@ -69,7 +69,7 @@ def _show(approval_id: str, store: str | None, as_json: bool) -> None:
     if as_json:
         print_json(_plain(record))
         return
-    click.echo(_line(record, _names(named)))
+    click.echo(_line(record, named.agent_names()))
     click.echo(readable_json(record.readable))
 
 
@@ -103,7 +103,7 @@ def _answer(
     by, named = current_user() if by is None else by, chosen_store(store)
     if not by.strip():
         raise click.UsageError("--by is empty; give your name")
-    names = _names(named)
+    names = named.agent_names()
     with _opened(named) as approvals:
         for approval_id in approval_ids:
             record = answer(approvals, _full_id(approvals, approval_id), by=by, reason=reason)
@@ -127,11 +127,6 @@ def _opened(named: NamedStore) -> Iterator[Approvals]:
             yield Approvals(opened)
         except ValueError as error:  # such as a reason that is too long
             raise click.ClickException(printable(str(error))) from error
-
-
-def _names(named: NamedStore) -> dict[str, str]:
-    """Return the names of agents by their ids, if the store was named by a config file."""
-    return {} if named.config is None else agent_names(named.config.state)
 
 
 def _line(record: ApprovalRecord, names: dict[str, str]) -> str:

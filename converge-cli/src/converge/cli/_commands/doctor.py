@@ -11,17 +11,16 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 import click
 
-from converge.application._record_check import unreadable_records
-from converge.application._store_names import named_store, same_data
+from converge.application import NamedStore, find_config, named_store
 from converge.application.application import check
 from converge.application.config import load_config
-from converge.cli._options import CONFIG, json_option, store_option
+from converge.cli._options import json_option, store_option
 from converge.cli._output import counted, print_json, table
 from converge.cli._upgrade import LEFTOVER, REPAIR, has_old_distribution
-from converge.coordination._view import StoreView
-from converge.coordination._why import Level, duration
 from converge.core.errors import ConvergeError
 from converge.core.identity import Identity
+from converge.core.text import readable_duration
+from converge.inspection import Level, StoreView, unreadable_records
 from converge.plugins import default_manager
 
 if TYPE_CHECKING:
@@ -52,7 +51,7 @@ def doctor(as_json: bool, store: str | None) -> None:
     It imports the modules that the config file names. The exit code is 1 when there is a problem; warnings do not
     count.
     """
-    file = Path(store if store and store.endswith(".toml") else CONFIG)
+    file = _config_file(store)
     findings: list[_Finding] = []
     for name, found, fix in (
         ("plugins", _plugins(), "correct CONVERGE_DISABLE_PLUGINS, or reinstall the plugin"),
@@ -73,6 +72,13 @@ def doctor(as_json: bool, store: str | None) -> None:
         click.echo(table(("status", "check", "finding"), rows))
     if any(each.status == "problem" for each in findings):
         raise SystemExit(1)
+
+
+def _config_file(store: str | None) -> Path:
+    if store and store.endswith(".toml"):
+        return Path(store)
+    file = find_config()
+    return Path("converge.toml") if file is None or file.parent == Path.cwd() else file
 
 
 def _plugins() -> Iterator[_Finding]:
@@ -99,7 +105,7 @@ def _config(file: Path, store: str | None) -> Iterator[_Finding]:
     if config.agents:  # a program's config file lists no agents
         check(config)
     yield _Finding("ok", "config", f"{file} is valid")
-    if store and not same_data(named_store(store), named_store(str(file))):
+    if store and not named_store(store).is_same_as(NamedStore.of(load_config(file))):
         text = f"{named_store(store).text} is used instead of the store in {file}"
         yield _Finding("warning", "config", text, "if you did not mean that, unset CONVERGE_STORE and drop --store")
 
@@ -114,9 +120,9 @@ def _keys(state: Path) -> Iterator[_Finding]:
 
 
 def _store(name: str | None) -> Iterator[_Finding]:
-    if not name and not Path(CONFIG).exists():
+    if not name and find_config() is None:
         return
-    named = named_store(name or CONFIG)
+    named = named_store(name)
     if (path := named.path) is not None:
         if not path.exists():
             yield _Finding("warning", "store", f"{path} does not exist yet", "`converge run` creates it")
@@ -159,7 +165,7 @@ def _agents(view: StoreView) -> Iterator[_Finding]:
         yield _Finding("warning", "agents", text, "install the same version everywhere, and restart the runs")
     for host, ahead in {node.host: node.renewed_at - view.now for node in nodes}.items():
         if ahead > _MAX_SKEW_SEC:
-            text = f"the clock of {host} is {duration(ahead)} ahead of this one"
+            text = f"the clock of {host} is {readable_duration(ahead)} ahead of this one"
             yield _Finding("problem", "clocks", text, "turn on time synchronization (NTP) on both")
 
 

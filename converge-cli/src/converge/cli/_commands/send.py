@@ -9,18 +9,17 @@ from typing import TYPE_CHECKING
 
 import click
 
-from converge.application._plugins import ConfiguredPlugins
 from converge.cli._options import chosen_store, json_object, open_store, store_option, wait_option
 from converge.cli._output import EXIT_INTERRUPTED, EXIT_TIMED_OUT, fail, print_json
-from converge.coordination._view import StoreView
-from converge.core._did_you_mean import did_you_mean
 from converge.core.agent import Agent
 from converge.core.identity import Identity
 from converge.core.message import Message
 from converge.core.plain import to_json
+from converge.core.text import did_you_mean
+from converge.inspection import StoreView
 from converge.network.errors import Undeliverable
 from converge.network.network import AgentNetwork
-from converge.network.transport.store import StoreMailboxes, StoreTransport
+from converge.network.transport.store import StoreTransport
 
 if TYPE_CHECKING:
     from converge.application.config import Config
@@ -80,7 +79,9 @@ def _agent_id(view: StoreView, name: str) -> str:
 def _transport(config: Config | None, store: Store, identity: Identity) -> Transport:
     if config is None or config.transport is None or config.transport["use"] == "local":
         return StoreTransport(identity.fingerprint, store)
-    return ConfiguredPlugins(config).transport(identity, store, StoreMailboxes(store))
+    from converge.application import RuntimeBuilder  # loads the runtime
+
+    return RuntimeBuilder(config, store).transport(identity)
 
 
 async def _send(message: Message, transport: Transport, identity: Identity, wait: float | None) -> Message:

@@ -12,20 +12,18 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import click
 from attrs import asdict
 
-from converge.application._task_api import describe_task
 from converge.cli._options import complete_id, full_id, json_option, open_view, store_option
 from converge.cli._output import console, counted, print_json, printable, readable_json, table
-from converge.coordination._why import Level, Time, duration
 from converge.coordination.task_manager import TaskManager
-from converge.core._task_text import call_text, shorten_ids
 from converge.core.errors import StoreError
 from converge.core.plain import to_json
+from converge.core.text import readable_duration, shorten_ids
+from converge.inspection import Level, Time
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination._view import Status, StoreView
+    from converge.inspection import Status, StoreView, TaskSummary
     from converge.network.nodes import AgentStatus
 
 __all__ = ["agents", "pools", "task", "tasks", "top", "why"]
@@ -54,9 +52,9 @@ def tasks(pool: str | None, limit: int, as_json: bool, store: str | None, **flag
     with open_view(store, history=limit + 1 if pool is None else max(limit + 1, _HISTORY)) as view:
         statuses: Sequence[Status | None] = wanted or [None]
         found = [each for status in statuses for each in view.tasks(status, pool=pool, limit=limit + 1)]
-        listed = sorted(found, key=lambda each: each.ended_at, reverse=True)[:limit]
+        listed = sorted(found, key=lambda each: each.changed_at, reverse=True)[:limit]
         if as_json:
-            print_json([to_json(describe_task(view, each)) for each in listed])
+            print_json([to_json(view.describe(each)) for each in listed])
         elif listed:
             click.echo(
                 table(("id", "task", "state", "changed", "agent", "why"), [_task_row(view, each) for each in listed])
@@ -70,14 +68,14 @@ def tasks(pool: str | None, limit: int, as_json: bool, store: str | None, **flag
             click.echo(f"next: {schedules}")
 
 
-def _task_row(view: StoreView, record: TaskRecord) -> Sequence[str]:
-    sentence, result = view.sentence(record), record.to_task().result
+def _task_row(view: StoreView, record: TaskSummary) -> Sequence[str]:
+    sentence, whole = view.sentence(record), record.to_task()
     for agent_id in {event.agent_id for event in record.events()}:
-        if agent_id and agent_id in (record.error or ""):
+        if agent_id and agent_id in (whole.error or ""):
             sentence = sentence.replace(shorten_ids(agent_id), view.name(agent_id))
-    if result is not None:
-        sentence += f" Result: {_cut(json.dumps(to_json(result), ensure_ascii=False), _MAX_RESULT)}"
-    age = duration(max(1.0, view.now - record.ended_at))
+    if whole.result is not None:
+        sentence += f" Result: {_cut(json.dumps(to_json(whole.result), ensure_ascii=False), _MAX_RESULT)}"
+    age = readable_duration(max(1.0, view.now - record.changed_at))
     return (
         shorten_ids(record.id),
         _call(record),
@@ -90,12 +88,8 @@ def _task_row(view: StoreView, record: TaskRecord) -> Sequence[str]:
 
 def _schedules(view: StoreView) -> str:
     """Return when each scheduled function runs next."""
-    due: list[tuple[float, str]] = []
-    for key, (value, _) in view.store.get_many(view.store.list("schedule:")).items():
-        match value:
-            case {"next": float(at)} if at > view.now:  # otherwise no worker runs this schedule
-                due.append((at, key.removeprefix("schedule:")))
-    return printable(_join_names([f"{name} in {duration(at - view.now)}" for at, name in sorted(due)]))
+    due = [f"{name} in {readable_duration(at - view.now)}" for name, at in view.schedules().items()]
+    return printable(_join_names(due))
 
 
 @click.command()
@@ -109,7 +103,7 @@ def task(task_id: str, as_json: bool, store: str | None) -> None:
     """
     with open_view(store) as view:
         record = _find(view, task_id)
-        described = describe_task(view, record)
+        described = view.describe(record)
         if as_json:
             print_json(to_json(described))
             return
@@ -157,14 +151,14 @@ def why(task_id: str, as_json: bool, store: str | None) -> None:
             click.echo(view.sentence(record))
 
 
-def _find(view: StoreView, start: str) -> TaskRecord:
+def _find(view: StoreView, start: str) -> TaskSummary:
     task_id = full_id(TaskManager(view.store), start)
     if (record := view.task(task_id)) is None:
         raise click.ClickException(f"task {printable(task_id)} was just deleted, or this version cannot read it")
     return record
 
 
-def _explained(view: StoreView, record: TaskRecord) -> dict[str, object]:
+def _explained(view: StoreView, record: TaskSummary) -> dict[str, object]:
     return {"id": record.id, "state": record.state, "why": view.sentence(record), "why_code": view.why(record).code}
 
 
@@ -220,8 +214,7 @@ def pools(as_json: bool, store: str | None) -> None:
                 "id": pool.id,
                 "running": counts[pool.id, "running"],
                 "waiting": counts[pool.id, "waiting"],
-                # Only their names: the options of a policy may hold a secret.
-                "policies": {kind: policy.get("use") for kind, policy in pool.policies.items() if policy},
+                "policies": pool.policies,
                 "members": [{"id": each, "name": view.name(each), "online": each in online} for each in pool.members],
             }
             for pool in records
@@ -282,10 +275,10 @@ def _screen(view: StoreView, *, height: int, wrap: bool) -> str:
     parts = [f"{counted(counts['agents'], 'agent')}; " + ", ".join(f"{counts[each]:,} {each}" for each in _UNSETTLED)]
     if counts["approvals"]:
         parts[0] += f"; {counts['approvals']:,} to approve: converge approvals list"
-    sections: dict[str, list[list[TaskRecord]]] = {"needs you": [], "running": [], "waiting": []}
+    sections: dict[str, list[list[TaskSummary]]] = {"needs you": [], "running": [], "waiting": []}
     for group in _groups(view):
         sections["needs you" if view.why(group[0]).level >= Level.STUCK else view.status(group[0])].append(group)
-    older = counts["failed"] - sum(task.is_dead for group in sections["needs you"] for task in group)
+    older = counts["failed"] - sum(task.state == "failed" for group in sections["needs you"] for task in group)
     sections = {title: groups for title, groups in sections.items() if groups}
     for title, groups in sections.items():
         room = max(1, (height - 1) // len(sections) - 3)
@@ -308,17 +301,17 @@ def _counts(view: StoreView) -> dict[str, int]:
     return {"agents": running, "approvals": len(view.approvals()), **{str(each): counts[each] for each in _UNSETTLED}}
 
 
-def _groups(view: StoreView) -> list[list[TaskRecord]]:
+def _groups(view: StoreView) -> list[list[TaskSummary]]:
     """Return the open and the recently failed tasks, grouped by what they require and by their reason."""
-    groups: dict[object, list[TaskRecord]] = {}
+    groups: dict[object, list[TaskSummary]] = {}
     for record in view.tasks():
         if view.status(record) in _UNSETTLED:
             groups.setdefault((view.why(record), *record.required_capabilities), []).append(record)
     return [*groups.values()]
 
 
-def _call(record: TaskRecord) -> str:
-    return _cut(call_text(record.objective, record.inputs, record.required_capabilities), _MAX_CALL)
+def _call(record: TaskSummary) -> str:
+    return _cut(record.title, _MAX_CALL)
 
 
 def _cut(text: str, length: int) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import os
 import sys
 import time
 from contextlib import contextmanager
@@ -12,10 +11,9 @@ from typing import TYPE_CHECKING, Final
 import click
 from attrs import asdict, frozen
 
-from converge.application._store_names import named_store, same_data
+from converge.application import named_store
 from converge.cli._options import json_option
 from converge.cli._output import print_json, printable, readable_json
-from converge.core._store.format import format_of, lower_format
 from converge.core.errors import ConvergeError, ForeignRecord, StoreCorruption, StoreError
 from converge.core.plain import pack, to_json
 from converge.core.store import VersionedStore, check_key, versioned
@@ -29,7 +27,6 @@ if TYPE_CHECKING:
 
 __all__ = ["store"]
 
-_DEFAULT: Final = "converge.toml"
 _DAMAGED: Final = "damaged"
 
 
@@ -44,7 +41,7 @@ def _checked_prefix(context: click.Context, parameter: click.Parameter, prefix: 
     return _checked_key(context, parameter, prefix) if prefix else prefix
 
 
-_name = click.argument("name", metavar="[STORE]", default=_DEFAULT, envvar="CONVERGE_STORE")
+_name = click.argument("name", metavar="[STORE]", required=False)
 _prefix = click.option(
     "--prefix", default="", metavar="P", callback=_checked_prefix, help="Only keys that start with P."
 )
@@ -64,7 +61,7 @@ def store() -> None:
     FILE.toml             [store] of a config, with what the environment
                           overrides, as `converge run` uses it
 
-    STORE defaults to CONVERGE_STORE, then to the store of converge.toml in this folder. A value is read as TOML ("a,b"
+    STORE defaults to CONVERGE_STORE, then to the store of the project's converge.toml. A value is read as TOML ("a,b"
     in quotes, numbers, true), or else as text. Only copy creates a file or folder.
     """  # noqa: D301  # click reads the control character as "leave these lines as they are"
     for stream in (sys.stdout, sys.stderr):
@@ -77,7 +74,7 @@ def store() -> None:
 @_prefix
 @click.option("--long", "-l", is_flag=True, help="Also show version, size in bytes as msgpack, and type.")
 @json_option
-def _ls(name: str, prefix: str, long: bool, as_json: bool) -> None:
+def _ls(name: str | None, prefix: str, long: bool, as_json: bool) -> None:
     """Print the keys, sorted, one per line.
 
     With --long damaged records are marked, and the exit code is 1 if there are any. Stores without versions show a
@@ -104,7 +101,7 @@ def _get(names: tuple[str, ...], key: str, as_json: bool, raw: bool) -> None:
         raise click.UsageError("Use either --json or --raw.")
     if len(names) > 1:
         raise click.UsageError("Too many arguments: expected [STORE] KEY.")
-    with _opened(names[0] if names else os.environ.get("CONVERGE_STORE") or _DEFAULT) as opened:
+    with _opened(names[0] if names else None) as opened:
         found = versioned(opened).get_versioned(key)
     if found is None:
         raise click.ClickException(f"key {key!r} not found")
@@ -138,14 +135,22 @@ def _copy(
     """
     from converge.cli._copying import copy
 
+    if not source or not destination:  # it must not stand for the default store
+        raise click.UsageError("SRC or DST is empty; is a shell variable not set?")
     one, other = named_store(source), named_store(destination)
-    if same_data(one, other):
+    if one.is_same_as(other):
         raise click.UsageError(f"{printable(one.text)} and {printable(other.text)} are the same store.")
     started = time.monotonic()
-    with one.open_raw(create=False) as read, other.open_raw(create=True) as written, _bar(progress) as on_progress:
+    with (
+        one.open(create=False, check_format=False) as read,
+        other.open(create=True, check_format=False) as written,
+        _bar(progress) as on_progress,
+    ):
         from_, to = versioned(read), versioned(written)
         if prefix:  # the format number is not copied
-            lower_format(to, format_of(from_))
+            from converge.inspection import inherit_format
+
+            inherit_format(to, from_)
         try:
             done = copy(from_, to, prefix, overwrite=overwrite, skip_damaged=skip_damaged, on_progress=on_progress)
         except StoreCorruption as error:
@@ -157,7 +162,7 @@ def _copy(
 @_name
 @click.option("--repair", is_flag=True, help="Move damaged records aside, so that the rest can be used.")
 @json_option
-def _check(name: str, repair: bool, as_json: bool) -> None:
+def _check(name: str | None, repair: bool, as_json: bool) -> None:
     """Read all records and print those that are damaged, or that this version cannot read.
 
     The exit code is 0 when no record is damaged, else 1. With --repair, damaged records are moved aside and printed,
@@ -189,13 +194,13 @@ def _problems(opened: Store) -> Iterator[ConvergeError]:
 
 
 def _unreadable(opened: Store) -> Iterator[ForeignRecord]:
-    from converge.application._record_check import unreadable_records
+    from converge.inspection import unreadable_records
 
     return (problem for problem in unreadable_records(opened) if isinstance(problem, ForeignRecord))
 
 
 def _repair(opened: Store) -> Iterator[ConvergeError]:
-    from converge.application._record_check import repair_records
+    from converge.inspection import repair_records
 
     if any(opened.check()) or not any(_unreadable(opened)):
         yield from opened.repair()
@@ -205,15 +210,17 @@ def _repair(opened: Store) -> Iterator[ConvergeError]:
 
 @store.command("compact")
 @_name
-def _compact(name: str) -> None:
+def _compact(name: str | None) -> None:
     """Free the disk space of deleted data, and print how many bytes that was."""
     with _opened(name) as opened:
         freed = opened.compact()
     click.echo(f"{_count(freed, 'byte')} freed")
 
 
-def _opened(name: str) -> Store:
-    return named_store(name).open_raw(create=False)
+def _opened(name: str | None) -> Store:
+    if name == "":
+        raise click.UsageError("STORE is empty; is a shell variable not set?")
+    return named_store(name).open(create=False, check_format=False)
 
 
 @frozen

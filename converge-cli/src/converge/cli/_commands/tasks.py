@@ -6,11 +6,10 @@ import re
 import sys
 import time
 from contextlib import closing, contextmanager
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final
 
 import click
 
-from converge.application._task_api import submit_call
 from converge.cli._options import (
     chosen_store,
     complete_id,
@@ -21,20 +20,17 @@ from converge.cli._options import (
     wait_option,
 )
 from converge.cli._output import EXIT_INTERRUPTED, EXIT_TIMED_OUT, counted, fail, print_json, printable
-from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS, retry_id
 from converge.coordination.errors import InvalidTransition, TaskError
 from converge.coordination.task_manager import TaskManager
-from converge.core._did_you_mean import did_you_mean
-from converge.core._task_text import current_user, shorten_ids
 from converge.core.plain import to_json
-from converge.core.task import Task, TaskState
-from converge.network.discovery import DiscoveryService
+from converge.core.task import TaskState
+from converge.core.text import did_you_mean, shorten_ids
+from converge.inspection import StoreView, TaskSubmitter, current_user
 from converge.network.nodes import NodeDirectory
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from converge.core.plain import Plain
     from converge.core.store import Store
 
 __all__ = ["cancel", "forget", "release", "retry", "submit"]
@@ -81,30 +77,23 @@ def submit(
     for what, value in (("NAME", name), ("--pool", pool)):
         if value == "":
             raise click.UsageError(f"{what} is empty; is a shell variable not set?")
-    constraints: dict[str, Plain] = {}
-    if retries is not None:
-        constraints |= {"max_retries": retries, "max_attempts": retries + DEFAULT_MAX_ATTEMPTS}
-    if timeout is not None:
-        constraints["timeout_sec"] = timeout
     given = json_object(inputs, f"submit {name}")
     with _manager(store, create=True) as manager:
         _wait_for_agents(manager.store, name, min(wait or 0.0, _STARTING_SEC))
         try:
-            task = Task(
-                cast("str", task_id),  # None generates an id
+            task_id = TaskSubmitter(manager).submit(
                 name,
                 given,
-                pool_id=pool,
-                required_capabilities=[name],
+                pool=pool,
                 priority=priority,
-                constraints=constraints,
-                idempotency_key=key,
-                submitted_by=current_user(),
+                retries=retries,
+                timeout_sec=timeout,
+                task_id=task_id,
+                key=key,
             )
-            submit_call(manager, DiscoveryService(manager.store), task)
         except (TypeError, ValueError) as error:
             raise click.ClickException(printable(str(error))) from error
-        _report(manager, task.id, wait)
+        _report(manager, task_id, wait)
 
 
 @click.command()
@@ -120,14 +109,12 @@ def retry(task_ids: tuple[str, ...], wait: float | None, store: str | None) -> N
         raise click.UsageError("--wait takes one task; retry them one by one, or leave it out")
 
     def act(manager: TaskManager, task_id: str) -> None:
-        latest, has_failed = task_id, False
-        while (copy := manager.get_task(retry_id(latest))) is not None:
-            latest, has_failed = copy.id, copy.state in (TaskState.FAILED, TaskState.CANCELLED)
+        latest = StoreView(manager.store).latest_retry(task_id)
         copy_id = manager.requeue(task_id, by=current_user())  # submits nothing if there is a copy
-        if has_failed:
-            text = f"task {task_id} was already retried without success; run `converge retry {latest}`"
+        if latest is not None and latest.state in ("failed", "cancelled"):
+            text = f"task {task_id} was already retried without success; run `converge retry {latest.id}`"
             raise InvalidTransition(shorten_ids(text), task_id)
-        _report(manager, copy_id if latest == task_id else latest, wait)
+        _report(manager, copy_id if latest is None else latest.id, wait)
 
     _for_each(task_ids, store, act)
 

@@ -9,10 +9,10 @@ from importlib import metadata, resources
 from string import Template
 from typing import TYPE_CHECKING, Any
 
-from converge.plugins._installed import GROUPS
-
 if TYPE_CHECKING:
     from converge.plugins import Kind
+
+_GROUPS_NAMED_AS_KIND = ("admission", "governance", "handlers", "hooks", "trust")
 
 
 def distribution_name(kind: Kind, name: str) -> str:
@@ -40,7 +40,7 @@ def render(kind: Kind, name: str) -> dict[str, str]:
     values = {
         "kind": kind,
         "name": name,
-        "group": GROUPS[kind],
+        "group": f"converge.{kind}" if kind in _GROUPS_NAMED_AS_KIND else f"converge.{kind}s",
         "distribution": distribution,
         "package": distribution.replace("-", "_"),
         "Class": class_name,

@@ -16,26 +16,29 @@ from converge.coordination._pools import PoolRecord
 from converge.coordination._protocols.approval_record import ApprovalRecord, ApprovalState
 from converge.coordination._tasks.record import retry_id
 from converge.coordination._tasks.store import TaskStore
-from converge.coordination._why import Facts, Reason, why
 from converge.coordination.contract_net import Contract
 from converge.core._store.records import Follower
-from converge.core._task_text import shorten_ids
 from converge.core.clock import AwakeClock, Clock, SystemClock
 from converge.core.errors import CursorExpired
 from converge.core.store import DELETED, MAX_KEY_BYTES, versioned
+from converge.core.text import shorten_ids
+from converge.inspection._summaries import PoolSummary, TaskSummary
+from converge.inspection._why import Facts, Reason, why
 from converge.network.nodes import NodeDirectory
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
 
     from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination.ballots import Ballot
     from converge.core.plain import Plain
     from converge.core.store import Store, VersionedStore
     from converge.core.topic import Topic
     from converge.network.discovery import DiscoveryService
     from converge.network.nodes import NodeRecord
+    from converge.runtime.dead_letters import DeadLetter
 
-__all__ = ["Status", "StoreView", "Table"]
+__all__ = ["Status", "StoreView"]
 
 Status: TypeAlias = Literal["running", "waiting", "failed", "done", "cancelled", "retried"]
 """The state of a task as people see it. A task stops being "failed" when somebody retries it."""
@@ -64,9 +67,9 @@ class StoreView:
         self._clock: Clock = SystemClock() if clock is None else clock
         self._tasks = TaskStore(store, lambda _counter, _number: None, AwakeClock(self._clock))
         self._nodes = NodeDirectory(store, self._clock)
-        self._pools = Table(self.store, "pool:", PoolRecord.from_plain)
-        self._approvals = Table(self.store, "approval:", ApprovalRecord.from_plain)
-        self._contracts = Table(self.store, "contract:", Contract.from_plain)
+        self._pools = _Table(self.store, "pool:", PoolRecord.from_plain)
+        self._approvals = _Table(self.store, "approval:", ApprovalRecord.from_plain)
+        self._contracts = _Table(self.store, "contract:", Contract.from_plain)
         self._cursor: int | None = None  # None until the first listing
         self._listed: dict[str, TaskRecord] = {}
         self._looked_up: dict[str, TaskRecord | None] = {}
@@ -93,40 +96,36 @@ class StoreView:
 
     # -- tasks
 
-    def task(self, task_id: str) -> TaskRecord | None:
+    def task(self, task_id: str) -> TaskSummary | None:
         """Return the task with exactly this id, however old, or None if there is none."""
-        if task_id in self._listed:
-            return self._listed[task_id]
-        self._look_up([task_id])
-        return self._looked_up[task_id]
+        record = self._record(task_id)
+        return None if record is None else TaskSummary(record)
 
     def tasks(
         self, status: Status | None = None, *, pool: str | None = None, limit: int | None = None
-    ) -> list[TaskRecord]:
+    ) -> list[TaskSummary]:
         """Return the open and the recent tasks, optionally of one status and pool, most recently changed first."""
-        found = [
-            task
-            for task in self._load().values()
-            if (status is None or self.status(task) == status) and pool in (None, task.pool_id)
-        ]
-        found = heapq.nlargest(len(found) if limit is None else limit, found, key=attrgetter("ended_at"))
-        self._prefetch(found)
-        return found
+        return [*map(TaskSummary, self._records(status, pool, limit))]
 
-    def tasks_by_id(self, task_ids: Collection[str]) -> list[TaskRecord]:
+    def tasks_by_id(self, task_ids: Collection[str]) -> list[TaskSummary]:
         """Return the existing tasks among `task_ids`, with at most one store call."""
         self._look_up(task_ids)
         return [*filter(None, map(self.task, task_ids))]
 
-    def find(self, start: str, *, limit: int) -> list[TaskRecord]:
+    def find(self, start: str, *, limit: int) -> list[TaskSummary]:
         """Return the first tasks whose ids begin with `start`, however old."""
         return self.tasks_by_id(self._tasks.ids(start)[:limit])
 
-    def status(self, task: TaskRecord) -> Status:
+    def latest_retry(self, task_id: str) -> TaskSummary | None:
+        """Return the newest of the copies made by retrying this task and its copies, or None if there is none."""
+        latest = None
+        while (copy := self.task(retry_id(task_id))) is not None:
+            latest, task_id = copy, copy.id
+        return latest
+
+    def status(self, task: TaskSummary) -> Status:
         """Return the status under which the task is listed."""
-        if task.is_dead:
-            return "failed" if task.id in self._failed_ids else "retried"
-        return _STATUS.get(task.state, "cancelled")
+        return self._status(task._record)
 
     def counts(self, pool: str | None = None) -> Counter[Status]:
         """Return how many tasks have each status. Of those that have ended, only the recent ones count.
@@ -134,20 +133,35 @@ class StoreView:
         The exception is "failed" without `pool`, which counts them all.
         """
         listed = self._load()
-        counts = Counter(self.status(task) for task in listed.values() if pool in (None, task.pool_id))
+        counts = Counter(self._status(task) for task in listed.values() if pool in (None, task.pool_id))
         if pool is None and len(self._failed_ids) > self._history:
             counts["failed"] += len(self._failed_ids.difference(listed))
         return counts
 
-    def why(self, task: TaskRecord) -> Reason:
+    def why(self, task: TaskSummary) -> Reason:
         """Explain the task's current state."""
-        if not self._prefetched.issuperset(task.depends_on):
-            self._prefetch([task])
-        return why(task, self._facts)
+        record = task._record
+        if not self._prefetched.issuperset(record.depends_on):
+            self._prefetch([record])
+        return why(record, self._facts)
 
-    def sentence(self, task: TaskRecord) -> str:
+    def sentence(self, task: TaskSummary) -> str:
         """Return `why` as one line of printable text, in local time."""
         return self.why(task).text(self.now)
+
+    def describe(self, task: TaskSummary) -> dict[str, Plain]:
+        """Return the task as the HTTP API and `converge task --json` show it."""
+        whole, reason = task.to_task(), self.why(task)
+        progress = ("result", "error", "attempt", "assigned_to", "submitted_by")
+        request = ("objective", "inputs", "constraints", "pool_id", "priority", "required_capabilities", "depends_on")
+        return {
+            "id": task.id,
+            "state": task.state,
+            "why": reason.text(self.now),
+            "why_code": reason.code,
+            **{name: getattr(whole, name) for name in (*progress, *request)},
+            "history": [event._asdict() for event in task.events()],
+        }
 
     # -- everything else
 
@@ -170,9 +184,16 @@ class StoreView:
         """Return the name of an agent, or the start of its id when the name is not known."""
         return self._facts.names.get(agent_id) or shorten_ids(agent_id)
 
-    def pools(self) -> list[PoolRecord]:
+    def pools(self) -> list[PoolSummary]:
         """Return all pools, sorted by id."""
-        return sorted(self._pools.read().values(), key=attrgetter("id"))
+        return [
+            PoolSummary(
+                id=pool.id,
+                members=tuple(pool.members),
+                policies={kind: str(table.get("use")) for kind, table in pool.policies.items() if table},
+            )
+            for pool in sorted(self._pools.read().values(), key=attrgetter("id"))
+        ]
 
     def approvals(self, *, waiting: bool = True) -> list[ApprovalRecord]:
         """Return the approvals that can be answered now, or all others if not `waiting`, oldest first."""
@@ -183,7 +204,42 @@ class StoreView:
         ]
         return sorted(found, key=attrgetter("asked_at"))
 
+    def ballots(self) -> list[Ballot]:
+        """Return the ballots of all pools: the open ones first, and within each group the newest first."""
+        ballots = (ballot for ballot in self._ballots.read().values() if ballot.pool_id is not None)
+        return sorted(ballots, key=lambda ballot: (ballot.is_closed, -ballot.opened_at))
+
+    def schedules(self) -> dict[str, float]:
+        """Return the Unix time at which each scheduled function runs next, soonest first."""
+        due: list[tuple[float, str]] = []
+        for key, (value, _) in self.store.get_many(self.store.list("schedule:")).items():
+            match value:
+                case {"next": float(at)} if at > self.now:  # otherwise no worker runs this schedule
+                    due.append((at, key.removeprefix("schedule:")))
+        return {name: at for at, name in sorted(due)}
+
+    def backlog(self) -> Counter[str]:
+        """Return how many messages wait in the store, by the id of their recipient."""
+        return Counter(key.removeprefix("mail:").rpartition(":")[0] for key in self.store.list("mail:"))
+
+    def dead_letters(self) -> list[tuple[str, DeadLetter]]:
+        """Return the messages that agents gave up on, as pairs of agent id and letter, newest first."""
+        letters = sorted(self._dead_letters.read().items(), key=lambda item: -item[1].since)
+        return [(key.rpartition(":")[0], letter) for key, letter in letters]
+
     # -- reading
+
+    @cached_property
+    def _ballots(self) -> _Table[Ballot]:
+        from converge.coordination._protocols.ballot_record import Ballot  # most commands do not need it
+
+        return _Table(self.store, "ballot:", Ballot.from_plain)
+
+    @cached_property
+    def _dead_letters(self) -> _Table[DeadLetter]:
+        from converge.runtime.dead_letters import DeadLetter  # as above
+
+        return _Table(self.store, "dead-letter:", DeadLetter.from_plain)
 
     @cached_property
     def _facts(self) -> Facts:
@@ -191,7 +247,7 @@ class StoreView:
         waiting = self.approvals()[::-1]  # so that the oldest wins
         return Facts(
             now=self.now,
-            task=self.task,
+            task=self._record,
             agents=agents,
             names=self._names,
             pools={pool.id: frozenset(pool.members) for pool in self.pools()},
@@ -199,7 +255,7 @@ class StoreView:
             asking={each.agent_id: each for each in waiting},
             topics=cache(self._topics),
             contract=lambda task_id: self._contracts_now.get(task_id),  # read only when needed
-            held=cache(lambda: self.tasks("running")),
+            held=cache(lambda: self._records("running")),
         )
 
     @cached_property
@@ -220,6 +276,27 @@ class StoreView:
     def _topics(self, agent_id: str) -> Collection[Topic]:
         descriptor = self._discovery.get(agent_id, refresh_from_store=True)
         return () if descriptor is None else descriptor.topics
+
+    def _record(self, task_id: str) -> TaskRecord | None:
+        if task_id in self._listed:
+            return self._listed[task_id]
+        self._look_up([task_id])
+        return self._looked_up[task_id]
+
+    def _records(self, status: Status | None, pool: str | None = None, limit: int | None = None) -> list[TaskRecord]:
+        found = [
+            task
+            for task in self._load().values()
+            if (status is None or self._status(task) == status) and pool in (None, task.pool_id)
+        ]
+        found = heapq.nlargest(len(found) if limit is None else limit, found, key=attrgetter("ended_at"))
+        self._prefetch(found)
+        return found
+
+    def _status(self, task: TaskRecord) -> Status:
+        if task.is_dead:
+            return "failed" if task.id in self._failed_ids else "retried"
+        return _STATUS.get(task.state, "cancelled")
 
     def _load(self) -> dict[str, TaskRecord]:
         if self._cursor is None:
@@ -247,7 +324,7 @@ class StoreView:
     def _trim(self) -> None:
         kept: Counter[Status] = Counter()
         for task in sorted(self._listed.values(), key=attrgetter("ended_at"), reverse=True):
-            status = self.status(task)
+            status = self._status(task)
             kept[status] += 1
             if not task.is_open and kept[status] > self._history:
                 del self._listed[task.id]
@@ -257,7 +334,8 @@ class StoreView:
         """Read what explaining these tasks needs, with one call of the store for each level of dependencies."""
         self._look_up(retry_id(task.id) for task in tasks if task.has_failed)
         while needed := {name for task in tasks if task.is_pending for name in task.depends_on} - self._prefetched:
-            tasks = self.tasks_by_id(needed)
+            self._look_up(needed)
+            tasks = [*filter(None, map(self._record, needed))]
             self._prefetched |= needed
 
     def _look_up(self, task_ids: Iterable[str]) -> None:
@@ -266,7 +344,7 @@ class StoreView:
             self._looked_up |= {each: found[each][0] if each in found else None for each in missing}
 
 
-class Table(Generic[_T]):
+class _Table(Generic[_T]):
     """The records under one prefix of a store, kept up to date by its change feed."""
 
     def __init__(self, store: VersionedStore, prefix: str, from_plain: Callable[[Plain], _T]) -> None:

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.store import Store
 
-__all__ = ["repair_records", "unreadable_records"]
+__all__ = ["inherit_format", "repair_records", "unreadable_records"]
 
 
 class _Spent(TypedDict, total=False):
@@ -143,3 +143,11 @@ def repair_records(store: Store) -> Iterator[ForeignRecord]:
             copy_aside(store, error.key)
             store.delete(error.key)
             yield error
+
+
+def inherit_format(destination: Store, source: Store) -> None:
+    """Call this before copying only some records of `source`, so that `destination` migrates them if they are older.
+
+    Raises `StoreError` if either store has a newer format than this version reads.
+    """
+    lower_format(destination, format_of(source))

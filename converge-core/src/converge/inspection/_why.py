@@ -20,7 +20,7 @@ from converge.coordination._protocols.approval_record import ApprovalRecord
 from converge.coordination._tasks.cache import Filter
 from converge.coordination._tasks.record import TaskRecord, retry_id
 from converge.coordination.contract_net import Contract
-from converge.core._task_text import shorten_ids
+from converge.core.text import printable, readable_duration, shorten_ids
 from converge.core.topic import Topic
 from converge.network.nodes import AgentStatus
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-__all__ = ["Facts", "Level", "Name", "Part", "Reason", "Time", "duration", "why"]
+__all__ = ["Facts", "Level", "Name", "Part", "Reason", "Time", "why"]
 
 _MAX_QUOTE = 200
 _IDLE_SEC = 15.0  # between two steps of its work, an agent may well be idle for a moment
@@ -305,7 +305,7 @@ def _approval(approval: ApprovalRecord, facts: Facts) -> Reason:
 def _ended(task: TaskRecord, facts: Facts) -> Reason:
     attempt = f" on attempt {task.attempt}" if task.attempt > 1 else ""
     if not task.has_failed:
-        took = duration(task.ended_at - (task.claimed_at or task.ended_at))
+        took = readable_duration(task.ended_at - (task.claimed_at or task.ended_at))
         who = _agent(task.assigned_to or "", facts)
         return Reason("completed", Level.ENDED, (who, f" completed it in {took}{attempt}"))
     parts = (f"failed{attempt}{_detail(task.error)}",) if task.is_dead else _cancelled(task, facts)
@@ -322,14 +322,6 @@ def _cancelled(task: TaskRecord, facts: Facts) -> _Parts:
 
 
 # -- words
-
-
-def duration(seconds: float) -> str:
-    """Format a duration in a suitable unit."""
-    for size, unit in ((86_400, "d"), (3_600, "h"), (60, "min")):
-        if seconds >= 2 * size:
-            return f"{seconds / size:.0f} {unit}"
-    return f"{seconds:.0f} s" if seconds >= 1 else f"{max(seconds, 0) * 1000:.0f} ms"
 
 
 def _task(task_id: str) -> Name:
@@ -372,4 +364,4 @@ def _quote(text: str) -> str:
     text = shorten_ids(" ".join(text.split(maxsplit=_MAX_QUOTE)))
     if len(text) > _MAX_QUOTE:
         text = f"{text[: _MAX_QUOTE - 1]}…"
-    return text if text.isprintable() else "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
+    return printable(text)

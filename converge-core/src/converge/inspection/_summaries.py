@@ -1,0 +1,114 @@
+"""What a view shows of tasks and pools, so that the stored records can change between releases."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from attrs import frozen
+
+from converge.core._task_text import call_text
+from converge.core.plain import copied
+
+if TYPE_CHECKING:
+    from converge.coordination._tasks.record import TaskEvent, TaskRecord
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+
+__all__ = ["PoolSummary", "TaskSummary"]
+
+
+@frozen(kw_only=True)
+class PoolSummary:
+    """A pool and the ids of its members.
+
+    `policies` has the plugin name for each kind of policy that is set, but no options: they may hold a secret.
+    """
+
+    id: str
+    members: tuple[str, ...]
+    policies: dict[str, str]
+
+
+class TaskSummary:
+    """A read-only snapshot of a task. Only a `StoreView` creates one."""
+
+    __slots__ = ("_record",)
+
+    def __init__(self, record: TaskRecord, /) -> None:
+        self._record = record
+
+    def __repr__(self) -> str:
+        return f"<TaskSummary {self.id!r}, {self.state}>"
+
+    @property
+    def id(self) -> str:
+        """The whole id."""
+        return self._record.id
+
+    @property
+    def state(self) -> str:
+        """The value of its `TaskState`: pending, assigned, completed, failed or cancelled."""
+        return self._record.state
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it has not ended."""
+        return self._record.is_open
+
+    @property
+    def changed_at(self) -> float:
+        """The Unix time of its latest event."""
+        return self._record.ended_at
+
+    @property
+    def attempt(self) -> int:
+        """How often it was claimed."""
+        return self._record.attempt
+
+    @property
+    def assigned_to(self) -> str | None:
+        """The id of the agent that holds it, or that held it when it ended."""
+        return self._record.assigned_to
+
+    @property
+    def submitted_by(self) -> str | None:
+        """An agent id or a user name."""
+        return self._record.submitted_by
+
+    @property
+    def pool_id(self) -> str | None:
+        """The pool whose members may claim it."""
+        return self._record.pool_id
+
+    @property
+    def required_capabilities(self) -> tuple[str, ...]:
+        """What an agent must offer to claim it."""
+        return tuple(self._record.required_capabilities)
+
+    @property
+    def depends_on(self) -> tuple[str, ...]:
+        """The ids of the tasks that must complete first."""
+        return tuple(self._record.depends_on)
+
+    @property
+    def objective(self) -> Plain:
+        """A copy of its objective: for a function, the name."""
+        return copied(self._record.objective)
+
+    @property
+    def inputs(self) -> dict[str, Plain]:
+        """A copy of its inputs."""
+        return {name: copied(value) for name, value in self._record.inputs.items()}
+
+    @property
+    def title(self) -> str:
+        """One short line, such as `add(a=2, b=3)`. Control characters are not escaped."""
+        return call_text(self._record.objective, self._record.inputs, self._record.required_capabilities)
+
+    def events(self) -> list[TaskEvent]:
+        """Return its history, oldest first."""
+        return self._record.events()
+
+    def to_task(self) -> Task:
+        """Return a copy of the whole task, with its constraints and its result or error."""
+        return self._record.to_task()
