@@ -15,11 +15,12 @@ test soak: export PYTHONDONTWRITEBYTECODE =  # else each process that a test sta
 test: $(VENV)/developing  ## run the tests
 	$(BIN)/python -m pytest -m "not soak" -n auto --no-loadscope-reorder $(TESTS)
 
-check: $(VENV)/developing  ## lint, format, types, layers
+check: $(VENV)/developing  ## lint, format, types, layers, private imports
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache
+	$(BIN)/python scripts/check_private_imports.py
 
 soak: export CONVERGE_TESTS = thorough
 soak: $(VENV)/developing  ## the long runs, a real model, and the tests of `make test` with all of their random examples

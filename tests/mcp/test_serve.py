@@ -267,3 +267,13 @@ async def test_a_stop_does_not_wait_for_a_call_that_waits(config: Path) -> None:
             with pytest.raises(MCPError):
                 await waiting
         assert await asyncio.wait_for(process.wait(), 60) == 0
+
+
+def test_without_a_store_it_takes_that_of_the_project(tmp_path, monkeypatch):
+    (tmp_path / "pyproject.toml").touch()
+    (tmp_path / "converge.toml").write_text('[store]\nuse = "sqlite"\npath = "found.db"\n')
+    (tmp_path / "below").mkdir()
+    monkeypatch.chdir(tmp_path / "below")
+    done = CliRunner().invoke(mcp, ["serve", "--tool", "no-such-tool"])
+    assert "--tool no-such-tool" in done.output
+    assert (tmp_path / "found.db").exists()

@@ -14,6 +14,7 @@ from typing import Any
 import httpx2
 import pytest
 
+from converge.application.tools import ToolRunner
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
 from converge.core._footprint import has_too_many_values
@@ -26,7 +27,6 @@ from converge.extensions.storage.sqlite import SQLiteStore
 from converge.mcp_server import TaskTools, _http, _serving, _task_tools, server_of
 from converge.mcp_server._command import _read_tokens
 from converge.observability._http import Address
-from converge.runtime._tools.calls import ToolCalls
 from tests.mcp.conftest import Fake, eventually
 from tests.websocket.test_hub import write_certificate
 
@@ -63,7 +63,7 @@ async def serving(**options: Any) -> AsyncIterator[Served]:
     store, registry, stop = MemoryStore(), ToolRegistry(), asyncio.Event()
     for tool in tools_on(store, max_open=2).tools():
         registry.register(tool)
-    server, ready = server_of(registry, ToolCalls("mcp", registry)), asyncio.Future[str]()
+    server, ready = server_of(registry, ToolRunner("mcp", registry)), asyncio.Future[str]()
     options |= {"tokens": {"ann": "ann", "bob": "bob"}, "stateless": True}
     job = asyncio.create_task(_http.serve_http(server, Address("127.0.0.1", 0), stop, ready.set_result, **options))
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

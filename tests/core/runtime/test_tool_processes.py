@@ -15,7 +15,7 @@ import pytest
 from converge.core.decisions import InvokeTool
 from converge.core.errors import ToolNotImportable
 from converge.core.tools import ToolRegistry, current_call, tool
-from converge.runtime._reaper import child_processes
+from converge.plugins._reaper import child_processes
 from converge.runtime._tools import pool as pool_module
 from converge.runtime._tools.limits import ToolLimits
 from converge.runtime._tools.pool import ToolPool

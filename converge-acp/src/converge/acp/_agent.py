@@ -19,7 +19,7 @@ from converge.core.decisions import InvokeTool
 from converge.core.plain import to_json
 from converge.core.tools import tool
 from converge.plugins import Secret
-from converge.plugins._last_words import revealed
+from converge.plugins.processes import reveal_secrets
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -98,7 +98,9 @@ class ACPAgent(Worker):
             raise ConfigError(where, "running a coding agent needs Linux or macOS; on Windows, use WSL")
         if not self.cwd.is_dir():
             raise ConfigError(where, f"folder {self.cwd} not found; create it, or change cwd")
-        if not shutil.which(self.cwd / command if os.sep in command else command, path=revealed(self._env).get("PATH")):
+        if not shutil.which(
+            self.cwd / command if os.sep in command else command, path=reveal_secrets(self._env).get("PATH")
+        ):
             advice = "put its arguments into args" if " " in command else "install it, or give its full path"
             raise ConfigError(where, f"command {command!r} not found; {advice}")
         await asyncio.to_thread(importlib.import_module, "converge.acp._session")  # the SDK is slow to import

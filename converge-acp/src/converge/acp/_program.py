@@ -4,25 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import json
-import signal
-import socket
-import sys
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
-from converge.core._footprint import has_too_many_values
-from converge.runtime import _reaper
+from converge.core.errors import ToolFailed
+from converge.core.plain import has_too_many_values
+from converge.plugins.processes import open_process
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
     from pathlib import Path
 
-    from converge.plugins._last_words import LastWords
+    from converge.plugins.processes import Diagnostics
 
 MAX_MESSAGE_BYTES = 16 * 1024 * 1024
 _MAX_VALUES = 250_000
 _MAX_GARBAGE = 100  # lines in a row
-_STOP_SEC = 4.0  # longer than the reaper takes
 
 
 class Pipes:
@@ -64,57 +61,14 @@ class Pipes:
 
 
 @asynccontextmanager
-async def running(command: list[str], cwd: Path, env: dict[str, str], last_words: LastWords) -> AsyncGenerator[Pipes]:
-    """Run `command` under a reaper. After the block, also a cancelled one, all that it started has ended."""
-    lifeline, theirs = socket.socketpair()
-    lifeline.setblocking(False)
-    with lifeline:
-        with theirs:
-            reaper = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-I", "-S", _reaper.__file__, str(theirs.fileno()), *command),
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.PIPE,
-                pass_fds=[theirs.fileno()],
-                cwd=cwd,
-                env=env,
-                start_new_session=True,
-                limit=MAX_MESSAGE_BYTES,
-            )
-        assert reaper.stdin is not None
-        assert reaper.stdout is not None
-        watching = asyncio.create_task(_watch(reaper, lifeline, last_words))
+async def running(
+    command: list[str], cwd: Path, env: dict[str, str], diagnostics: Diagnostics
+) -> AsyncGenerator[Pipes]:
+    """Run `command` during the block. Raises `ToolFailed` if it cannot start."""
+    process = open_process(command, diagnostics, env=env, cwd=cwd, max_line_bytes=MAX_MESSAGE_BYTES)
+    async with AsyncExitStack() as stack:
         try:
-            yield Pipes(reaper.stdout, reaper.stdin)
-        finally:
-            with suppress(OSError):  # the reaper has ended
-                lifeline.shutdown(socket.SHUT_WR)
-            try:
-                await asyncio.wait([watching], timeout=_STOP_SEC)
-            except asyncio.CancelledError:
-                await asyncio.wait([watching], timeout=_STOP_SEC)
-                raise
-            finally:
-                watching.cancel()
-
-
-async def _watch(reaper: asyncio.subprocess.Process, lifeline: socket.socket, last_words: LastWords) -> None:
-    """Collect the last words until the reaper has ended, then close its pipes."""
-
-    async def read_stderr() -> None:
-        assert reaper.stderr is not None
-        while chunk := await reaper.stderr.read(65_536):
-            last_words.add(chunk)
-
-    reading, report = asyncio.create_task(read_stderr()), b""
-    with closing(reaper._transport):  # type: ignore[attr-defined]  # asyncio has no public way
-        while chunk := await asyncio.get_running_loop().sock_recv(lifeline, 64):
-            report += chunk
-        match report.split():
-            case [_, exit_code]:
-                last_words.exit_code = int(exit_code)
-            case [pid]:  # the reaper was killed
-                _reaper.signal_group(int(pid), signal.SIGKILL)
-        with suppress(TimeoutError):  # a process that has escaped holds the pipes, or nobody reads its output
-            await asyncio.wait_for(reaper.wait(), 0.5)
-    await reading
+            streams = await stack.enter_async_context(process)
+        except OSError as error:
+            raise ToolFailed(diagnostics.explain(f"cannot run {command[0]}: {error}")) from error
+        yield Pipes(*streams)

@@ -14,7 +14,7 @@ from acp.connection import Connection
 from converge.acp._program import running
 from converge.app import GiveUp
 from converge.core.errors import ToolFailed
-from converge.plugins._last_words import LastWords, revealed
+from converge.plugins.processes import Diagnostics, reveal_secrets
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -41,7 +41,7 @@ class Session:
         ask: Callable[[dict[str, Plain]], Awaitable[str | None]],
     ) -> None:
         self._options, self._cwd, self._env, self._ask = options, cwd, env, ask
-        self._name, self._last_words = Path(options.command).name, LastWords(env)
+        self._name, self._diagnostics = Path(options.command).name, Diagnostics(env)
         self._timeout = asyncio.timeout(options.start_timeout_sec)
         self._is_prompted = self._has_ended = False
         self._message = ""  # the latest one
@@ -53,7 +53,7 @@ class Session:
     async def run(self, prompt: str) -> str:
         """The last message of the agent. Raises `ToolFailed`, or `GiveUp` when another attempt would not help."""
         command = [self._options.command, *self._options.args]
-        async with running(command, self._cwd, revealed(self._env), self._last_words) as pipes:
+        async with running(command, self._cwd, reveal_secrets(self._env), self._diagnostics) as pipes:
             try:
                 async with Connection(self._handle, pipes) as agent, self._timeout:
                     return await self._converse(agent, prompt)
@@ -106,7 +106,7 @@ class Session:
         return session.session_id
 
     def _failure(self, problem: str) -> ToolFailed:
-        return ToolFailed(self._last_words.after(f"{self._name} {problem}"))
+        return ToolFailed(self._diagnostics.explain(f"{self._name} {problem}"))
 
     def _reset_timeout(self) -> None:
         """Count the silence from now on, unless the agent waits for a person."""
@@ -161,7 +161,7 @@ class Session:
         if denial is None:
             self._denial = None
             return {"outcome": "selected", "optionId": choices["allow_once"]}
-        title = self._last_words.clean(str(action.get("title", action["kind"])))[:200]
+        title = self._diagnostics.redact(str(action.get("title", action["kind"])))[:200]
         self._denial = f"permission for {title!r}: {denial}"
         _log.info("%s has no %s", self._name, self._denial)
         if "reject_once" in choices:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
 import converge
 from converge.core._describe import error_text
-from converge.core.clock import SystemClock
+from converge.core.clock import SystemClock, backoff
 from converge.core.errors import CallFailed
 
 if TYPE_CHECKING:
@@ -43,7 +43,6 @@ __all__ = [
 GRACE_SEC = 0.25
 """How long a cancelled call has for its own clean-up before it is abandoned."""
 
-_FIRST_BACKOFF_SEC = 0.05
 _MAX_RETRY_PAUSE_SEC = 1.0
 _LASTING_FAILURES = 4  # after pauses of 0.1, 0.2 and 0.4 s, so within a second
 _P = ParamSpec("_P")
@@ -245,11 +244,6 @@ def _is_own(frame: FrameSummary) -> bool:
 @cache
 def _libraries() -> tuple[str, ...]:
     return (*converge.__path__, *map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), "<frozen")
-
-
-def backoff(failures: int, most: float) -> float:
-    """Return the seconds to wait after that many failures in a row: 0.1, 0.2, 0.4, …, at most `most`."""
-    return min(_FIRST_BACKOFF_SEC * 2.0 ** min(failures, 30), most)
 
 
 class FailureStreak:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Protocol
 if TYPE_CHECKING:
     from converge.core.plain import Plain
 
-__all__ = ["AwakeClock", "Clock", "SystemClock"]
+__all__ = ["AwakeClock", "Clock", "SystemClock", "backoff"]
 
 _ASLEEP_SEC = 5.0
 
@@ -108,3 +108,8 @@ class AwakeClock:
         """Record that this process is awake, and that the next tick follows soon."""
         self.monotonic()
         self._ticked = self._clock.monotonic()
+
+
+def backoff(failures: int, most: float, *, first: float = 0.1) -> float:
+    """Return the seconds to wait after that many failures in a row: `first`, doubled each time, at most `most`."""
+    return min(first * 2.0 ** min(failures - 1, 64), most)

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar
 from attrs import field, frozen
 
 from converge.core import _aead, _wire
-from converge.core._wire import DEFAULT_FRAME_BYTES, MAX_FRAME_BYTES, pack_limited
+from converge.core._wire import DEFAULT_FRAME_BYTES, MAX_ELEMENTS, MAX_FRAME_BYTES, MAX_TOPICS, pack_limited
+from converge.core._wire import VERSION as WIRE_VERSION
 from converge.core.errors import DecryptionError, MessageDecodeError, SignatureError, SigningError
 from converge.core.identity import fingerprint_of
 from converge.core.plain import Json, check_count, check_text, from_json, repack, sorted_copy, to_json, unpack_own
@@ -24,7 +25,10 @@ __all__ = [
     "BATCH_SIZE",
     "DEFAULT_FRAME_BYTES",
     "ENCRYPTION",
+    "MAX_ELEMENTS",
     "MAX_FRAME_BYTES",
+    "MAX_TOPICS",
+    "WIRE_VERSION",
     "Message",
     "new_id",
     "sign_batch",

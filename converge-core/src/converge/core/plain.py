@@ -20,6 +20,8 @@ from typing import Any, TypeAlias, Union
 import msgpack
 import ormsgpack
 
+from converge.core._footprint import fits_in_memory, has_too_many_values
+
 __all__ = [
     "MAX_DEPTH",
     "MAX_INT",
@@ -31,7 +33,9 @@ __all__ = [
     "check_packed",
     "check_text",
     "copied",
+    "fits_in_memory",
     "from_json",
+    "has_too_many_values",
     "pack",
     "repack",
     "same",

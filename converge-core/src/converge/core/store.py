@@ -14,13 +14,21 @@ from collections import OrderedDict
 from enum import Enum
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Self
 
-from converge.core._store.notices import FileNotices, Notices, Notifier
-from converge.core.errors import CursorExpired, StoreCorruption, StoreError, VersionConflict
+from converge.core._store.notices import FileNotices, Notices, Notifier, as_of_now
+from converge.core._store.updates import resolve
+from converge.core.errors import (
+    CursorExpired,
+    ForeignRecord,
+    OutcomeUnknown,
+    StoreCorruption,
+    StoreError,
+    VersionConflict,
+)
 from converge.core.plain import Plain, check
 
 if TYPE_CHECKING:
     import builtins
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
 __all__ = [
     "DELETED",
@@ -34,9 +42,11 @@ __all__ = [
     "Store",
     "VersionedStore",
     "Write",
+    "as_of_now",
     "check_cursor",
     "check_item",
     "check_key",
+    "update",
     "versioned",
 ]
 
@@ -466,3 +476,28 @@ def _lock_of(store: Store) -> threading.RLock:
             _locks[id(store)] = threading.RLock()
             weakref.finalize(store, _locks.pop, id(store), None)
         return _locks[id(store)]
+
+
+def update(store: VersionedStore, key: str, change: Callable[[Plain], Plain], *, is_counter: bool = False) -> Plain:
+    """Store and return `change(value)` for the value of `key`, which is None if the key is absent.
+
+    When another write came first, `change` is called again with the newer value.
+    When it returns the value it got, nothing is written; when it raises, the store is unchanged. A stored None is a
+    `ForeignRecord`. The change is never made twice: `OutcomeUnknown` is raised when it cannot be confirmed, as for
+    a value that `is_counter`, which two writers would change in the same way.
+    """
+    while True:
+        value, version = store.get_versioned(key) or (None, 0)
+        if value is None and version:
+            raise ForeignRecord(key, "it is None")
+        changed = change(value)
+        if changed is value:
+            return value
+        try:
+            store.compare_and_set(key, changed, version)
+        except VersionConflict:
+            continue
+        except OutcomeUnknown as unknown:
+            if is_counter or resolve(store, [Write(key, changed, version)], unknown) == [None]:
+                raise
+        return changed

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, cast
 
 from attrs import define, field
 
-from converge.core._budgets import budgets_of, inherit_budgets
+from converge.core._budgets import budgets_of, check_budget, inherit_budgets
 from converge.core.capability import Capability
 from converge.core.plain import Plain
 from converge.core.topic import Topic
@@ -101,6 +101,22 @@ class Task:
         if given is None:
             self.id = derived or str(uuid.uuid4())
 
-    def spend_from(self, parent: Task) -> None:
-        """Charge this task to the budgets of `parent`. Call it once, before the task is submitted."""
-        inherit_budgets(self, budgets_of(parent.id, parent.constraints))
+    def budgets(self) -> dict[str, Plain]:
+        """Return the budgets that this task spends from, by the id of the task that owns each.
+
+        Raises `ValueError` if one of them is invalid.
+        """
+        budgets = budgets_of(self.id, self.constraints)
+        for budget in budgets.values():
+            check_budget(budget)
+        return budgets
+
+    def spend_from(self, parent: Task, *, default: dict[str, Plain] | None = None) -> None:
+        """Charge this task to the budgets of `parent`. Call it once, before the task is submitted.
+
+        If `parent` has none, its subtasks share the budget `default`.
+        """
+        budgets = budgets_of(parent.id, parent.constraints)
+        if not budgets and default is not None:
+            budgets = {parent.id: default}
+        inherit_budgets(self, budgets)

@@ -26,6 +26,7 @@ from attrs import field, frozen
 
 from converge.core._tool_schema import Documentation, ToolSchema, documentation_of, is_simple, schema_of
 from converge.core._typed_values import check_parameters
+from converge.core._value_schema import value_schema, value_validator
 from converge.core.plain import Plain
 
 if TYPE_CHECKING:
@@ -42,6 +43,8 @@ __all__ = [
     "calling",
     "current_call",
     "tool",
+    "value_schema",
+    "value_validator",
 ]
 
 Isolation: TypeAlias = Literal["auto", "inline", "thread", "process"]

@@ -35,6 +35,7 @@ __all__ = [
     "Request",
     "Response",
     "Route",
+    "is_loopback",
 ]
 
 MAX_REQUEST_BYTES: Final = 8_192
@@ -83,6 +84,14 @@ Route: TypeAlias = "Callable[[], Awaitable[Response]]"
 """Returns the response for its path. An exception is logged and becomes a 500 without details."""
 
 
+def is_loopback(host: str | None) -> bool:
+    """Return whether `host` is `localhost` or a loopback IP address. Names are not resolved."""
+    try:
+        return ipaddress.ip_address(host or "").is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
 class Address(NamedTuple):
     """Where to listen. Port 0 takes a free one."""
 
@@ -104,10 +113,7 @@ class Address(NamedTuple):
     @property
     def is_local(self) -> bool:
         """Whether it is reachable from this machine only."""
-        try:
-            return ipaddress.ip_address(self.host).is_loopback
-        except ValueError:
-            return self.host == "localhost"
+        return is_loopback(self.host)
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
@@ -275,7 +281,7 @@ class HttpServer:
 
 def _is_local(host_or_origin: str) -> bool:
     found = _HOST.fullmatch(host_or_origin.lower())
-    return found is not None and Address(found[1] or found[2], 0).is_local
+    return found is not None and is_loopback(found[1] or found[2])
 
 
 async def _wait_closed(reader: asyncio.StreamReader) -> None:

@@ -14,8 +14,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from converge.core._did_you_mean import did_you_mean
 from converge.core.errors import ConvergeError
+from converge.core.text import did_you_mean
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

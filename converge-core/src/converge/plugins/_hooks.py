@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import pluggy
 
-from converge.core._did_you_mean import did_you_mean
+from converge.core.text import did_you_mean
 from converge.plugins._installed import KINDS, Kind
 
 _log = logging.getLogger(__name__)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias, cast
 
 from attrs import frozen
 
-from converge.core._did_you_mean import did_you_mean
+from converge.core.text import did_you_mean
 from converge.plugins._errors import (
     PluginBroken,
     PluginError,

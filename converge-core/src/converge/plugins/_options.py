@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, Self
 
 import attrs
 
-from converge.core._did_you_mean import did_you_mean
+from converge.core.text import did_you_mean
 from converge.plugins._errors import PluginError, PluginOptionsError, join_path
 from converge.plugins._installed import as_kind
 

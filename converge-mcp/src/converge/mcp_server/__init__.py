@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-import converge.core._deprecated as _old_modules  # noqa: F401  # makes old module paths importable
+import converge.core as _old_modules  # noqa: F401  # makes old module paths importable
 
 if TYPE_CHECKING:
     from converge.mcp_server._serving import server_of

@@ -7,7 +7,7 @@ import hashlib
 import os
 import signal
 import tomllib
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
@@ -15,17 +15,15 @@ from typing import TYPE_CHECKING
 
 import click
 
-from converge.core._imports import fast_imports
 from converge.core.errors import ConvergeError
-from converge.observability._http import Address
+from converge.observability.http import Address
 from converge.observability.logging import configure_logging
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from converge.application._plugins import ToolSources
+    from converge.application.tools import ToolRunner
     from converge.core.store import Store
-    from converge.core.tools import ToolRegistry
 
 __all__ = ["check_http_options", "http_options", "mcp", "serve"]
 
@@ -77,9 +75,7 @@ def mcp() -> None:
     "--store",
     metavar="STORE",
     envvar="CONVERGE_STORE",
-    default="converge.toml",
-    show_default=True,
-    help="The store, named as in `converge store`.",
+    help="The store, named as in `converge store`; by default that of this project.",
 )
 @click.option("--pool", "pools", multiple=True, metavar="ID", help="Only these pools get tasks; repeat it for more.")
 @click.option(
@@ -89,7 +85,7 @@ def mcp() -> None:
 @click.option("--client", metavar="NAME", help="Keep the tasks of this client apart from those of other names.")
 @http_options
 def serve(
-    store: str,
+    store: str | None,
     pools: tuple[str, ...],
     tools: tuple[str, ...],
     max_open: int,
@@ -154,8 +150,8 @@ def _read_tokens(variables: tuple[str, ...]) -> dict[str, str]:
     return tokens
 
 
-def _opened(text: str) -> Store:
-    from converge.application._store_names import named_store
+def _opened(text: str | None) -> Store:
+    from converge.application import named_store
 
     named = named_store(text)
     store = named.open(create=True)
@@ -177,14 +173,12 @@ async def _serve(
     cert: Path | None,
     key: Path | None,
 ) -> None:
-    with fast_imports():
-        from converge.application._plugins import ToolSources
-        from converge.coordination.pool_manager import PoolManager
-        from converge.coordination.task_manager import TaskManager
-        from converge.core.tools import ToolRegistry
-        from converge.mcp_server._serving import server_of
-        from converge.mcp_server._task_tools import TaskTools
-        from converge.runtime._tools.calls import ToolCalls
+    from converge.application.tools import ToolRunner
+    from converge.coordination.pool_manager import PoolManager
+    from converge.coordination.task_manager import TaskManager
+    from converge.core.tools import ToolRegistry
+    from converge.mcp_server._serving import server_of
+    from converge.mcp_server._task_tools import TaskTools
 
     stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -192,13 +186,13 @@ async def _serve(
     tasks, registry = TaskManager(store), ToolRegistry()
     for each in TaskTools(tasks, PoolManager(store), pools, max_open=max_open, client=client).tools():
         registry.register(each)
-    sources = ToolSources()
-    for text in tools:
-        _add_tool(text, registry, sources)
-    calls = ToolCalls("mcp", registry)
-    try:
-        await sources.open()
-        server = server_of(registry, calls, version("converge-mcp"))
+    runner = ToolRunner("mcp", registry)
+    async with AsyncExitStack() as stack:
+        stack.callback(tasks.close)
+        for text in tools:
+            _add_tool(text, runner)
+        await stack.enter_async_context(runner)
+        server = server_of(registry, runner, version("converge-mcp"))
         if address is None:
             from converge.mcp_server._stdio import serve_stdio
 
@@ -209,21 +203,14 @@ async def _serve(
             await serve_http(
                 server, address, stop, _print_url, tokens=tokens, stateless=True, public=public, cert=cert, key=key
             )
-    finally:
-        await calls.close()
-        await sources.close()
-        tasks.close()
 
 
-def _add_tool(text: str, registry: ToolRegistry, sources: ToolSources) -> None:
+def _add_tool(text: str, runner: ToolRunner) -> None:
     """Register the tool that `--tool` names, or the tools of that source."""
-    from converge.plugins import default_manager
-
     where = f"--tool {text}"
     try:
         table: str | dict[str, object] = tomllib.loads(f"tool = {text}")["tool"] if text.startswith("{") else text
-        made = default_manager().build("tool", table, where=where, agent_id="mcp")
-        sources.register(made, table, registry, where)
+        runner.add(table, where=where)
     except (TypeError, tomllib.TOMLDecodeError) as error:
         raise ValueError(f"{where}: {error}") from None
 

@@ -18,9 +18,9 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from converge.core._footprint import has_too_many_values
-from converge.observability._http import Address
+from converge.core.plain import has_too_many_values
 from converge.observability.errors import AddressError
+from converge.observability.http import Address
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Mapping

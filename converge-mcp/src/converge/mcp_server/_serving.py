@@ -19,8 +19,8 @@ from converge.mcp_server._task_tools import authenticated_client
 if TYPE_CHECKING:
     from mcp.server.context import ServerRequestContext
 
+    from converge.application.tools import ToolRunner
     from converge.core.tools import ToolRegistry
-    from converge.runtime._tools.calls import ToolCalls
 
 __all__ = ["MAX_CALLS", "server_of"]
 
@@ -34,7 +34,7 @@ _INSTRUCTIONS = (
 _log = logging.getLogger(__name__)
 
 
-def server_of(registry: ToolRegistry, calls: ToolCalls, version: str = "") -> Server[dict[str, Any]]:
+def server_of(registry: ToolRegistry, calls: ToolRunner, version: str = "") -> Server[dict[str, Any]]:
     """Return an MCP server for the tools now in `registry`. `calls` runs them, with its limits and isolation."""
     offered = {name: _described(registry, name) for name in registry.list_names()}
     running = Counter[str | None]()

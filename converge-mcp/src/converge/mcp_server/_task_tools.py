@@ -9,12 +9,9 @@ from collections import defaultdict
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from converge.core._footprint import fits_in_memory
-from converge.core._store.notices import as_of_now
-from converge.core._store.records import update
 from converge.core.errors import ConvergeError, ForeignRecord
-from converge.core.plain import from_json
-from converge.core.store import versioned
+from converge.core.plain import fits_in_memory, from_json
+from converge.core.store import as_of_now, update, versioned
 from converge.core.task import Task
 from converge.core.tools import tool
 

@@ -13,9 +13,8 @@ import logging
 from typing import TYPE_CHECKING, Any, Final
 
 from converge.core._store.migrations import MIGRATIONS
-from converge.core._store.updates import update
 from converge.core.errors import ForeignRecord, StoreError
-from converge.core.store import versioned
+from converge.core.store import update, versioned
 
 if TYPE_CHECKING:
     from converge.core.plain import Plain

@@ -14,9 +14,10 @@ from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from converge.core._store.updates import UNREADABLE, scan, update
+from converge.core._store.updates import UNREADABLE, scan
 from converge.core.errors import StoreCorruption
 from converge.core.plain import pack, same
+from converge.core.store import update
 
 if TYPE_CHECKING:
     from collections.abc import Callable

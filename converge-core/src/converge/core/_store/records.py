@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeVar
 
 from converge.core._store.format import FormatGate
 from converge.core._store.memory import MemoryStore
-from converge.core._store.updates import resolve, update, with_unknown_fields
+from converge.core._store.updates import resolve, with_unknown_fields
 from converge.core.errors import CursorExpired, ForeignRecord
 from converge.core.plain import check_text
-from converge.core.store import Store, versioned
+from converge.core.store import Store, update, versioned
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Reading and changing stored values without losing any: the compare-and-set loop, unknown fields, damaged records."""
+"""Reading and changing stored values without losing any: unknown outcomes, unknown fields, damaged records."""
 
 from __future__ import annotations
 
@@ -8,47 +8,21 @@ from typing import TYPE_CHECKING, Any, Final
 
 from attrs import fields
 
-from converge.core.errors import ForeignRecord, OutcomeUnknown, StoreCorruption, VersionConflict
+from converge.core.errors import OutcomeUnknown, StoreCorruption
 from converge.core.plain import pack, same
-from converge.core.store import Write
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from converge.core.plain import Plain
-    from converge.core.store import Store, VersionedStore
+    from converge.core.store import Store, VersionedStore, Write
 
-__all__ = ["UNREADABLE", "copy_aside", "known_fields", "resolve", "scan", "update", "with_unknown_fields"]
+__all__ = ["UNREADABLE", "copy_aside", "known_fields", "resolve", "scan", "with_unknown_fields"]
 
 UNREADABLE: Final = (AttributeError, KeyError, TypeError, ValueError)
 """What reading a damaged record, or one of another shape, raises."""
 
 _SCANNED_AT_ONCE = 200
-
-
-def update(store: VersionedStore, key: str, change: Callable[[Plain], Plain], *, is_counter: bool = False) -> Plain:
-    """Store and return `change(value)` for the value of `key`, which is None if the key is absent.
-
-    This is the one compare-and-set loop: when another write came first, `change` is called again with the newer value.
-    When it returns the value it got, nothing is written; when it raises, the store is unchanged. A stored None is a
-    `ForeignRecord`. The change is never made twice: `OutcomeUnknown` is raised when `resolve` cannot confirm it, as for
-    a value that `is_counter`, which two writers would change in the same way.
-    """
-    while True:
-        value, version = store.get_versioned(key) or (None, 0)
-        if value is None and version:
-            raise ForeignRecord(key, "it is None")
-        changed = change(value)
-        if changed is value:
-            return value
-        try:
-            store.compare_and_set(key, changed, version)
-        except VersionConflict:
-            continue
-        except OutcomeUnknown as unknown:
-            if is_counter or resolve(store, [Write(key, changed, version)], unknown) == [None]:
-                raise
-        return changed
 
 
 def resolve(store: VersionedStore, writes: Sequence[Write], unknown: OutcomeUnknown) -> list[int | None]:

@@ -14,7 +14,7 @@ from attrs import define, field
 
 from converge.core._store.notices import POLL_INTERVAL_SEC, Pace
 from converge.core._store.records import Follower
-from converge.core.clock import SystemClock
+from converge.core.clock import SystemClock, backoff
 from converge.core.message import new_id
 from converge.core.store import DELETED, versioned
 from converge.core.topic import Topic
@@ -220,8 +220,9 @@ class StoreMailboxes:
         while not stop.is_set() or self._writes:
             if not stop.is_set():
                 pause = pace.pause(changed=changed)
+                least = backoff(failures + 1, _MAX_PAUSE_SEC, first=POLL_INTERVAL_SEC)
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(max(pause, min(POLL_INTERVAL_SEC * 2.0**failures, _MAX_PAUSE_SEC))):
+                    async with asyncio.timeout(max(pause, least)):
                         await self._wake.wait()
             self._wake.clear()
             await self._flush()

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from converge.core.topic import Topic
     from converge.network.identity_registry import IdentityRegistry
 
-__all__ = ["Mailbox", "NotTaken", "Transport", "frame_of"]
+__all__ = ["IN_ORDER", "FairQueue", "Mailbox", "NotTaken", "Transport", "frame_of"]
 
 NotTaken = Literal["mailbox_full", "mailbox_closed", "other_event_loop"]
 """Why a mailbox did not take an item."""

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from converge.core._user_code import as_exception, describe
 from converge.core.plain import pack
 from converge.core.tools import FunctionTool, ToolCall, calling
-from converge.runtime._reaper import adopt_orphans, child_processes, die_with_parent, end_orphans
+from converge.plugins._reaper import adopt_orphans, child_processes, die_with_parent, end_orphans
 from converge.runtime._tools.frames import encode, receive
 from converge.runtime._tools.limits import ToolLimits
 from converge.runtime._tools.reference import ToolReference

@@ -12,8 +12,9 @@ from urllib.parse import parse_qsl, urlsplit
 
 from attrs import Factory, define
 
+from converge.core.clock import backoff
 from converge.extensions.mcp._errors import MCPServerUnavailable, MCPToolError
-from converge.plugins._last_words import LastWords, revealed
+from converge.plugins.processes import Diagnostics, reveal_secrets
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -43,7 +44,7 @@ class _Session:
     """One session with the server, held open by its own task, as the SDK requires."""
 
     ready: "asyncio.Future[Client]"
-    last_words: LastWords
+    diagnostics: Diagnostics
     ended: asyncio.Event = Factory(asyncio.Event)
     task: asyncio.Task[None] | None = None
 
@@ -120,10 +121,10 @@ class Connection:
             wait = self._not_before - self._monotonic()
             if wait > 0:
                 text = f"{self._options.label} was lost {self._failures} times in a row; next attempt in {wait:.1f} s"
-                raise MCPServerUnavailable(text if run is None else run.last_words.after(text))
+                raise MCPServerUnavailable(text if run is None else run.diagnostics.explain(text))
             query = dict(parse_qsl(urlsplit(self._options.url or "").query))
-            last_words = LastWords({**self._options.env, **self._options.headers, **query})
-            run = self._run = _Session(asyncio.get_running_loop().create_future(), last_words)
+            diagnostics = Diagnostics({**self._options.env, **self._options.headers, **query})
+            run = self._run = _Session(asyncio.get_running_loop().create_future(), diagnostics)
             run.ready.add_done_callback(_ignore_exception)
             run.task = asyncio.create_task(self._hold_open(run), name="converge-mcp")
             self._tasks.add(run.task)
@@ -158,7 +159,7 @@ class Connection:
         if not run.ended.is_set() or not run.ready.done():
             self._count_loss(run)
         if not run.ready.done():
-            text = f"{self._options.label} cannot be used: {run.last_words.after(_reason(problem))}"
+            text = f"{self._options.label} cannot be used: {run.diagnostics.explain(_reason(problem))}"
             run.ready.set_exception(MCPServerUnavailable(text))
         elif problem is not None and not self._closed:
             _log.warning("%s: its connection broke: %s", self._options.label, _reason(problem))
@@ -173,7 +174,7 @@ class Connection:
         self._count_loss(run)
         if run.task is not None and self._options.command is not None:
             await asyncio.wait([run.task], timeout=_LAST_WORDS_SEC)
-        reason = run.last_words.after(_reason(error))
+        reason = run.diagnostics.explain(_reason(error))
         return MCPServerUnavailable(f"{self._options.label} was lost during the call: {reason}")
 
     def _count_loss(self, run: _Session) -> None:
@@ -181,8 +182,8 @@ class Connection:
             return  # counted already
         run.ended.set()
         self._failures += 1
-        pause = 0.0 if self._failures == 1 else _FIRST_BACKOFF_SEC * 2.0 ** min(self._failures - 2, 10)
-        self._not_before = self._monotonic() + min(pause, MAX_BACKOFF_SEC)
+        pause = 0.0 if self._failures == 1 else backoff(self._failures - 1, MAX_BACKOFF_SEC, first=_FIRST_BACKOFF_SEC)
+        self._not_before = self._monotonic() + pause
 
     def _client(self, run: _Session) -> Client:
         from mcp.client.client import Client
@@ -198,8 +199,8 @@ class Connection:
 
             return endpoint(
                 options.url,
-                revealed(options.headers),
-                last_words=run.last_words,
+                reveal_secrets(options.headers),
+                diagnostics=run.diagnostics,
                 timeout_sec=options.timeout_sec,
                 max_message_bytes=options.max_message_bytes,
             )
@@ -209,11 +210,11 @@ class Connection:
         return program(
             options.command,
             options.args,
-            revealed(options.env),
+            reveal_secrets(options.env),
             options.cwd,
             max_message_bytes=options.max_message_bytes,
             label=options.label,
-            last_words=run.last_words,
+            diagnostics=run.diagnostics,
             on_end=lambda: self._count_loss(run) if run.ready.done() else None,
         )
 

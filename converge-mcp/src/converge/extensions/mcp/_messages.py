@@ -12,6 +12,7 @@ import mcp_types
 from mcp.shared.message import SessionMessage
 
 from converge.core.plain import check
+from converge.core.text import printable as printable_text
 from converge.extensions.mcp._errors import MCPToolError
 
 if TYPE_CHECKING:
@@ -75,8 +76,7 @@ async def write_messages(writer: asyncio.StreamWriter, out: MemoryObjectReceiveS
 
 def printable(line: bytes, limit: int = 500) -> str:
     """Return `line` for a log: shortened, with control characters escaped."""
-    text = line[:limit].decode(errors="replace").rstrip()
-    shown = "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in text)
+    shown = printable_text(line[:limit].decode(errors="replace").rstrip())
     return f"{shown}… ({len(line)} bytes)" if len(line) > limit else shown
 
 

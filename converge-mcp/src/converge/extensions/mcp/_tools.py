@@ -14,7 +14,7 @@ from converge.core.errors import ToolParameterError
 from converge.core.tools import Isolation
 from converge.extensions.mcp._connection import Connection
 from converge.extensions.mcp._errors import MCPToolsUnusable
-from converge.observability._http import Address
+from converge.observability.http import is_loopback
 from converge.plugins import Secret
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ def _check_url(options: MCPToolsOptions, _: Attribute[str | None], url: str | No
         raise ValueError(f"must be an http(s) URL with a host, such as https://tools.example/mcp, not {url!r:.100}")
     if parts.username is not None or parts.password is not None:
         raise ValueError('has a user name or password; write headers = { Authorization = { env = "NAME" } } instead')
-    if parts.scheme == "http" and not Address(parts.hostname, 0).is_local and not options.insecure:
+    if parts.scheme == "http" and not is_loopback(parts.hostname) and not options.insecure:
         raise ValueError("is not encrypted and leaves this machine; use https, or set insecure = true")
 
 

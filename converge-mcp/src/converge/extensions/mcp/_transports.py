@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import signal
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING
 
@@ -17,6 +16,7 @@ from mcp.client.streamable_http import streamable_http_client
 from mcp.shared.message import SessionMessage
 
 from converge.extensions.mcp._messages import printable, read_messages, write_messages
+from converge.plugins.processes import open_process
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
@@ -24,19 +24,15 @@ if TYPE_CHECKING:
 
     from mcp.client._transport import TransportStreams
 
-    from converge.plugins._last_words import LastWords
+    from converge.plugins.processes import Diagnostics
 
 
 EXIT_GRACE_SEC = 2.0
 """How long a server may take to end after its standard input is closed, as MCP specifies."""
 
 TERM_GRACE_SEC = 2.0
-_KILL_GRACE_SEC = 2.0
-_STDERR_SEC = 0.2
 _ERROR_BODY_SEC = 2.0
 _MAX_ERROR_BYTES = 65_536
-_POLL_SEC = 0.01
-_log = logging.getLogger(__name__)
 _stderr_log = logging.getLogger("converge.extensions.mcp.stderr")
 
 
@@ -49,97 +45,45 @@ async def program(
     *,
     max_message_bytes: int,
     label: str,
-    last_words: LastWords,
+    diagnostics: Diagnostics,
     on_end: Callable[[], object],
 ) -> AsyncGenerator[TransportStreams, None]:
     """Run a program and yield its incoming and outgoing message streams. Raises `OSError` if it cannot start.
 
     At the end of the block its standard input is closed, then its process group gets SIGTERM and SIGKILL, all within a
-    few seconds; a cancellation skips the waiting, not the SIGKILL. `on_end` is called when its output ends.
+    few seconds. `on_end` is called when its output ends.
     """
     if not hasattr(os, "killpg"):
         raise OSError("starting an MCP server needs Linux or macOS; on Windows, start it yourself and give its url")
-    process = await asyncio.create_subprocess_exec(
-        command,
-        *args,
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-        env={**get_default_environment(), **env},
-        cwd=cwd,
-        start_new_session=True,
-        limit=max_message_bytes,
-    )
-    assert process.stdin is not None
-    assert process.stdout is not None
-    assert process.stderr is not None
+
+    def log(line: bytes) -> None:
+        if line.strip():
+            _stderr_log.info("%s: %s", label, printable(line))
+
     incoming, read = anyio.create_memory_object_stream[SessionMessage | Exception](0)
     write, outgoing = anyio.create_memory_object_stream[SessionMessage](0)
-    jobs = [
-        asyncio.create_task(read_messages(process.stdout, incoming, label)),
-        asyncio.create_task(write_messages(process.stdin, outgoing)),
-        asyncio.create_task(_log_lines(process.stderr, label, last_words)),
-    ]
-    jobs[0].add_done_callback(lambda _: on_end())
-    try:
-        yield read, write
-    finally:
+    jobs: list[asyncio.Task[None]] = []
+    with incoming, read, write, outgoing:
         try:
-            last_words.exit_code = await _end(process)
-            await asyncio.wait(jobs[-1:], timeout=_STDERR_SEC)
+            async with open_process(
+                [command, *args],
+                diagnostics,
+                env={**get_default_environment(), **env},
+                cwd=cwd,
+                max_line_bytes=max_message_bytes,
+                exit_grace_sec=EXIT_GRACE_SEC,
+                term_grace_sec=TERM_GRACE_SEC,
+                on_stderr=log,
+            ) as (stdout, stdin):
+                jobs.append(asyncio.create_task(read_messages(stdout, incoming, label)))
+                jobs.append(asyncio.create_task(write_messages(stdin, outgoing)))
+                jobs[0].add_done_callback(lambda _: on_end())
+                yield read, write
         finally:
             for job in jobs:
                 job.cancel()
-            await asyncio.wait(jobs)
-            for stream in (incoming, read, write, outgoing):
-                stream.close()
-            _close_pipes(process)
-
-
-async def _end(process: asyncio.subprocess.Process) -> int | None:
-    """Stop the program. Return its exit code, or None if it had to be signalled."""
-    assert process.stdin is not None
-    process.stdin.close()
-    try:
-        await _ended(process, EXIT_GRACE_SEC)
-        if (exit_code := process.returncode) is None:
-            _signal_group(process, signal.SIGTERM)
-            await _ended(process, TERM_GRACE_SEC)
-    finally:
-        _signal_group(process, signal.SIGKILL)  # also when the server has ended: its children may still run
-    if not await _ended(process, _KILL_GRACE_SEC):
-        _log.error("the process %d of an MCP server is still running after SIGKILL", process.pid)
-    return exit_code
-
-
-def _signal_group(process: asyncio.subprocess.Process, number: signal.Signals) -> None:
-    with suppress(ProcessLookupError, PermissionError):  # none left, or, on macOS, only zombies
-        os.killpg(process.pid, number)
-
-
-async def _ended(process: asyncio.subprocess.Process, seconds: float) -> bool:
-    """Whether the program ends in time. `wait` would also wait for children that inherited its pipes."""
-    loop = asyncio.get_running_loop()
-    until = loop.time() + seconds
-    while process.returncode is None and loop.time() < until:  # noqa: ASYNC110  # nothing sets an event
-        await asyncio.sleep(_POLL_SEC)
-    return process.returncode is not None
-
-
-def _close_pipes(process: asyncio.subprocess.Process) -> None:
-    """Close our ends: a process outside the group may hold the others. asyncio has no public way."""
-    process._transport.close()  # type: ignore[attr-defined]
-
-
-async def _log_lines(reader: asyncio.StreamReader, label: str, last_words: LastWords) -> None:
-    """Log the server's standard error, splitting lines longer than 64 KiB."""
-    while chunk := await reader.read(65_536):
-        while not chunk.endswith(b"\n") and len(chunk) < 65_536 and (more := await reader.read(65_536 - len(chunk))):
-            chunk += more
-        last_words.add(chunk)
-        for line in chunk.splitlines():
-            if line.strip():
-                _stderr_log.info("%s: %s", label, printable(line))
+            if jobs:
+                await asyncio.wait(jobs)
 
 
 _IDLE_SEC = 60.0
@@ -148,7 +92,7 @@ _IDLE_SEC = 60.0
 
 @asynccontextmanager
 async def endpoint(
-    url: str, headers: Mapping[str, str], *, timeout_sec: float, max_message_bytes: int, last_words: LastWords
+    url: str, headers: Mapping[str, str], *, timeout_sec: float, max_message_bytes: int, diagnostics: Diagnostics
 ) -> AsyncGenerator[TransportStreams, None]:
     """Yield the streams of messages from and to the server at `url`.
 
@@ -156,7 +100,7 @@ async def endpoint(
     passwords of the environment.
     """
     timeout = httpx2.Timeout(min(timeout_sec, 30.0), read=timeout_sec + _IDLE_SEC)
-    transport = _LimitedTransport(httpx2.AsyncHTTPTransport(), max_message_bytes, last_words)
+    transport = _LimitedTransport(httpx2.AsyncHTTPTransport(), max_message_bytes, diagnostics)
     async with (
         httpx2.AsyncClient(headers=dict(headers), timeout=timeout, transport=transport, trust_env=False) as client,
         streamable_http_client(url, http_client=client, max_sse_event_size=max_message_bytes) as streams,
@@ -167,8 +111,8 @@ async def endpoint(
 class _LimitedTransport(httpx2.AsyncBaseTransport):
     """Ends responses above `limit` bytes with an error; for event streams the SDK limits each event."""
 
-    def __init__(self, inner: httpx2.AsyncBaseTransport, limit: int, last_words: LastWords) -> None:
-        self._inner, self._limit, self._last_words = inner, limit, last_words
+    def __init__(self, inner: httpx2.AsyncBaseTransport, limit: int, diagnostics: Diagnostics) -> None:
+        self._inner, self._limit, self._diagnostics = inner, limit, diagnostics
 
     async def handle_async_request(self, request: httpx2.Request) -> httpx2.Response:
         request.headers["accept-encoding"] = "identity"  # a small compressed response could expand to any size
@@ -178,7 +122,7 @@ class _LimitedTransport(httpx2.AsyncBaseTransport):
             raise httpx2.ReadError("the response is compressed, although that was not requested")
         is_session_lost = response.status_code == 404 and "mcp-session-id" in request.headers
         if response.is_error and request.method == "POST" and not is_session_lost:
-            return await _with_status(response, self._last_words)
+            return await _with_status(response, self._diagnostics)
         if "text/event-stream" not in response.headers.get("content-type", ""):
             assert isinstance(response.stream, httpx2.AsyncByteStream)
             response.stream = _LimitedStream(response.stream, self._limit)
@@ -188,7 +132,7 @@ class _LimitedTransport(httpx2.AsyncBaseTransport):
         await self._inner.aclose()
 
 
-async def _with_status(response: httpx2.Response, last_words: LastWords) -> httpx2.Response:
+async def _with_status(response: httpx2.Response, diagnostics: Diagnostics) -> httpx2.Response:
     """Convert an error response to a JSON-RPC error with its status and text, which the SDK would drop."""
     status, body = response.status_code, b""
     try:
@@ -205,7 +149,7 @@ async def _with_status(response: httpx2.Response, last_words: LastWords) -> http
     except ValueError:
         code = mcp_types.METHOD_NOT_FOUND if status == 404 else mcp_types.INTERNAL_ERROR
         error = mcp_types.ErrorData(code=code, message=body.decode(errors="replace"))
-    said = last_words.clean(f"HTTP {status} {response.reason_phrase}: {error.message}")
+    said = diagnostics.redact(f"HTTP {status} {response.reason_phrase}: {error.message}")
     error.message = said[:500].removesuffix(":")
     return httpx2.Response(status, json={"jsonrpc": "2.0", "id": None, "error": error.model_dump(mode="json")})
 

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
-import subprocess
 import sys
 import threading
 import time
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from converge.coordination.errors import ClaimLost
-from converge.runtime import _reaper
+from converge.plugins.processes import run_while
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -33,47 +30,26 @@ def run_fenced(claim: ClaimName, why_lost: Callable[[], str | None], command: Se
         raise ClaimLost(f"{claim} is not held: {reason}. The command was not run.", claim.task_id)
     variables = {"CONVERGE_CLAIM": str(claim), "CONVERGE_TASK": claim.task_id, "CONVERGE_EPOCH": str(claim.epoch)}
     signal.signal(signal.SIGTSTP, signal.SIG_IGN)  # a suspended fence guards nothing
-    lifeline, theirs = socket.socketpair()  # closed also by kill -9, and then the reaper ends the command
-    with lifeline, lifeline.makefile() as reports:
-        _send_heartbeat(lifeline)
-        with theirs:
-            reaper = subprocess.Popen(  # noqa: S603  # the user's own command
-                [sys.executable, "-I", "-S", _reaper.__file__, str(theirs.fileno()), *command],
-                env=os.environ | variables,
-                pass_fds=[theirs.fileno()],
-                start_new_session=True,
-            )
-        watcher = _Watcher(why_lost)
-        watcher.start()
-        try:
-            while reaper.poll() is None and not (reason := watcher.reason()):
-                _send_heartbeat(lifeline)
-                time.sleep(_CHECK_INTERVAL_SEC / 5)
-        finally:
-            with suppress(OSError):  # the reaper has ended
-                lifeline.shutdown(socket.SHUT_WR)
-            reaper.wait()
-            watcher.stop()
-        reported: list[int] = []
-        with suppress(ConnectionResetError):  # instead of the end of file, when a heartbeat was left unread
-            reported.extend(map(int, reports))
-    if reaper.returncode == _reaper.EXIT_NO_HEARTBEAT:
+    watcher = _Watcher(why_lost)
+
+    def is_held() -> bool:
+        nonlocal reason
+        reason = watcher.reason()
+        return not reason
+
+    watcher.start()
+    try:
+        code = run_while(command, is_held, env=os.environ | variables, stall_sec=_UNCONFIRMED_SEC)
+    except TimeoutError:
         reason = f"it could not be confirmed for {_UNCONFIRMED_SEC} s (fence was suspended)"
+    except OSError as error:
+        sys.stderr.write(f"cannot run {command[0]}: {error.strerror}\n")
+        return 127
+    finally:
+        watcher.stop()
     if reason:
         raise ClaimLost(f"{claim} is no longer held: {reason}. The command was stopped.", claim.task_id)
-    match reported:
-        case [_, code]:
-            return code if code >= 0 else 128 - code
-        case [group]:  # the reaper was killed
-            _reaper.signal_group(group, signal.SIGKILL)
-            return 128 + signal.SIGKILL
-    return 127  # the command could not be started, and the reaper has said why
-
-
-def _send_heartbeat(lifeline: socket.socket) -> None:
-    """Send a heartbeat. Without them the reaper kills the command, so SIGSTOP cannot leave it unguarded."""
-    with suppress(OSError):  # the reaper has ended, or is not reading
-        lifeline.send(bytes([_UNCONFIRMED_SEC]), socket.MSG_DONTWAIT)
+    return code if code >= 0 else 128 - code
 
 
 class _Watcher(threading.Thread):

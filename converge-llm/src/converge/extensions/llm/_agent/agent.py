@@ -10,10 +10,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 from attrs import evolve, field, fields, frozen
 
-from converge.core._budgets import budgets_of, check_budget, inherit_budgets
-from converge.core._task_text import shorten_ids
 from converge.core.agent import Agent
-from converge.core.clock import Clock, SystemClock
+from converge.core.clock import Clock, SystemClock, backoff
 from converge.core.decisions import (
     ClaimTask,
     Decision,
@@ -24,6 +22,7 @@ from converge.core.decisions import (
     SendMessage,
     SubmitTask,
 )
+from converge.core.text import shorten_ids
 from converge.extensions.llm._agent.budget import CALLS_IN_A_ROW, Budget, Exhausted, Ledger, Spent
 from converge.extensions.llm._agent.call import CallFailed, call, estimated_usage
 from converge.extensions.llm._agent.decisions import DECISIONS, MAX_DECISIONS, DecisionRules, Refused, read_decision
@@ -303,9 +302,7 @@ class LLMAgent(Agent):
         """Start a conversation about a task that the agent has claimed."""
         if self._is_from_outside(task):
             self._ledger.in_a_row = 0
-        talk = Talk(task_text(task, self._room // 2), task, self._result, budgets=budgets_of(task.id, task.constraints))
-        for budget in talk.budgets.values():
-            check_budget(budget)
+        talk = Talk(task_text(task, self._room // 2), task, self._result, budgets=task.budgets())
         if task.outputs is not None:
             talk.result = ResultType(task.outputs)
         return talk
@@ -566,10 +563,8 @@ class LLMAgent(Agent):
         if isinstance(decision, SendMessage) and (asked := talk.message) and decision.message.recipient == asked.sender:
             decision = SendMessage(decision.message.evolve(headers={"in_reply_to": asked.id}))
         if isinstance(decision, SubmitTask) and talk.task is not None:
-            inherit_budgets(decision.task, talk.budgets)
-            if not talk.budgets and (most := self._ledger.budget.calls_in_a_row) is not None:
-                # otherwise two agents could submit tasks to each other forever
-                inherit_budgets(decision.task, {talk.task.id: {"requests": int(most)}})
+            most = self._ledger.budget.calls_in_a_row  # otherwise two agents could submit tasks to each other forever
+            decision.task.spend_from(talk.task, default=None if most is None else {"requests": int(most)})
         return self._allowed(decision, known, offer)
 
     def _about(self, talk: Talk, task_id: str, name: str, fields: dict[str, Any]) -> dict[str, Any]:
@@ -684,7 +679,7 @@ class LLMAgent(Agent):
             return not may_be_memory
         self._failures += 1
         talk.failures += 1
-        pause = min(2.0 ** min(self._failures - 1, 10), _MAX_PAUSE_SEC)
+        pause = backoff(self._failures, _MAX_PAUSE_SEC, first=1.0)
         pause = max(pause, min(failed.retry_after or 0.0, _MAX_RETRY_AFTER_SEC))
         self._not_before = self._clock.monotonic() + pause
         _log.warning("%s: the model call failed, retrying in %.0f s: %s", self.name, pause, failed)

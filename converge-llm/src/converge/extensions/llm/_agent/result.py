@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, cast
 
-from converge.core._tool_schema import is_for_pydantic, with_integers
-from converge.core._typed_values import ValueType, add_enum_types, schema_of_custom
+from converge.core.tools import value_schema, value_validator
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -25,9 +24,9 @@ class ResultType:
     """
 
     def __init__(self, kind: Any) -> None:  # noqa: ANN401  # a type hint need not be a class
-        self._type = None if isinstance(kind, Mapping) else ValueType(_checkable(kind))
+        self._validate_typed = None if isinstance(kind, Mapping) else value_validator(kind)
         self.schema = dict(kind) if isinstance(kind, Mapping) else result_schema(kind)
-        if self._type is None:
+        if self._validate_typed is None:
             import jsonschema  # takes a tenth of a second, and most agents need none
             import referencing
 
@@ -40,12 +39,8 @@ class ResultType:
 
     def checked(self, data: Plain) -> Plain:
         """Return `data` in its stored form. Raises `TypeError` or `ValueError` saying what is invalid, and where."""
-        if self._type is not None:
-            try:
-                value = self._type.from_plain(data)
-            except TypeError:  # some models write 3.0 for an integer
-                value = self._type.from_plain(cast("Plain", with_integers(data)))
-            return self._type.to_plain(value)
+        if self._validate_typed is not None:
+            return self._validate_typed(data)
         import jsonschema
         from referencing.exceptions import Unresolvable
 
@@ -60,24 +55,7 @@ class ResultType:
 
 def result_schema(kind: Any) -> dict[str, Any]:  # noqa: ANN401  # a type hint need not be a class
     """Return the JSON schema (draft 2020-12) of a type, for `Task(outputs=…)`. Objects have exactly its fields."""
-    import msgspec
-
-    nested: dict[str, Any] = {}  # what the schemas of pydantic models refer to
-
-    def custom(part: type) -> dict[str, Any]:
-        schema = schema_of_custom(part)
-        nested.update(schema.pop("$defs", {}))
-        return schema
-
-    (schema,), components = msgspec.json.schema_components(
-        [_checkable(kind)], schema_hook=custom, ref_template="#/$defs/{name}"
-    )
-    components |= nested
-    if "$ref" in schema and schema["$ref"].count("/") == 2 and not _mentions(components, schema["$ref"]):
-        schema = components.pop(schema["$ref"].rpartition("/")[2])
-    whole = schema | ({"$defs": components} if components else {})
-    add_enum_types(whole)
-    return cast("dict[str, Any]", _closed(whole))
+    return cast("dict[str, Any]", _closed(value_schema(kind)))
 
 
 def object_of(**properties: Any) -> dict[str, Any]:  # JSON schemas
@@ -93,15 +71,6 @@ def any_of(*schemas: dict[str, Any]) -> dict[str, Any]:
     return {"anyOf": parts} | definitions
 
 
-def _checkable(kind: Any) -> Any:  # noqa: ANN401  # type hints
-    """`kind`, as a pydantic model if it has parts that msgspec would ignore, such as the bounds of a `Field`."""
-    if hasattr(kind, "model_validate") or not is_for_pydantic(kind, set()):
-        return kind
-    from pydantic import RootModel
-
-    return RootModel[kind]
-
-
 def _without_definitions(schemas: Iterable[dict[str, Any]]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
     """Split the definitions from `schemas`. They belong in the enclosing schema, as references start at the root."""
     parts: list[dict[str, Any]] = []
@@ -111,12 +80,6 @@ def _without_definitions(schemas: Iterable[dict[str, Any]]) -> tuple[list[dict[s
             definitions[key] = definitions.get(key, {}) | schema[key]
         parts.append({key: value for key, value in schema.items() if key not in _DEFINITIONS})
     return parts, definitions
-
-
-def _mentions(value: object, reference: str) -> bool:
-    if isinstance(value, dict):
-        return value.get("$ref") == reference or any(_mentions(item, reference) for item in value.values())
-    return isinstance(value, list) and any(_mentions(item, reference) for item in value)
 
 
 def _closed(schema: Any) -> Any:  # noqa: ANN401  # JSON

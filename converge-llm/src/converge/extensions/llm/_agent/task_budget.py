@@ -12,9 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 
-from converge.core._store.records import update
 from converge.core.errors import ConvergeError, ForeignRecord
-from converge.core.store import versioned
+from converge.core.store import update, versioned
 from converge.extensions.llm.chat import Usage
 
 if TYPE_CHECKING:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 from collections import Counter
 from typing import TYPE_CHECKING, ClassVar, Final, Self
 
 from attrs import field, frozen, validators
 
-from converge.core.clock import SystemClock
+from converge.core.clock import SystemClock, backoff
 from converge.extensions.llm._providers.base import Provider, as_chat_provider, check_ready, takes_schema
 from converge.extensions.llm._providers.blocking import close
 from converge.extensions.llm.errors import (
@@ -164,7 +165,7 @@ class _Pauses:
         if asked:
             pause = float(asked) * (1 + _SPREAD * self._chance())
         else:
-            pause = _FIRST_PAUSE_SEC * 2.0 ** min(self._failures - 1, 16) * (0.5 + self._chance() / 2)
+            pause = backoff(self._failures, math.inf, first=_FIRST_PAUSE_SEC) * (0.5 + self._chance() / 2)
         if pause > self._left:
             return None
         self._left -= pause

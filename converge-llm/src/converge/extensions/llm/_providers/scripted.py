@@ -5,12 +5,12 @@ from __future__ import annotations
 import inspect
 import re
 import threading
+import warnings
 from collections import deque
 from typing import TYPE_CHECKING, ClassVar, Self, TypeAlias
 
 from attrs import field, frozen
 
-from converge.core._deprecated import warn
 from converge.extensions.llm._providers.base import Provider, Request
 from converge.extensions.llm._providers.completions import arguments_json
 from converge.extensions.llm.chat import Reply, ToolCall
@@ -163,7 +163,8 @@ def _for_each_task(reply: str | ScriptedReply) -> list[str | ScriptedReply]:
     task_ids = {str(call.arguments["task_id"]) for call in endings if "task_id" in call.arguments}
     if len(task_ids) < 2:
         return [reply]
-    warn("a scripted reply that ends several tasks", "one reply for each task")
+    text = "a scripted reply that ends several tasks is deprecated; use one reply for each task"
+    warnings.warn(text, DeprecationWarning, stacklevel=1)
     return [reply, *[ScriptedReply(tool_calls=endings)] * (len(task_ids) - 1)]
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import importlib
-import ipaddress
 import json
 import logging
 import math
@@ -33,6 +32,7 @@ from converge.extensions.llm._providers.vendor_errors import (
 from converge.extensions.llm._tracing import ChatSpan
 from converge.extensions.llm.chat import Reply
 from converge.extensions.llm.errors import BadReply, KeyMissing, SDKMissing
+from converge.observability.http import is_loopback
 from converge.plugins import Secret
 
 if TYPE_CHECKING:
@@ -413,11 +413,8 @@ def _check_url(url: str) -> None:
 def is_on_loopback(url: str | None) -> bool:
     """Whether the server at `url` is on this machine."""
     host = "" if url is None else urlsplit(url).hostname or ""
-    try:
-        address = ipaddress.ip_address(host)
-    except ValueError:
-        return host == "localhost" or host.endswith(".localhost")
-    return address.is_loopback or address.is_unspecified  # some servers print 0.0.0.0 as their address
+    is_wildcard = host in ("0.0.0.0", "::")  # noqa: S104  # some servers print it as their address
+    return is_loopback(host) or is_wildcard or host.endswith(".localhost")
 
 
 async def _unstreamed(events: object) -> object:

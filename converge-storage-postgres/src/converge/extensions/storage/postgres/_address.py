@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import re
 import ssl
-from ipaddress import ip_address
 from itertools import cycle
 from pathlib import Path
 from typing import NamedTuple
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
+
+from converge.observability.http import is_loopback
 
 __all__ = ["Address", "parse"]
 
@@ -78,7 +79,4 @@ def _tls_defaults(given: dict[str, str]) -> dict[str, str]:
 
 
 def _is_local(host: str) -> bool:
-    try:
-        return host in ("", "localhost") or host.startswith("/") or ip_address(host).is_loopback
-    except ValueError:  # a name
-        return False
+    return not host or host.startswith("/") or is_loopback(host)

@@ -19,6 +19,7 @@ import psycopg
 from psycopg import errors
 from psycopg.conninfo import make_conninfo
 
+from converge.core.clock import backoff
 from converge.core.errors import OutcomeUnknown, StoreError, StoreUnavailable
 from converge.core.store import Notifier
 from converge.extensions.storage.postgres._schema import migrate, statement
@@ -224,10 +225,9 @@ class Server:
 
 def _pauses() -> Iterator[float]:
     """Exponential backoff with jitter, so that all hosts do not reconnect at the same instant."""
-    pause = _FIRST_PAUSE_SEC
-    while True:
+    for failures in itertools.count(1):
+        pause = backoff(failures, _MAX_PAUSE_SEC, first=_FIRST_PAUSE_SEC)
         yield random.uniform(pause / 2, pause)  # noqa: S311  # not a secret
-        pause = min(2 * pause, _MAX_PAUSE_SEC)
 
 
 def _is_outage(error: psycopg.Error) -> bool:

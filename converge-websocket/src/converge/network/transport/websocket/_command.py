@@ -15,13 +15,13 @@ import click
 from converge.core.errors import ConvergeError
 from converge.core.identity import Identity
 from converge.network.transport.websocket._hub import WebSocketHub
-from converge.observability._http import Address, HttpServer, Response
+from converge.observability.http import Address, HttpServer, Response
 from converge.observability.metrics import CONTENT_TYPE, MetricsCollector, Sample
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from converge.observability._http import Route
+    from converge.observability.http import Route
 
 __all__ = ["hub"]
 

@@ -31,7 +31,8 @@ from converge.network.transport.websocket._protocol import (
     encode_reply,
 )
 from converge.network.transport.websocket._router import Peer, Router
-from converge.network.transport.websocket._tls import is_loopback, own_certificate_hash, server_context
+from converge.network.transport.websocket._tls import own_certificate_hash, server_context
+from converge.observability.http import is_loopback
 
 if TYPE_CHECKING:
     import os

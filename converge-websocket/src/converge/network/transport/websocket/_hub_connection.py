@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar
 from websockets.asyncio.server import ServerConnection
 
 from converge.network.transport.websocket._connection import DirectConnection
-from converge.network.transport.websocket._tls import is_loopback
+from converge.observability.http import is_loopback
 
 if TYPE_CHECKING:
     from websockets.asyncio.server import Server

@@ -7,7 +7,7 @@ import sys
 from collections import deque
 from typing import TYPE_CHECKING, Final, Literal
 
-from converge.network.transport._fairness import FairQueue
+from converge.network.transport.base import FairQueue
 from converge.network.transport.websocket._protocol import MAX_ITEMS, PACKET_OVERHEAD, encode_count, encode_messages
 
 if TYPE_CHECKING:

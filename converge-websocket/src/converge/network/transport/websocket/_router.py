@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 import msgpack
 import msgspec
 
-from converge.core._wire import MAX_ELEMENTS, MAX_TOPICS, VERSION
 from converge.core.identity import KEY_BYTES, fingerprint_of
+from converge.core.message import MAX_ELEMENTS, MAX_TOPICS, WIRE_VERSION
 from converge.core.plain import check_text
 from converge.core.topic import Topic
 from converge.network.transport.websocket._errors import CloseCode, ProtocolViolation
@@ -174,7 +174,7 @@ class Router:
         except (msgspec.DecodeError, ValueError, RecursionError):
             self.counters["refused_malformed"] += 1
             return 1
-        if routing.version != VERSION or len(keys) > MAX_TOPICS or len(routing.id) > MAX_ELEMENTS:
+        if routing.version != WIRE_VERSION or len(keys) > MAX_TOPICS or len(routing.id) > MAX_ELEMENTS:
             self.counters["refused_malformed"] += 1
             return 1
         sender_key = routing.public_key

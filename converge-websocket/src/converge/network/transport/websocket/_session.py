@@ -15,7 +15,7 @@ from websockets.exceptions import ConnectionClosed, InvalidHandshake, InvalidURI
 from websockets.uri import parse_uri
 
 from converge.network.errors import TransportClosed
-from converge.network.transport._fairness import IN_ORDER, FairQueue
+from converge.network.transport.base import IN_ORDER, FairQueue
 from converge.network.transport.websocket._connection import (
     MAX_QUEUED_PACKETS,
     WRITE_LIMIT_BYTES,
@@ -44,7 +44,8 @@ from converge.network.transport.websocket._protocol import (
     encode_request,
 )
 from converge.network.transport.websocket._router import sender_of
-from converge.network.transport.websocket._tls import client_context, is_loopback, peer_certificate_hash
+from converge.network.transport.websocket._tls import client_context, peer_certificate_hash
+from converge.observability.http import is_loopback
 
 if TYPE_CHECKING:
     import os

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import hashlib
-import ipaddress
 import ssl
 from typing import TYPE_CHECKING
 
 from converge.network.transport.websocket._errors import InsecureConnection
 from converge.network.transport.websocket._protocol import NO_CERTIFICATE
+from converge.observability.http import is_loopback
 
 if TYPE_CHECKING:
     import os
@@ -16,18 +16,6 @@ if TYPE_CHECKING:
 __all__ = ["client_context", "is_loopback", "own_certificate_hash", "peer_certificate_hash", "server_context"]
 
 _HANDSHAKE_STEPS = 10
-
-
-def is_loopback(host: str | None) -> bool:
-    """Whether `host` is a loopback address."""
-    if host is None:
-        return False
-    if host == "localhost":
-        return True
-    try:
-        return ipaddress.ip_address(host.partition("%")[0]).is_loopback  # without the zone of an IPv6 address
-    except ValueError:
-        return False
 
 
 def server_context(

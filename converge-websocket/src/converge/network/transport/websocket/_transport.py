@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from attrs import field, frozen, validators
 
+from converge.core.clock import backoff
 from converge.core.errors import IdentityError
 from converge.core.message import MAX_FRAME_BYTES, Message
 from converge.network.errors import TransportClosed, Undeliverable
@@ -327,15 +328,16 @@ class WebSocketTransport(Transport):
     async def _first_connection(self, inbox: Inbox, outbox: Outbox) -> asyncio.Task[int]:
         """Connect, and retry within the connect timeout while the hub is busy."""
         loop = asyncio.get_running_loop()
-        deadline, pause = loop.time() + self._timeout, _FIRST_PAUSE_SEC
+        deadline, failures = loop.time() + self._timeout, 0
         while True:
             try:
                 return await self._connect(inbox, outbox, max(deadline - loop.time(), 0.1))
             except HubBusy:
-                if loop.time() + pause > deadline:
+                failures += 1
+                pause = backoff(failures, self._timeout, first=_FIRST_PAUSE_SEC)
+                if loop.time() + pause >= deadline:
                     raise
                 await asyncio.sleep(_random.uniform(0, pause))
-                pause *= 2
 
     async def _connect(self, inbox: Inbox, outbox: Outbox, timeout: float) -> asyncio.Task[int]:
         """Connect and subscribe; return the task that runs the session."""
@@ -390,10 +392,10 @@ class WebSocketTransport(Transport):
             _log.exception("the WebSocket transport of %s has failed", self.agent_id)
 
     async def _reconnect(self, inbox: Inbox, outbox: Outbox) -> asyncio.Task[int] | None:
-        pause = _FIRST_PAUSE_SEC
+        failures = 0
         while True:
-            await asyncio.sleep(_random.uniform(0, pause))
-            pause = min(pause * 2, _MAX_PAUSE_SEC)
+            failures += 1
+            await asyncio.sleep(_random.uniform(0, backoff(failures, _MAX_PAUSE_SEC, first=_FIRST_PAUSE_SEC)))
             try:
                 running = await self._connect(inbox, outbox, self._timeout)
             except HubUnreachable as error:

@@ -1,8 +1,9 @@
 """Ending a process together with everything it has started.
 
-As a script, `python -I -S _reaper.py LIFELINE COMMAND…` runs a command until it exits or the other end of the socket
-LIFELINE is closed, which also happens when its holder is killed. It writes two lines to the socket: the process id of
-the command, and its exit code once nothing is left (0 if it was stopped). To start fast, it imports nothing of ours.
+As a script, `python -I -S _reaper.py LIFELINE GRACE COMMAND…` runs a command until it exits or the other end of the
+socket LIFELINE is closed, which also happens when its holder is killed. SIGKILL follows SIGTERM after GRACE seconds.
+It writes two lines to the socket: the process id of the command, and its exit code once nothing is left (0 if it was
+stopped). If the command cannot start, it writes only the negated errno. To start fast, it imports nothing of ours.
 
 The holder may send heartbeats: each byte is the number of seconds to wait for the next one. When that is late, the
 command is stopped, and the script exits with `EXIT_NO_HEARTBEAT`.
@@ -28,13 +29,12 @@ if TYPE_CHECKING:
     from collections.abc import Container
 
 EXIT_NO_HEARTBEAT = 75
-_TERM_GRACE_SEC = 0.5  # well within the time that a runtime gives `on_stop`
 _ORPHANS_TIMEOUT_SEC = 2.0  # for processes that fork as fast as they are killed
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _IS_LINUX = sys.platform == "linux"
 
 
-def main(lifeline: int, command: list[str]) -> int:
+def main(lifeline: int, grace_sec: float, command: list[str]) -> int:
     """Run `command` with the standard streams and the environment of this process."""
     signals, wakeup = os.pipe()
     os.set_blocking(wakeup, False)
@@ -47,13 +47,17 @@ def main(lifeline: int, command: list[str]) -> int:
     try:
         process = subprocess.Popen(command, start_new_session=True, preexec_fn=prepare)  # noqa: S603  # what it is for
     except OSError as error:
-        sys.exit(f"cannot run {command[0]}: {error.strerror}")
+        _report(lifeline, -(error.errno or 1))
+        return 1
+    for stream in (sys.stdin, sys.stdout):  # so that the holder notices when the command closes its own
+        if stream is not None:
+            os.close(stream.fileno())
     _report(lifeline, process.pid)
     in_time = _wait(process, lifeline, signals)
     exit_code = process.poll() or 0
     signal_group(process.pid, signal.SIGTERM)
     with suppress(subprocess.TimeoutExpired):
-        process.wait(_TERM_GRACE_SEC)
+        process.wait(grace_sec)
     signal_group(process.pid, signal.SIGKILL)
     process.wait()
     if _IS_LINUX:
@@ -155,4 +159,4 @@ def _prctl(option: int, value: int) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main(int(sys.argv[1]), sys.argv[2:]))
+    sys.exit(main(int(sys.argv[1]), float(sys.argv[2]), sys.argv[3:]))
