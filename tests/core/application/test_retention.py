@@ -12,7 +12,7 @@ from converge.application.config import load_config
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
-from converge.runtime import node
+from converge.runtime import _services
 from converge.runtime.errors import ConfigError
 from tests.core.runtime.conftest import until
 
@@ -30,7 +30,7 @@ failed_tasks_sec = inf
 
 
 async def test_a_run_forgets_tasks_as_its_configuration_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node, "_SWEEP_INTERVAL_SEC", 0.02)
+    monkeypatch.setattr(_services, "_SWEEP_INTERVAL_SEC", 0.02)
     (tmp_path / "converge.toml").write_text(f'{CONFIG}\n[[agents]]\nclass = "converge.core.agent:Agent"\n')
     with SQLiteStore(tmp_path / "state.db") as store:
         tasks = TaskManager(store)

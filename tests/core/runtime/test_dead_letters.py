@@ -168,9 +168,9 @@ async def test_a_flood_of_poison_is_held_back_and_not_lost(world: World, monkeyp
     for _ in range(2 * MAX_WAITING):
         await inbox.push(peer.message(agent.id, "poison"))
     await runtime.start()
-    await until(lambda: len(runtime._backlog._retries) >= MAX_WAITING and not runtime._backlog._alone)
-    assert len(runtime._backlog) + len(inbox) == 2 * MAX_WAITING
-    assert len(runtime._backlog) < MAX_WAITING + 64
+    await until(lambda: len(runtime._intake.backlog._retries) >= MAX_WAITING and not runtime._intake.backlog._alone)
+    assert len(runtime._intake.backlog) + len(inbox) == 2 * MAX_WAITING
+    assert len(runtime._intake.backlog) < MAX_WAITING + 64
 
 
 @pytest.mark.usefixtures("retries_at_once")

@@ -2,24 +2,20 @@
 
 The record in the store is the source of truth, and every change is a compare-and-set on it (`_tasks.store`). The state
 machine decides which changes are allowed (`_tasks.record`). Memory holds a cache, which is updated after the store
-(`_tasks.cache`).
+(`_tasks.cache`). A call becomes a change in `_tasks.planner`, and `_tasks.writer` commits it.
 """
 
 from __future__ import annotations
 
 import asyncio
-import errno
 import logging
 import math
 import threading
 from collections import Counter
-from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
-from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Literal, cast
 
-from attrs import define
-
+from converge.coordination._tasks.batcher import MAX_TOGETHER, TaskBatcher
 from converge.coordination._tasks.cache import (
     ANYTHING,
     Filter,
@@ -29,21 +25,32 @@ from converge.coordination._tasks.cache import (
     TimedTask,
     is_same_lease,
 )
+from converge.coordination._tasks.moves import (
+    CancelMove,
+    ClaimMove,
+    FailMove,
+    Move,
+    MoveResult,
+    ReleaseMove,
+    ReportMove,
+    SubmitMove,
+)
+from converge.coordination._tasks.planner import MovePlanner, check_agent, submission
 from converge.coordination._tasks.record import Claim, FailedAttempt, TaskEvent, TaskRecord, retry_id
 from converge.coordination._tasks.store import TaskStore
-from converge.coordination.errors import ClaimLost, InvalidTransition, TaskConflict, UnknownTask
+from converge.coordination._tasks.writer import Change, Changed, TaskWriter, raised, stored_ids
+from converge.coordination.errors import ClaimLost, InvalidTransition, UnknownTask
 from converge.core._deprecated import keep_old_names
 from converge.core._store.memory import MemoryStore
 from converge.core.clock import AwakeClock, Clock, SystemClock
-from converge.core.errors import OutcomeUnknown
-from converge.core.plain import Plain, pack, unpack_own
 from converge.core.task import Task, TaskState
 from converge.observability.metrics import Sample
 from converge.observability.tracing import get_current_traceparent
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Collection, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
+    from converge.core.plain import Plain
     from converge.core.store import Notices, Store
     from converge.core.topic import Topic
 
@@ -67,100 +74,10 @@ __all__ = [
     "TaskProgress",
 ]
 
-MAX_TOGETHER = 1_000
-"""The maximum number of requests in one commit."""
 
 _POLL_SEC, _MAX_POLL_SEC = 0.005, 0.1  # how often a waiting caller reads its task: at first, and after a few seconds
-_TOO_LARGE = (errno.ENOSPC, errno.EFBIG)
 _NO_LOCK = nullcontext()
 _log = logging.getLogger(__name__)
-_R = TypeVar("_R")
-
-
-class SubmitMove(NamedTuple):
-    """`TaskManager.submit(task)`; `traceparent` and `submitted_by` are used when the task has none."""
-
-    task: Task
-    traceparent: str | None = None
-    submitted_by: str | None = None
-
-    @property
-    def task_id(self) -> str:
-        """The id of the task."""
-        return self.task.id
-
-
-class ClaimMove(NamedTuple):
-    """`TaskManager.claim(agent_id, task_id)`; `wanted` is what the agent can take."""
-
-    agent_id: str
-    task_id: str
-    wanted: Filter = ANYTHING
-
-
-class ReportMove(NamedTuple):
-    """`TaskManager.report(agent_id, task_id, result)`."""
-
-    agent_id: str
-    task_id: str
-    result: Plain
-    claim: Claim | None = None
-
-
-class FailMove(NamedTuple):
-    """`TaskManager.fail_task(task_id, reason, agent_id=agent_id, retry=retry)`."""
-
-    agent_id: str
-    task_id: str
-    reason: str
-    retry: bool = True
-    claim: Claim | None = None
-
-
-class ReleaseMove(NamedTuple):
-    """`TaskManager.release_task(agent_id, task_id, after_sec=after_sec)`."""
-
-    agent_id: str
-    task_id: str
-    after_sec: float = 0.0
-    claim: Claim | None = None
-
-
-class CancelMove(NamedTuple):
-    """`TaskManager.cancel_task(task_id, reason, agent_id=agent_id)`."""
-
-    agent_id: str | None
-    task_id: str
-    reason: str | None = None
-
-
-Move: TypeAlias = SubmitMove | ClaimMove | ReportMove | FailMove | ReleaseMove | CancelMove
-"""A change to a task that `TaskManager.carry_out` can batch with others."""
-MoveResult: TypeAlias = str | Claim | FailedAttempt | bool | Exception | None
-"""What the method of `TaskManager` for a move returns, or the exception that it raises."""
-
-
-_Request: TypeAlias = "tuple[Callable[[], Sequence[Move]], asyncio.Future[list[MoveResult]]]"
-
-
-@define
-class _Change:
-    """A change of one task: `transition(record, *arguments, now)` returns the next record, or the same one for none.
-
-    `new` is the record of a task that is being submitted. It is stored when the task does not exist.
-    """
-
-    task_id: str
-    transition: Callable[..., TaskRecord]
-    arguments: tuple[object, ...] = ()
-    new: TaskRecord | None = None
-
-
-@define(eq=False)
-class _Changed:
-    record: TaskRecord
-    version: int
-    stored: bool = True  # False when there was nothing to store
 
 
 class TaskManager:
@@ -181,6 +98,8 @@ class TaskManager:
         self._clock = AwakeClock(SystemClock() if clock is None else clock)
         self._tasks = TaskStore(MemoryStore() if store is None else store, self._count, self._clock)
         self._cache = TaskCache(self._tasks, self._clock)
+        self._planner = MovePlanner(self._tasks, self._cache, self._clock)
+        self._writer = TaskWriter(self._tasks, self._cache, self._clock)
         self._claiming = threading.RLock()
         self._lock = threading.Lock()  # of counters and listeners
         self._listeners: dict[object, Callable[[], None]] = {}
@@ -213,19 +132,19 @@ class TaskManager:
         A task without a `traceparent` gets that of the current span (`converge.observability.tracing`).
         """
         tasks = [*tasks]
-        new = self._new_records(tasks, get_current_traceparent())
+        new = self._planner.new_records(tasks, get_current_traceparent())
         self._cache.mirror.begin_submit(tasks)
         try:
-            stored = self._store([_submission(record) for record in new.values()], as_one=True)
+            stored = self._writer.apply([submission(record) for record in new.values()], as_one=True)
             results = dict(zip(new, stored, strict=True))
             for task in tasks:
-                if isinstance(result := results[task.id], _Changed):
+                if isinstance(result := results[task.id], Changed):
                     self._cache.mirror.accept(task, result.record, result.version)
         finally:
             self._cache.mirror.end_submit(tasks)
         self._finish(stored)
         for result in stored:
-            _raised(result)
+            raised(result)
         return [task.id for task in tasks]
 
     def get_task(self, task_id: str) -> Task | None:
@@ -343,7 +262,7 @@ class TaskManager:
 
     def history(self, task_id: str) -> list[TaskEvent]:
         """Return the task's first and latest events, at most `MAX_HISTORY`. Raises `UnknownTask`."""
-        return self._read(task_id)[0].events()
+        return self._tasks.read_existing(task_id)[0].events()
 
     # -- claims
 
@@ -375,15 +294,15 @@ class TaskManager:
         """Claim each task like `claim`, in one commit if the store supports it."""
         wanted = _wanted(pool_ids, capabilities)
         results = self.carry_out([ClaimMove(agent_id, task_id, wanted) for task_id in task_ids])
-        return [cast("Claim | Literal[False]", _raised(result)) for result in results]
+        return [cast("Claim | Literal[False]", raised(result)) for result in results]
 
     def renew_claim(self, agent_id: str, task_id: str, *, claim: Claim | None = None) -> Claim:
         """Extend the claim by its TTL from now, and return it.
 
         Raises `ClaimLost` when the agent no longer holds the task. When the attempt has taken `timeout_sec`, it fails.
         """
-        attempt = self._attempt(agent_id, task_id, claim)
-        record = self._change(task_id, self._renew, agent_id, attempt)
+        attempt = self._planner.attempt(agent_id, task_id, claim)
+        record = self._change(task_id, self._planner.renew, agent_id, attempt)
         if not record.is_assigned:
             raise ClaimLost(f"task {task_id}: attempt {record.attempt} {record.events()[-1].reason}", task_id)
         return record.to_claim()
@@ -407,7 +326,7 @@ class TaskManager:
         for move, result in zip(moves, self.carry_out(moves), strict=True):
             if isinstance(result, ValueError | TypeError):
                 rejected[move.task_id] = result
-            _raised(None if move.task_id in rejected else result)
+            raised(None if move.task_id in rejected else result)
         return rejected
 
     def carry_out(self, moves: Iterable[Move]) -> list[MoveResult]:
@@ -488,7 +407,7 @@ class TaskManager:
         `max_attempts`. Raises `InvalidTransition` when the task is not PENDING or not `award_only`, or when this is
         not the given `attempt`.
         """
-        _check_agent(agent_id, task_id)
+        check_agent(agent_id, task_id)
         if not 0 < start_within_sec < math.inf:
             raise ValueError(f"start_within_sec must be a finite number above 0, not {start_within_sec!r}")
         return self._change(task_id, TaskRecord.award, agent_id, start_within_sec, attempt).to_claim()
@@ -515,21 +434,21 @@ class TaskManager:
             if held.record.is_awarded and not self._cache.claims.holds(held.record):
                 self.claim(agent_id, held.record.id)
         pauses: list[float] = []
-        changes: list[_Change] = []
+        changes: list[Change] = []
         for held in self._held_here(agent_id):
             record = held.record
             pause = held.over_at - self._clock.monotonic() - record.lease_sec * 2 / 3
-            pause = min(pause, self._time_left(record))
+            pause = min(pause, self._planner.time_left(record))
             if pause > 0:
                 pauses.append(pause)
             else:
-                changes.append(_Change(record.id, self._renew, (agent_id, record.attempt)))
+                changes.append(Change(record.id, self._planner.renew, (agent_id, record.attempt)))
         for result in self._commit(changes):
             if isinstance(result, ClaimLost | UnknownTask):
                 self._count("claims_lost")
                 _log.warning("%s", result)
-            elif (record := _raised(result).record).is_assigned:
-                pauses.append(min(record.lease_sec / 3, self._time_left(record)))
+            elif (record := raised(result).record).is_assigned:
+                pauses.append(min(record.lease_sec / 3, self._planner.time_left(record)))
             else:
                 _log.warning("%s", record.failed_attempt())
         return min(pauses, default=None)
@@ -540,11 +459,11 @@ class TaskManager:
 
     def _release(self, held: Iterable[TaskRecord], transition: Callable[..., TaskRecord]) -> list[str]:
         released: list[str] = []
-        for result in self._commit([_Change(each.id, transition, (each.assigned_to, each.attempt)) for each in held]):
+        for result in self._commit([Change(each.id, transition, (each.assigned_to, each.attempt)) for each in held]):
             if isinstance(result, ClaimLost | UnknownTask):
                 _log.info("%s", result)
             else:
-                released.append(_raised(result).record.id)
+                released.append(raised(result).record.id)
         return released
 
     def release_expired_claims(self, now_ts: float | None = None) -> list[str]:
@@ -559,10 +478,10 @@ class TaskManager:
         now = self._clock.monotonic() if now_ts is None else self._clock.awake_at(now_ts)
         with self._cache.synced() as index:
             due = [record for record in index.due(now) if self._cache.could_renew(record, now)]
-        changes = [_Change(record.id, _expire, (record,)) for record in due]
-        results = self._store(changes)
+        changes = [Change(record.id, _expire, (record,)) for record in due]
+        results = self._writer.apply(changes)
         try:
-            return _stored_ids(results) + self._fail_dependents()
+            return stored_ids(results) + self._writer.fail_dependents()
         finally:
             if changes:
                 self._announce()
@@ -646,7 +565,7 @@ class TaskManager:
         on the latest copies of its dependencies. Calling this twice, or in two processes, creates one copy.
         `by` becomes its `submitted_by`. Raises `InvalidTransition` when the task has not failed.
         """
-        record, _ = self._read(task_id)
+        record, _ = self._tasks.read_existing(task_id)
         if not record.has_failed:
             raise InvalidTransition(
                 f"task {task_id} is {record.state}; only a failed or cancelled one can be retried", task_id
@@ -678,7 +597,7 @@ class TaskManager:
             raise InvalidTransition(
                 f"task {task_id} is {found[0].state}; only one that has ended can be forgotten", task_id
             )
-        self._fail_dependents()
+        self._writer.fail_dependents()
         self._tasks.forget([task_id])
         return True
 
@@ -693,7 +612,7 @@ class TaskManager:
 
     def _forget_ended(self, after: float, older_than_sec: float, state: TaskState | None, limit: int | None) -> int:
         """Like `forget_ended`, for the tasks that ended after the Unix time `after`."""
-        self._fail_dependents()
+        self._writer.fail_dependents()
         self._tasks.remove_hints()
         before, forgotten = self._clock.time() - older_than_sec, 0
         for each in TaskState if state is None else [state]:
@@ -785,12 +704,12 @@ class TaskManager:
         """Apply moves of distinct tasks, and return their results."""
         results: list[MoveResult] = [None] * len(moves)
         places: list[int] = []
-        changes: list[_Change] = []
+        changes: list[Change] = []
         submitted: list[Task] = []
         lock: AbstractContextManager[object] = _NO_LOCK
         for place, move in enumerate(moves):
             try:
-                changes.append(self._change_of(move))
+                changes.append(self._planner.change_of(move))
             except Exception as error:  # noqa: BLE001  # it is the result of this move alone
                 results[place] = error
                 continue
@@ -803,271 +722,42 @@ class TaskManager:
             self._cache.mirror.begin_submit(submitted)
         try:
             with lock:
-                changed = self._store(changes)
+                changed = self._writer.apply(changes)
             for index, place in enumerate(places):
-                results[place] = self._result_of(moves[place], changed[index])
+                results[place] = self._planner.result_of(moves[place], changed[index])
         finally:
             if submitted:
                 self._cache.mirror.end_submit(submitted)
         self._finish(changed)
         return results
 
-    def _change_of(self, move: Move) -> _Change:
-        if isinstance(move, ClaimMove):
-            _check_agent(move.agent_id, move.task_id)
-            return _Change(move.task_id, self._try_claim, (move.agent_id, move.wanted))
-        if isinstance(move, SubmitMove):
-            task, traceparent, submitted_by = move
-            if task.state is TaskState.PENDING and not task.depends_on:  # nothing else to check
-                return _submission(TaskRecord.of(task, self._clock.time(), traceparent, submitted_by))
-            return _submission(self._new_records([task], traceparent, submitted_by)[task.id])
-        if isinstance(move, CancelMove):
-            text = "cancelled" if move.agent_id is None else f"cancelled by {move.agent_id}"
-            text = text if move.reason is None else f"{text}: {move.reason}"
-            return _Change(move.task_id, partial(TaskRecord.end, by=move.agent_id), (TaskState.CANCELLED, text))
-        agent_id, task_id = move.agent_id, move.task_id
-        attempt = self._attempt(agent_id, task_id, move.claim)
-        if isinstance(move, ReportMove):
-            return _Change(task_id, TaskRecord.report, (agent_id, attempt, unpack_own(pack(move.result))))
-        if isinstance(move, FailMove):
-            return _Change(task_id, partial(TaskRecord.fail, retry=move.retry), (agent_id, attempt, move.reason))
-        if not 0 <= move.after_sec < math.inf:
-            raise ValueError(f"after_sec must be a finite number of seconds from 0 up, not {move.after_sec!r}")
-        return _Change(task_id, TaskRecord.release, (agent_id, attempt, move.after_sec))
-
-    def _result_of(self, move: Move, result: _Changed | Exception) -> MoveResult:
-        if isinstance(result, Exception):
-            is_answer = isinstance(move, ClaimMove) and isinstance(result, UnknownTask)
-            is_answer |= isinstance(move, CancelMove) and isinstance(result, UnknownTask | InvalidTransition)
-            return False if is_answer else result
-        record = result.record
-        if isinstance(move, ClaimMove):
-            return record.to_claim() if record.is_assigned and record.assigned_to == move.agent_id else False
-        if isinstance(move, SubmitMove):
-            self._cache.mirror.accept(move.task, record, result.version)
-            return record.id
-        if isinstance(move, FailMove):
-            return record.failed_attempt()
-        return True if isinstance(move, CancelMove) else None
-
     def _change(self, task_id: str, transition: Callable[..., TaskRecord], *arguments: object) -> TaskRecord:
         """Apply one change and return the record. Errors of the transition and the store propagate."""
-        return _raised(self._commit([_Change(task_id, transition, arguments)])[0]).record
+        return raised(self._commit([Change(task_id, transition, arguments)])[0]).record
 
-    def _commit(self, changes: Sequence[_Change]) -> list[_Changed | Exception]:
-        results = self._store(changes)
+    def _commit(self, changes: Sequence[Change]) -> list[Changed | Exception]:
+        results = self._writer.apply(changes)
         self._finish(results)
         return results
 
-    def _store(self, changes: Sequence[_Change], *, as_one: bool = False) -> list[_Changed | Exception]:
-        """Apply changes to distinct tasks, in one commit if possible. Return each one's result or error.
-
-        With `as_one`, one error fails them all.
-
-        Every change of a stored task goes through here. The first round works with the records as last known, which
-        saves reading them: that is safe for a compare-and-set, but not for an answer. So a change that was rejected, or
-        had nothing to store, is tried again with what the store holds, and so is one that another write preceded.
-        """
-        results = self._try_to_store(changes, as_one=as_one, is_first=True)
-        while None in results:
-            waiting = [index for index, result in enumerate(results) if result is None]
-            again = self._try_to_store([changes[index] for index in waiting], as_one=as_one, is_first=False)
-            for index, result in zip(waiting, again, strict=True):
-                results[index] = result
-        return cast("list[_Changed | Exception]", results)
-
-    def _try_to_store(
-        self, changes: Sequence[_Change], *, as_one: bool, is_first: bool
-    ) -> list[_Changed | Exception | None]:
-        """One round of `_store`. The result is None for each change that needs another round."""
-        try:
-            found = self._records_for(changes, use_known=is_first)
-        except Exception as error:  # noqa: BLE001  # it is the result of each of them
-            return [error] * len(changes)
-        results: list[_Changed | Exception | None] = [None] * len(changes)
-        places: list[int] = []
-        writes: list[tuple[TaskRecord, int]] = []
-        now = self._clock.time()
-        for place, change in enumerate(changes):
-            try:
-                before, version = found.get(change.task_id) or self._before(change)
-                after = change.transition(before, *change.arguments, now) if version else before
-            except Exception as error:  # noqa: BLE001  # it is the result of this change alone
-                results[place] = None if is_first else error
-                continue
-            if after is not before or not version:
-                places.append(place)
-                writes.append((after, version))
-            elif not is_first:
-                results[place] = _Changed(before, version, stored=False)
-        for index, new_version in enumerate(self._write(writes, as_one=as_one)):
-            record, version = writes[index]
-            if isinstance(new_version, int):
-                if version:  # nobody holds a new task, and its Task object is handled by the submission
-                    self._cache.note_stored(record, new_version)
-                results[places[index]] = _Changed(record, new_version)
-            else:
-                results[places[index]] = new_version
-                if isinstance(new_version, OutcomeUnknown) and record.is_assigned and not record.is_awarded:
-                    self._cache.unconfirmed[record.id] = record
-        return results
-
-    def _write(self, writes: Sequence[tuple[TaskRecord, int]], *, as_one: bool) -> Sequence[int | Exception | None]:
-        """Write the records. For each, return its new version, None after a conflict, or the error.
-
-        Unless they are `as_one`, a record that can never be stored, or that is too large for what is left of the disk,
-        does not keep out the others: they are written in halves, until it is alone.
-        """
-        if not writes:
-            return []
-        try:
-            return self._tasks.write_many(writes)
-        except Exception as error:  # noqa: BLE001  # it is the result of each of them
-            is_of_one = isinstance(error, TypeError | ValueError) or getattr(error, "errno", None) in _TOO_LARGE
-            if as_one or len(writes) == 1 or not is_of_one:
-                return [error] * len(writes)
-        half = len(writes) // 2
-        return [*self._write(writes[:half], as_one=False), *self._write(writes[half:], as_one=False)]
-
-    def _records_for(self, changes: Sequence[_Change], *, use_known: bool) -> dict[str, tuple[TaskRecord, int]]:
-        """Return the records to change and their versions, as far as they are known or can be read together."""
-        found: dict[str, tuple[TaskRecord, int]] = {}
-        for change in changes if use_known else ():
-            if (known := self._tasks.last_known(change.task_id)) is not None:
-                found[change.task_id] = known
-            elif change.new is not None:
-                found[change.task_id] = change.new, 0
-        if len(changes) > len(found) + 1:
-            with suppress(TypeError, ValueError):  # a wrong id or a damaged record: `_before` raises it for that one
-                found |= self._tasks.read_many(each.task_id for each in changes if each.task_id not in found)
-        return found
-
-    def _before(self, change: _Change) -> tuple[TaskRecord, int]:
-        """Return the stored record and its version; the new record and 0 for a task that does not exist."""
-        found = self._tasks.read(change.task_id)
-        if found is not None:
-            return found
-        if change.new is None:
-            raise UnknownTask(change.task_id)
-        return change.new, 0
-
-    def _finish(self, results: Iterable[_Changed | Exception]) -> None:
+    def _finish(self, results: Iterable[Changed | Exception]) -> None:
         """Fail the dependents of failed tasks and call the listeners, after changes that are stored."""
         has_changed = may_fail_others = False
         for result in results:
-            if isinstance(result, _Changed) and result.stored:
+            if isinstance(result, Changed) and result.stored:
                 record, has_changed = result.record, True
                 if record.has_failed or (record.depends_on and record.is_pending):
                     may_fail_others = True
         if may_fail_others:
             try:
-                self._fail_dependents()
+                self._writer.fail_dependents()
             except Exception:  # noqa: BLE001  # the changes are stored, so the caller must not see an error
                 self._count("dependents_left")
                 _log.exception("could not fail the tasks that depend on a failed one; release_expired_claims will")
         if has_changed:
             self._announce()
 
-    def _fail_dependents(self) -> list[str]:
-        """Fail the direct and indirect dependents of FAILED or CANCELLED tasks, and return their ids."""
-        failed: list[str] = []
-        while True:
-            with self._cache.synced() as index:
-                hopeless = index.unsatisfiable()
-            changes = [_Change(task_id, TaskRecord.miss_dependency, reason) for task_id, reason in hopeless]
-            found = _stored_ids(self._store(changes))
-            if not found:
-                return failed
-            failed += found
-
-    def _try_claim(self, record: TaskRecord, agent_id: str, wanted: Filter, now: float) -> TaskRecord:
-        """Return the transition of `claim`, which depends on what this manager holds and on other tasks."""
-        self._cache.confirm(record)
-        if record.assigned_to == agent_id and self._cache.claims.holds(record):
-            return record
-        if record.is_pending and record.depends_on:
-            needed = [each for each, _ in self._tasks.read_many(record.depends_on).values()]
-            for each in needed:
-                if each.has_failed:
-                    return record.miss_dependency(each.id, each.state, now)
-            if any(each.is_open for each in needed):
-                return record
-        fits = wanted is ANYTHING or wanted.takes(record)
-        if record.is_pending and record.not_before is not None:
-            with self._cache.synced() as index:
-                fits = fits and index.is_ready(record.id)
-        is_due = (record.is_assigned or now >= record.deadline) and self._cache.is_due(record)
-        if is_due and record.is_pending:
-            return record.miss_deadline(now)
-        return record.try_claim(agent_id, now, fits=fits, is_expired=is_due)
-
-    def _renew(self, record: TaskRecord, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
-        """Return the transition of a renewal: the lease begins again, or the attempt has timed out."""
-        renewed = record.renew(agent_id, attempt, now)
-        return renewed if self._time_left(record) > 0 else record.time_out(agent_id, attempt, now)
-
-    def _time_left(self, record: TaskRecord) -> float:
-        """Return the seconds until the current attempt, claimed here, has taken its `timeout_sec`."""
-        return self._cache.claims.begun_at(record) + record.timeout_sec - self._clock.monotonic()
-
-    def _attempt(self, agent_id: str, task_id: str, claim: Claim | None) -> int | None:
-        """Return the attempt of the given claim, else of the agent's latest claim made here, or None."""
-        _check_agent(agent_id, task_id)
-        claim = claim or self._cache.claims.get(agent_id, task_id)
-        if claim is not None and (claim.agent_id, claim.task_id) != (agent_id, task_id):
-            raise ClaimLost(
-                f"the given claim is on task {claim.task_id} by {claim.agent_id}, not on {task_id} by {agent_id}",
-                task_id,
-            )
-        return None if claim is None else claim.attempt
-
-    # -- checking submissions
-
-    def _new_records(
-        self, tasks: Sequence[Task], traceparent: str | None, submitted_by: str | None = None
-    ) -> dict[str, TaskRecord]:
-        """Return the first records of the tasks, by id. Raises when they cannot all be submitted."""
-        now = self._clock.time()
-        new: dict[str, TaskRecord] = {}
-        for task in tasks:
-            record = TaskRecord.of(task, now, traceparent, submitted_by)
-            _check_same(new.setdefault(task.id, record), record, now)
-        existing: set[str] = set()
-        if len(new) > 1 or any(task.state is not TaskState.PENDING or task.depends_on for task in tasks):
-            existing.update(self._tasks.existing(new))  # one conflict must keep all of them out
-            found = self._tasks.read_many(existing)
-            for task_id in existing:
-                _check_same((found.get(task_id) or self._read(task_id))[0], new[task_id], now)
-        for task in tasks:
-            if task.state is not TaskState.PENDING and task.id not in existing:
-                raise ValueError(f"task {task.id} is {task.state.value}; only a PENDING task can be submitted")
-        return self._sorted(new, existing) if any(record.depends_on for record in new.values()) else new
-
-    def _sorted(self, new: Mapping[str, TaskRecord], existing: Collection[str]) -> dict[str, TaskRecord]:
-        """Sort the records with dependencies first, the order in which a store without commits must write them.
-
-        Raises `UnknownTask` for a dependency that does not exist, `ValueError` for a cycle.
-        """
-        waiting = {task_id: {*record.depends_on} for task_id, record in new.items() if task_id not in existing}
-        needed = {name for names in waiting.values() for name in names if name not in new}
-        for name in needed - self._tasks.read_many(needed).keys():
-            self._read(name)
-        ordered = {task_id: new[task_id] for task_id in existing}
-        while free := [task_id for task_id, names in waiting.items() if names.isdisjoint(waiting)]:
-            for task_id in free:
-                del waiting[task_id]
-                ordered[task_id] = new[task_id]
-        if waiting:
-            raise ValueError(f"the tasks {', '.join(sorted(waiting))} depend on each other, so none could ever start")
-        return ordered
-
     # -- helpers
-
-    def _read(self, task_id: str) -> tuple[TaskRecord, int]:
-        found = self._tasks.read(task_id)
-        if found is None:
-            raise UnknownTask(task_id)
-        return found
 
     def _held(self, agent_id: str) -> list[TimedTask]:
         with self._cache.synced() as index:
@@ -1111,122 +801,8 @@ class TaskManager:
             self.counters[name] += number
 
 
-class TaskBatcher:
-    """Batches the task manager calls of many agents on one event loop.
-
-    While one commit runs in a thread, new requests are collected, and the next commit takes them all: a hundred agents
-    share one flush of the disk, and nobody waits for more than one earlier commit. `run_in_thread` calls a function in
-    a thread, as `asyncio.to_thread` does. `submit`, `claim` and `report` have the arguments and errors of
-    `TaskManager`.
-
-    Cancelling a request withdraws it, unless its commit has already started.
-    """
-
-    def __init__(self, tasks: TaskManager, run_in_thread: Callable[..., Awaitable[Any]] = asyncio.to_thread) -> None:
-        self._tasks, self._run_in_thread = tasks, run_in_thread
-        self._waiting: list[_Request] = []
-        self._job: asyncio.Task[None] | None = None
-
-    async def submit(self, task: Task) -> str:
-        """Store `task`; returns its id. See `TaskManager.submit`."""
-        return cast("str", await self._one(SubmitMove(task, get_current_traceparent())))
-
-    async def claim(
-        self,
-        agent_id: str,
-        task_id: str,
-        *,
-        pool_ids: Collection[str] | None = None,
-        capabilities: Collection[str] | None = None,
-    ) -> Claim | Literal[False]:
-        """Claim the task and return the lease, or False. See `TaskManager.claim`."""
-        result = await self._one(ClaimMove(agent_id, task_id, Filter(pool_ids, capabilities)))
-        return cast("Claim | Literal[False]", result)
-
-    async def report(self, agent_id: str, task_id: str, result: Plain, *, claim: Claim | None = None) -> None:
-        """Store the result. See `TaskManager.report`."""
-        await self._one(ReportMove(agent_id, task_id, result, claim))
-
-    async def carry_out(self, moves: Callable[[], Sequence[Move]]) -> list[MoveResult]:
-        """Apply the moves that `moves()` returns, and return their results. See `TaskManager.carry_out`.
-
-        `moves` is called in the thread that commits; what it raises is raised here. A manager that does not block is
-        called directly.
-        """
-        if not self._tasks.blocking:
-            return self._tasks.carry_out(moves())
-        answer: asyncio.Future[list[MoveResult]] = asyncio.get_running_loop().create_future()
-        self._waiting.append((moves, answer))
-        if self._job is None:
-            self._job = asyncio.create_task(self._commit_waiting(), name="converge-task-batcher")
-        return await answer
-
-    async def _one(self, move: Move) -> MoveResult:
-        (result,) = await self.carry_out(lambda: (move,))
-        if isinstance(result, Exception):
-            raise result
-        return result
-
-    async def _commit_waiting(self) -> None:
-        batch: list[_Request] = []
-        try:
-            while self._waiting:
-                batch, self._waiting = self._waiting[:MAX_TOGETHER], self._waiting[MAX_TOGETHER:]
-                batch = [request for request in batch if not request[1].done()]
-                try:
-                    answers = await self._run_in_thread(self._commit, [moves for moves, _ in batch])
-                except Exception as error:  # noqa: BLE001  # raised where each of them is awaited
-                    answers = [error] * len(batch)
-                for (_, answer), result in zip(batch, answers, strict=True):
-                    if answer.done():
-                        continue
-                    if isinstance(result, Exception):
-                        answer.set_exception(result)
-                    else:
-                        answer.set_result(result)
-        finally:
-            self._job = None
-            for _, answer in [*batch, *self._waiting]:  # the event loop ends
-                answer.cancel()
-
-    def _commit(self, requests: Sequence[Callable[[], Sequence[Move]]]) -> list[list[MoveResult] | Exception]:
-        """Carry out the moves of all requests in one commit. Runs in the commit thread."""
-        wanted: list[Sequence[Move] | Exception] = []
-        for moves in requests:
-            try:
-                wanted.append(moves())
-            except Exception as error:  # noqa: BLE001  # of this request alone
-                wanted.append(error)
-        results = iter(
-            self._tasks.carry_out(move for each in wanted if not isinstance(each, Exception) for move in each)
-        )
-        return [each if isinstance(each, Exception) else [next(results) for _ in each] for each in wanted]
-
-
-def _raised(result: _R | Exception) -> _R:
-    """Return `result`, or raise it if it is an exception."""
-    if isinstance(result, Exception):
-        raise result
-    return result
-
-
 def _wanted(pool_ids: Collection[str] | None, capabilities: Collection[str] | None) -> Filter:
     return ANYTHING if pool_ids is None and capabilities is None else Filter(pool_ids, capabilities)
-
-
-def _stored_ids(results: Iterable[_Changed | Exception]) -> list[str]:
-    return [result.record.id for result in map(_raised, results) if result.stored]
-
-
-def _submission(record: TaskRecord) -> _Change:
-    return _Change(record.id, _check_same, (record,), record)
-
-
-def _check_same(known: TaskRecord, record: TaskRecord, _now: float) -> TaskRecord:
-    """Return `known`. Raises `TaskConflict` when `record` is a different task."""
-    if known is not record and not known.same_task_as(record):
-        raise TaskConflict(f"another task has the id {record.id}; choose a new id for this one", record.id)
-    return known
 
 
 def _expire(record: TaskRecord, due: TaskRecord, now: float) -> TaskRecord:
@@ -1234,11 +810,6 @@ def _expire(record: TaskRecord, due: TaskRecord, now: float) -> TaskRecord:
     if not is_same_lease(record, due):
         return record
     return record.miss_deadline(now) if record.is_pending else record.expire(now)
-
-
-def _check_agent(agent_id: object, task_id: str) -> None:
-    if not isinstance(agent_id, str) or not agent_id:
-        raise ClaimLost(f"an agent id is a non-empty str, not {agent_id!r}", task_id)
 
 
 keep_old_names(__name__)

@@ -24,6 +24,7 @@ from converge.coordination.errors import ClaimLost, InvalidTransition
 from converge.core._budgets import INHERITED, budgets_of, check_budget
 from converge.core._did_you_mean import did_you_mean
 from converge.core._task_text import call_text, shorten_ids
+from converge.core.clock import backoff
 from converge.core.plain import Plain, copied, pack, same, unpack_own
 from converge.core.task import Task, TaskState
 from converge.core.topic import Topic
@@ -478,7 +479,7 @@ class TaskRecord:
         failed = self._with(failures=self.failures + 1)
         if not retry or failed.failures > self._number("max_retries", 0) or self.is_exhausted:
             return failed._end(_FAILED, event, now, error=reason)
-        pause = _growing(self._number("retry_backoff_sec", 0.0), self.failures, MAX_RETRY_PAUSE_SEC)
+        pause = backoff(self.failures + 1, MAX_RETRY_PAUSE_SEC, first=self._number("retry_backoff_sec", 0.0))
         return failed._requeue(event, reason, now, now + pause if pause else None)
 
     def release(self, agent_id: str, attempt: int | None, after_sec: float, now: float) -> TaskRecord:
@@ -487,7 +488,7 @@ class TaskRecord:
         Without `after_sec` each release pauses longer, so that agents which pass a task around do not spin.
         """
         self._check_claimant(agent_id, attempt)
-        pause = after_sec or (_growing(0.1, self.not_started - 1, 30.0) if self.not_started else 0.0)
+        pause = after_sec or (backoff(self.not_started, 30.0) if self.not_started else 0.0)
         released = self._with(not_started=self.not_started + 1)
         return released._requeue("released", None, now, now + pause if pause else None)
 
@@ -515,7 +516,7 @@ class TaskRecord:
             error = f"the process that worked on it died {deaths + 1} times"
             return self._end(_FAILED, "expired", now, error=error)
         spread = 0.5 + zlib.crc32(f"{self.id}#{self.attempt}".encode()) / 2**32
-        return self.expire(now, _PROCESS_DIED, spread * _growing(0.1, deaths, 60.0))
+        return self.expire(now, _PROCESS_DIED, spread * backoff(deaths + 1, 60.0))
 
     def expire(self, now: float, reason: str = "lease expired", pause: float = 0.0) -> TaskRecord:
         """Expire the claim: PENDING again while attempts are left, else FAILED."""
@@ -651,11 +652,6 @@ def _storable(reason: str) -> str:
     if not isinstance(reason, str):
         raise TypeError(f"a reason must be a str, not {type(reason).__name__}")
     return reason.encode(errors="backslashreplace").decode()
-
-
-def _growing(first: float, number: int, longest: float) -> float:
-    """Return the pause after `number` earlier ones: each is twice as long as the one before."""
-    return min(first * 2.0 ** min(number, 64), longest)
 
 
 def _check_submitted(constraints: Mapping[str, Plain]) -> None:

@@ -25,6 +25,7 @@ from uuid import uuid4
 
 from converge.coordination._tasks.kinds import EndedTasks
 from converge.coordination._tasks.record import TaskRecord
+from converge.coordination.errors import UnknownTask
 from converge.core._store.format import FormatGate, format_of
 from converge.core._store.notices import LastRead
 from converge.core._store.records import decoded, resolve
@@ -82,6 +83,13 @@ class TaskStore:
         except ForeignRecord as error:
             self._note_foreign(error)
             return None
+
+    def read_existing(self, task_id: str) -> tuple[TaskRecord, int]:
+        """Return the record and its version. Raises `UnknownTask` when there is none."""
+        found = self.read(task_id)
+        if found is None:
+            raise UnknownTask(task_id)
+        return found
 
     def read_many(self, task_ids: Iterable[str]) -> dict[str, tuple[TaskRecord, int]]:
         """Like `read_valid` for each task that exists, by id, in one call of the store."""

@@ -128,14 +128,14 @@ NAMES = {
     },
     "coordination.task_moves": {"coordination.task_manager": "ClaimMove Move MoveResult ReportMove SubmitMove"},
     "coordination.task_record": {"coordination.task_manager": "TaskEvent", "coordination._tasks.record": "MAX_HISTORY"},
-    "coordination.task_steps": {"coordination.task_manager": "check_agent=_check_agent"},
+    "coordination.task_steps": {"coordination._tasks.planner": "check_agent"},
     "core.adapter": {"core.store": "LockingAdapter=_VersionedAdapter adapter_of=versioned"},
     "core.aead": {"extensions.crypto": "decrypt derive_key encrypt secure_random_bytes", "core._aead": "KEY_BYTES"},
     "core.decision_data": {"coordination.approvals": "decision_from_plain decision_to_plain"},
     "core.ed25519": {
         "core.identity": (
             "BACKEND=ED25519_BACKEND SIGNATURE_BYTES SMALL_ORDER_Y=_SMALL_ORDER_Y check_public_key fingerprint_of "
-            "verify=verify_signature"
+            "KEY_BYTES verify=verify_signature"
         )
     },
     "core.feed": {"core.store": "Feed check_cursor"},
@@ -343,11 +343,7 @@ NAMES = {
     "network.transport.websocket.transport": {"network.transport.websocket": "WebSocketOptions WebSocketTransport"},
     "network.transport.websocket.watching": {"network.transport.websocket._command": "routes_of=_routes"},
     "observability.atomic_file": {"observability.replay": "replace_file=_replace_file"},
-    "observability.http": {
-        "observability._http": (
-            "MAX_CONNECTIONS MAX_REQUEST_BYTES REQUEST_TIMEOUT_SEC Address HttpServer Response Route"
-        )
-    },
+    "observability.http": {"observability._http": "MAX_CONNECTIONS MAX_REQUEST_BYTES REQUEST_TIMEOUT_SEC"},
     "observability.trace_context": {"observability.tracing": "SpanContext parse_traceparent"},
     "plugins.building": {"plugins._building": "Call check_options options_of prepare read_table takes"},
     "plugins.checking": {"plugins": "CheckResult", "plugins._checking": "Status check_plugins"},
@@ -430,7 +426,7 @@ NAMES = {
     "runtime.tools.guard": {"runtime._tools.guard": "main"},
     "runtime.tools.limits": {"runtime.executor": "ToolLimits", "runtime._tools.limits": "MAX_RESULT_BYTES"},
     "runtime.tools.linux": {
-        "runtime._reaper": "adopt_orphans children_of_mine=child_processes die_with_parent",
+        "plugins._reaper": "adopt_orphans children_of_mine=child_processes die_with_parent",
         "runtime._tools.reference": "can_isolate",
     },
     "runtime.tools.pool": {"runtime._tools.pool": "DEFAULT_WORKERS IDLE_SEC"},

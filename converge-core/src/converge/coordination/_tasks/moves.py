@@ -1,0 +1,71 @@
+"""The changes to tasks that can be committed together, as values."""
+
+from typing import NamedTuple, TypeAlias
+
+from converge.coordination._tasks.cache import ANYTHING, Filter
+from converge.coordination._tasks.record import Claim, FailedAttempt
+from converge.core.plain import Plain
+from converge.core.task import Task
+
+
+class SubmitMove(NamedTuple):
+    """`TaskManager.submit(task)`; `traceparent` and `submitted_by` are used when the task has none."""
+
+    task: Task
+    traceparent: str | None = None
+    submitted_by: str | None = None
+
+    @property
+    def task_id(self) -> str:
+        """The id of the task."""
+        return self.task.id
+
+
+class ClaimMove(NamedTuple):
+    """`TaskManager.claim(agent_id, task_id)`; `wanted` is what the agent can take."""
+
+    agent_id: str
+    task_id: str
+    wanted: Filter = ANYTHING
+
+
+class ReportMove(NamedTuple):
+    """`TaskManager.report(agent_id, task_id, result)`."""
+
+    agent_id: str
+    task_id: str
+    result: Plain
+    claim: Claim | None = None
+
+
+class FailMove(NamedTuple):
+    """`TaskManager.fail_task(task_id, reason, agent_id=agent_id, retry=retry)`."""
+
+    agent_id: str
+    task_id: str
+    reason: str
+    retry: bool = True
+    claim: Claim | None = None
+
+
+class ReleaseMove(NamedTuple):
+    """`TaskManager.release_task(agent_id, task_id, after_sec=after_sec)`."""
+
+    agent_id: str
+    task_id: str
+    after_sec: float = 0.0
+    claim: Claim | None = None
+
+
+class CancelMove(NamedTuple):
+    """`TaskManager.cancel_task(task_id, reason, agent_id=agent_id)`."""
+
+    agent_id: str | None
+    task_id: str
+    reason: str | None = None
+
+
+Move: TypeAlias = SubmitMove | ClaimMove | ReportMove | FailMove | ReleaseMove | CancelMove
+"""A change to a task that `TaskManager.carry_out` can batch with others."""
+MoveResult: TypeAlias = str | Claim | FailedAttempt | bool | Exception | None
+"""What the method of `TaskManager` for a move returns, or the exception that it raises."""

@@ -1,0 +1,167 @@
+"""Checks moves and submissions, and turns them into changes of records."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import TYPE_CHECKING
+
+from converge.coordination._tasks.cache import ANYTHING, Filter, TaskCache
+from converge.coordination._tasks.moves import CancelMove, ClaimMove, FailMove, Move, MoveResult, ReportMove, SubmitMove
+from converge.coordination._tasks.record import Claim, TaskRecord
+from converge.coordination._tasks.writer import Change, Changed
+from converge.coordination.errors import ClaimLost, InvalidTransition, TaskConflict, UnknownTask
+from converge.core.plain import pack, unpack_own
+from converge.core.task import Task, TaskState
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from converge.coordination._tasks.store import TaskStore
+    from converge.core.clock import AwakeClock
+
+
+class MovePlanner:
+    """Chooses the transition for each move, given the claims made here and the other tasks. It stores nothing."""
+
+    def __init__(self, tasks: TaskStore, cache: TaskCache, clock: AwakeClock) -> None:
+        self._tasks = tasks
+        self._cache = cache
+        self._clock = clock
+
+    def change_of(self, move: Move) -> Change:
+        """Return the change that `move` asks for. Raises if the move is invalid."""
+        if isinstance(move, ClaimMove):
+            check_agent(move.agent_id, move.task_id)
+            return Change(move.task_id, self._try_claim, (move.agent_id, move.wanted))
+        if isinstance(move, SubmitMove):
+            task, traceparent, submitted_by = move
+            if task.state is TaskState.PENDING and not task.depends_on:  # nothing else to check
+                return submission(TaskRecord.of(task, self._clock.time(), traceparent, submitted_by))
+            return submission(self.new_records([task], traceparent, submitted_by)[task.id])
+        if isinstance(move, CancelMove):
+            text = "cancelled" if move.agent_id is None else f"cancelled by {move.agent_id}"
+            text = text if move.reason is None else f"{text}: {move.reason}"
+            return Change(move.task_id, partial(TaskRecord.end, by=move.agent_id), (TaskState.CANCELLED, text))
+        agent_id, task_id = move.agent_id, move.task_id
+        attempt = self.attempt(agent_id, task_id, move.claim)
+        if isinstance(move, ReportMove):
+            return Change(task_id, TaskRecord.report, (agent_id, attempt, unpack_own(pack(move.result))))
+        if isinstance(move, FailMove):
+            return Change(task_id, partial(TaskRecord.fail, retry=move.retry), (agent_id, attempt, move.reason))
+        if not 0 <= move.after_sec < math.inf:
+            raise ValueError(f"after_sec must be a finite number of seconds from 0 up, not {move.after_sec!r}")
+        return Change(task_id, TaskRecord.release, (agent_id, attempt, move.after_sec))
+
+    def result_of(self, move: Move, result: Changed | Exception) -> MoveResult:
+        """Return what the caller of `move` gets, and update the `Task` object of a submission."""
+        if isinstance(result, Exception):
+            is_answer = isinstance(move, ClaimMove) and isinstance(result, UnknownTask)
+            is_answer |= isinstance(move, CancelMove) and isinstance(result, UnknownTask | InvalidTransition)
+            return False if is_answer else result
+        record = result.record
+        if isinstance(move, ClaimMove):
+            return record.to_claim() if record.is_assigned and record.assigned_to == move.agent_id else False
+        if isinstance(move, SubmitMove):
+            self._cache.mirror.accept(move.task, record, result.version)
+            return record.id
+        if isinstance(move, FailMove):
+            return record.failed_attempt()
+        return True if isinstance(move, CancelMove) else None
+
+    def renew(self, record: TaskRecord, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
+        """Return the transition of a renewal: the lease begins again, or the attempt has timed out."""
+        renewed = record.renew(agent_id, attempt, now)
+        return renewed if self.time_left(record) > 0 else record.time_out(agent_id, attempt, now)
+
+    def time_left(self, record: TaskRecord) -> float:
+        """Return the seconds until the current attempt, claimed here, has taken its `timeout_sec`."""
+        return self._cache.claims.begun_at(record) + record.timeout_sec - self._clock.monotonic()
+
+    def attempt(self, agent_id: str, task_id: str, claim: Claim | None) -> int | None:
+        """Return the attempt of the given claim, else of the agent's latest claim made here, or None."""
+        check_agent(agent_id, task_id)
+        claim = claim or self._cache.claims.get(agent_id, task_id)
+        if claim is not None and (claim.agent_id, claim.task_id) != (agent_id, task_id):
+            raise ClaimLost(
+                f"the given claim is on task {claim.task_id} by {claim.agent_id}, not on {task_id} by {agent_id}",
+                task_id,
+            )
+        return None if claim is None else claim.attempt
+
+    def new_records(
+        self, tasks: Sequence[Task], traceparent: str | None, submitted_by: str | None = None
+    ) -> dict[str, TaskRecord]:
+        """Return the first records of the tasks, by id. Raises when they cannot all be submitted."""
+        now = self._clock.time()
+        new: dict[str, TaskRecord] = {}
+        for task in tasks:
+            record = TaskRecord.of(task, now, traceparent, submitted_by)
+            _check_same(new.setdefault(task.id, record), record, now)
+        existing: set[str] = set()
+        if len(new) > 1 or any(task.state is not TaskState.PENDING or task.depends_on for task in tasks):
+            existing.update(self._tasks.existing(new))  # one conflict must keep all of them out
+            found = self._tasks.read_many(existing)
+            for task_id in existing:
+                _check_same((found.get(task_id) or self._tasks.read_existing(task_id))[0], new[task_id], now)
+        for task in tasks:
+            if task.state is not TaskState.PENDING and task.id not in existing:
+                raise ValueError(f"task {task.id} is {task.state.value}; only a PENDING task can be submitted")
+        return self._sorted(new, existing) if any(record.depends_on for record in new.values()) else new
+
+    def _try_claim(self, record: TaskRecord, agent_id: str, wanted: Filter, now: float) -> TaskRecord:
+        """Return the transition of `claim`, which depends on what this manager holds and on other tasks."""
+        self._cache.confirm(record)
+        if record.assigned_to == agent_id and self._cache.claims.holds(record):
+            return record
+        if record.is_pending and record.depends_on:
+            needed = [each for each, _ in self._tasks.read_many(record.depends_on).values()]
+            for each in needed:
+                if each.has_failed:
+                    return record.miss_dependency(each.id, each.state, now)
+            if any(each.is_open for each in needed):
+                return record
+        fits = wanted is ANYTHING or wanted.takes(record)
+        if record.is_pending and record.not_before is not None:
+            with self._cache.synced() as index:
+                fits = fits and index.is_ready(record.id)
+        is_due = (record.is_assigned or now >= record.deadline) and self._cache.is_due(record)
+        if is_due and record.is_pending:
+            return record.miss_deadline(now)
+        return record.try_claim(agent_id, now, fits=fits, is_expired=is_due)
+
+    def _sorted(self, new: Mapping[str, TaskRecord], existing: Collection[str]) -> dict[str, TaskRecord]:
+        """Sort the records with dependencies first, the order in which a store without commits must write them.
+
+        Raises `UnknownTask` for a dependency that does not exist, `ValueError` for a cycle.
+        """
+        waiting = {task_id: {*record.depends_on} for task_id, record in new.items() if task_id not in existing}
+        needed = {name for names in waiting.values() for name in names if name not in new}
+        for name in needed - self._tasks.read_many(needed).keys():
+            self._tasks.read_existing(name)
+        ordered = {task_id: new[task_id] for task_id in existing}
+        while free := [task_id for task_id, names in waiting.items() if names.isdisjoint(waiting)]:
+            for task_id in free:
+                del waiting[task_id]
+                ordered[task_id] = new[task_id]
+        if waiting:
+            raise ValueError(f"the tasks {', '.join(sorted(waiting))} depend on each other, so none could ever start")
+        return ordered
+
+
+def submission(record: TaskRecord) -> Change:
+    """Return the change that stores a new task, unless the same task exists."""
+    return Change(record.id, _check_same, (record,), record)
+
+
+def check_agent(agent_id: object, task_id: str) -> None:
+    """Raise `ClaimLost` unless `agent_id` is a valid id."""
+    if not isinstance(agent_id, str) or not agent_id:
+        raise ClaimLost(f"an agent id is a non-empty str, not {agent_id!r}", task_id)
+
+
+def _check_same(known: TaskRecord, record: TaskRecord, _now: float) -> TaskRecord:
+    """Return `known`. Raises `TaskConflict` when `record` is a different task."""
+    if known is not record and not known.same_task_as(record):
+        raise TaskConflict(f"another task has the id {record.id}; choose a new id for this one", record.id)
+    return known

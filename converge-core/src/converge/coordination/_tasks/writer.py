@@ -1,0 +1,172 @@
+"""The write path of tasks: compare-and-set in batches, retried after conflicts."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, TypeVar, cast
+
+from attrs import define
+
+from converge.coordination._tasks.record import TaskRecord
+from converge.coordination.errors import UnknownTask
+from converge.core.errors import OutcomeUnknown
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from converge.coordination._tasks.cache import TaskCache
+    from converge.coordination._tasks.store import TaskStore
+    from converge.core.clock import AwakeClock
+
+
+_TOO_LARGE = (errno.ENOSPC, errno.EFBIG)
+_R = TypeVar("_R")
+
+
+@define
+class Change:
+    """A change of one task: `transition(record, *arguments, now)` returns the next record, or the same one for none.
+
+    `new` is the record of a task that is being submitted. It is stored when the task does not exist.
+    """
+
+    task_id: str
+    transition: Callable[..., TaskRecord]
+    arguments: tuple[object, ...] = ()
+    new: TaskRecord | None = None
+
+
+@define(eq=False)
+class Changed:
+    """The record and its version after a change."""
+
+    record: TaskRecord
+    version: int
+    stored: bool = True  # False when there was nothing to store
+
+
+class TaskWriter:
+    """Applies changes to the stored records, and then updates the cache. Thread-safe."""
+
+    def __init__(self, tasks: TaskStore, cache: TaskCache, clock: AwakeClock) -> None:
+        self._tasks = tasks
+        self._cache = cache
+        self._clock = clock
+
+    def apply(self, changes: Sequence[Change], *, as_one: bool = False) -> list[Changed | Exception]:
+        """Apply changes to distinct tasks, in one commit if possible. Return each one's result or error.
+
+        With `as_one`, one error fails them all.
+
+        Every change of a stored task goes through here. The first round works with the records as last known, which
+        saves reading them: that is safe for a compare-and-set, but not for an answer. So a change that was rejected, or
+        had nothing to store, is tried again with what the store holds, and so is one that another write preceded.
+        """
+        results = self._try_to_store(changes, as_one=as_one, is_first=True)
+        while None in results:
+            waiting = [index for index, result in enumerate(results) if result is None]
+            again = self._try_to_store([changes[index] for index in waiting], as_one=as_one, is_first=False)
+            for index, result in zip(waiting, again, strict=True):
+                results[index] = result
+        return cast("list[Changed | Exception]", results)
+
+    def fail_dependents(self) -> list[str]:
+        """Fail the direct and indirect dependents of FAILED or CANCELLED tasks, and return their ids."""
+        failed: list[str] = []
+        while True:
+            with self._cache.synced() as index:
+                hopeless = index.unsatisfiable()
+            changes = [Change(task_id, TaskRecord.miss_dependency, reason) for task_id, reason in hopeless]
+            found = stored_ids(self.apply(changes))
+            if not found:
+                return failed
+            failed += found
+
+    def _try_to_store(
+        self, changes: Sequence[Change], *, as_one: bool, is_first: bool
+    ) -> list[Changed | Exception | None]:
+        """One round of `apply`. The result is None for each change that needs another round."""
+        try:
+            found = self._records_for(changes, use_known=is_first)
+        except Exception as error:  # noqa: BLE001  # it is the result of each of them
+            return [error] * len(changes)
+        results: list[Changed | Exception | None] = [None] * len(changes)
+        places: list[int] = []
+        writes: list[tuple[TaskRecord, int]] = []
+        now = self._clock.time()
+        for place, change in enumerate(changes):
+            try:
+                before, version = found.get(change.task_id) or self._before(change)
+                after = change.transition(before, *change.arguments, now) if version else before
+            except Exception as error:  # noqa: BLE001  # it is the result of this change alone
+                results[place] = None if is_first else error
+                continue
+            if after is not before or not version:
+                places.append(place)
+                writes.append((after, version))
+            elif not is_first:
+                results[place] = Changed(before, version, stored=False)
+        for index, new_version in enumerate(self._write(writes, as_one=as_one)):
+            record, version = writes[index]
+            if isinstance(new_version, int):
+                if version:  # nobody holds a new task, and its Task object is handled by the submission
+                    self._cache.note_stored(record, new_version)
+                results[places[index]] = Changed(record, new_version)
+            else:
+                results[places[index]] = new_version
+                if isinstance(new_version, OutcomeUnknown) and record.is_assigned and not record.is_awarded:
+                    self._cache.unconfirmed[record.id] = record
+        return results
+
+    def _write(self, writes: Sequence[tuple[TaskRecord, int]], *, as_one: bool) -> Sequence[int | Exception | None]:
+        """Write the records. For each, return its new version, None after a conflict, or the error.
+
+        Unless they are `as_one`, a record that can never be stored, or that is too large for what is left of the disk,
+        does not keep out the others: they are written in halves, until it is alone.
+        """
+        if not writes:
+            return []
+        try:
+            return self._tasks.write_many(writes)
+        except Exception as error:  # noqa: BLE001  # it is the result of each of them
+            is_of_one = isinstance(error, TypeError | ValueError) or getattr(error, "errno", None) in _TOO_LARGE
+            if as_one or len(writes) == 1 or not is_of_one:
+                return [error] * len(writes)
+        half = len(writes) // 2
+        return [*self._write(writes[:half], as_one=False), *self._write(writes[half:], as_one=False)]
+
+    def _records_for(self, changes: Sequence[Change], *, use_known: bool) -> dict[str, tuple[TaskRecord, int]]:
+        """Return the records to change and their versions, as far as they are known or can be read together."""
+        found: dict[str, tuple[TaskRecord, int]] = {}
+        for change in changes if use_known else ():
+            if (known := self._tasks.last_known(change.task_id)) is not None:
+                found[change.task_id] = known
+            elif change.new is not None:
+                found[change.task_id] = change.new, 0
+        if len(changes) > len(found) + 1:
+            with suppress(TypeError, ValueError):  # a wrong id or a damaged record: `_before` raises it for that one
+                found |= self._tasks.read_many(each.task_id for each in changes if each.task_id not in found)
+        return found
+
+    def _before(self, change: Change) -> tuple[TaskRecord, int]:
+        """Return the stored record and its version; the new record and 0 for a task that does not exist."""
+        found = self._tasks.read(change.task_id)
+        if found is not None:
+            return found
+        if change.new is None:
+            raise UnknownTask(change.task_id)
+        return change.new, 0
+
+
+def raised(result: _R | Exception) -> _R:
+    """Return `result`, or raise it if it is an exception."""
+    if isinstance(result, Exception):
+        raise result
+    return result
+
+
+def stored_ids(results: Iterable[Changed | Exception]) -> list[str]:
+    """Return the ids of the tasks that were written. Raises the first error among `results`."""
+    return [result.record.id for result in map(raised, results) if result.stored]

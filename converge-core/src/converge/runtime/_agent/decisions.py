@@ -1,0 +1,197 @@
+"""Executes what one agent decides, and retries what the store could not take."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from attrs import evolve
+
+from converge.coordination.errors import TaskError
+from converge.coordination.task_manager import FailedAttempt
+from converge.core._user_code import describe
+from converge.core.agent import Agent, Outcome
+from converge.core.clock import backoff
+from converge.core.decisions import ClaimTask, Decision, FailTask, ReleaseTask, ReportTask, SubmitTask
+from converge.observability.logging import log_with_details
+from converge.runtime._inbox import loop_time
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
+
+    from converge.coordination.task_manager import TaskManager
+    from converge.runtime._agent.approvals import ApprovalGate
+    from converge.runtime._agent.reporter import Reporter
+    from converge.runtime._agent.run_state import RunState
+    from converge.runtime.executor import Executor
+
+_MAX_PAUSE_SEC = 30.0  # between retries of a decision that could not be stored
+_ENDINGS = (ReportTask, FailTask, ReleaseTask)
+_log = logging.getLogger("converge.runtime.loop")  # the public name that users configure
+
+
+class DecisionRunner:
+    """Executes the decisions of one run of an agent, and keeps those that are not stored yet.
+
+    `tell_agent` makes the next turn call `decide`, even if nothing else is new.
+    """
+
+    def __init__(
+        self,
+        agent: Agent,
+        *,
+        executor: Executor,
+        tasks: TaskManager | None,
+        gate: ApprovalGate | None,
+        run: RunState,
+        reporter: Reporter,
+        on_store: Callable[..., Awaitable[Any]],
+        tell_agent: Callable[[], None],
+    ) -> None:
+        self._agent = agent
+        self._executor = executor
+        self._tasks = tasks
+        self._gate = gate
+        self._run = run
+        self._reporter = reporter
+        self._on_store = on_store
+        self._tell_agent = tell_agent
+        self._unsaved: list[Decision] = []  # decisions that could not be stored yet
+        self._save_failures = 0
+        self.save_at: float | None = None  # when they are tried again
+        self._was_told = False  # the agent has just been called to hear of a task that cannot be submitted
+
+    async def carry_out(self, decisions: Sequence[Decision]) -> tuple[Outcome, ...]:
+        """Execute `decisions` and return their outcomes. Those that cannot be stored yet are kept as `waiting`."""
+        outcomes = await self._execute(decisions)
+        have_failed = any(one.status in ("failed", "refused") or isinstance(one.decision, FailTask) for one in outcomes)
+        if have_failed:
+            outcomes = tuple(map(self._logged_or_kept, outcomes))
+        if self._reporter.lifecycle is not None:
+            await self._reporter.lifecycle.notify_outcomes(self._agent, outcomes)
+        if have_failed:
+            await self._end_unreported(outcomes)
+        if not self._unsaved:
+            self.save_at, self._save_failures = None, 0
+        is_told = have_failed and has_outcome(outcomes, SubmitTask, status="failed")
+        if is_told and not self._was_told:
+            self._tell_agent()  # tell the agent immediately, but only once
+        self._was_told = is_told
+        return outcomes
+
+    async def settle_approvals(self, note_activity: Callable[[float], None]) -> bool:
+        """Handle answered approvals, and return whether the agent has new outcomes."""
+        assert self._gate is not None  # only called with one
+        try:
+            outcomes = await self._gate.settle(self._execute, self._on_store)
+        except Exception:  # noqa: BLE001  # the store may be down; the agent is woken again
+            self._reporter.count("converge_approval_failures_total")
+            _log.exception("%s: dealing with approvals failed", self._agent.name)
+            return False
+        if outcomes:  # the wait for a person does not count as idle time
+            note_activity(loop_time())
+        await self._end_unreported(outcomes.values())
+        others = [one for one in self._agent.outcomes if one.status != "waiting" or one.value not in outcomes]
+        self._agent.outcomes = (*others, *outcomes.values())
+        if self._reporter.lifecycle is not None:
+            await self._reporter.lifecycle.notify_outcomes(self._agent, outcomes.values())
+        return bool(outcomes)
+
+    async def fail_task(self, task_id: str, reason: str, *, retry: bool, details: str | None = None) -> bool:
+        """Record that the agent has failed at a task; False when it does not hold the task any more."""
+        if self._tasks is None:
+            return False
+        fail = partial(self._tasks.fail_task, task_id, reason, agent_id=self._agent.id, retry=retry)
+        try:
+            self._log_attempt(await self._on_store(fail), details)
+        except TaskError as error:
+            _log.debug("%s", error)  # somebody else has it, or it has ended
+            return False
+        except Exception as error:  # noqa: BLE001  # the store may be full or down
+            _log.warning("%s: the failure of task %s could not be stored yet: %s", self._agent.name, task_id, error)
+            self._save_later(FailTask(task_id, reason, retry=retry, details=details))
+        return True
+
+    async def save_again(self) -> None:
+        """Retry the decisions that could not be stored."""
+        decisions, self._unsaved, self.save_at = self._unsaved, [], None
+        known = [one for one in self._agent.outcomes if one.decision not in decisions]
+        try:
+            self._agent.outcomes = (*known, *await self.carry_out(decisions))
+        except asyncio.CancelledError:
+            self._unsaved = decisions  # for the last try, when the agent stops
+            raise
+
+    async def save_at_last(self) -> None:
+        """Retry one last time. Decisions that still cannot be stored are logged and lost."""
+        if self._unsaved:
+            await self.save_again()
+        for decision in self._unsaved:
+            _log.error("%s stops, and the store could not take %.200r", self._agent.name, decision)
+
+    def unsaved_endings(self) -> set[str]:
+        """Return the ids of the tasks that the agent is done with, although the store does not say so yet."""
+        return {decision.task_id for decision in self._unsaved if isinstance(decision, _ENDINGS)}
+
+    async def _execute(self, decisions: Sequence[Decision]) -> tuple[Outcome, ...]:
+        if not decisions:
+            return ()
+        try:
+            outcomes: Any = await self._run.call(self._executor.execute, decisions)
+            return tuple(outcomes or ())
+        except Exception as error:  # noqa: BLE001  # an executor is a plugin; the agent is told
+            self._reporter.count("converge_execute_failures_total")
+            _log.exception("the executor of %s has failed", self._agent.name)
+            return tuple(Outcome(decision, "failed", error=describe(error)) for decision in decisions)
+
+    def _logged_or_kept(self, outcome: Outcome) -> Outcome:
+        """Log a failed `outcome` and return it, as `waiting` if its decision will be retried."""
+        self._log_outcome(outcome)
+        if outcome.status != "failed" or not outcome.is_temporary:
+            return outcome
+        self._save_later(outcome.decision)
+        return evolve(outcome, status="waiting")
+
+    def _save_later(self, decision: Decision) -> None:
+        """Queue `decision` for the next retry, without postponing that retry."""
+        self._unsaved.append(decision)
+        if self.save_at is None:
+            self._save_failures += 1
+            self.save_at = loop_time() + backoff(self._save_failures, _MAX_PAUSE_SEC, first=1.0)
+
+    async def _end_unreported(self, outcomes: Iterable[Outcome]) -> None:
+        """Fail the tasks that the agent could not end: the result is not plain data, or somebody does not allow it."""
+        for outcome in outcomes:
+            if isinstance(outcome.decision, _ENDINGS) and outcome.status in ("failed", "refused"):
+                is_release = isinstance(outcome.decision, ReleaseTask)
+                reason = f"{'it was not put back' if is_release else 'its result was not stored'}: {outcome.error}"
+                may_pass = is_release or outcome.is_temporary
+                await self.fail_task(outcome.decision.task_id, reason, retry=may_pass)
+
+    def _log_attempt(self, failed: FailedAttempt, details: str | None) -> None:
+        """Log a failed attempt: one line if it will be retried, and the details if not."""
+        is_last = failed.retry_in_sec is None
+        level = logging.ERROR if is_last else logging.WARNING
+        log_with_details(_log, level, f"{self._agent.name}: {failed}", details if is_last else None)
+
+    def _log_outcome(self, outcome: Outcome) -> None:
+        decision = outcome.decision
+        if isinstance(outcome.value, FailedAttempt) and isinstance(decision, FailTask):
+            self._log_attempt(outcome.value, decision.details)
+        if outcome.status not in ("refused", "failed"):
+            return
+        about = getattr(decision, "task_id", None) or getattr(getattr(decision, "task", None), "id", None)
+        what = type(decision).__name__ + (f" of task {about}" if about else "")
+        is_race = isinstance(decision, ClaimTask) and outcome.status == "refused"  # another agent was faster
+        level = logging.INFO if is_race else logging.WARNING
+        _log.log(level, "%s: %s %s: %s", self._agent.name, what, outcome.status, outcome.error)
+
+
+def has_outcome(outcomes: Iterable[Outcome], kind: type[Decision], status: str | None = None) -> bool:
+    """Return whether a decision of this kind has `status`, by default any status but `waiting`."""
+    for outcome in outcomes:
+        if isinstance(outcome.decision, kind) and (outcome.status == status if status else outcome.status != "waiting"):
+            return True
+    return False

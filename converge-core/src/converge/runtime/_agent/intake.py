@@ -1,0 +1,163 @@
+"""The messages of one agent, from the transport until they are acknowledged or become dead letters."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any
+
+from converge.core._user_code import FailureStreak, call_user_code, describe
+from converge.core.message import Message
+from converge.runtime._inbox import MAX_BATCH, MAX_FAILURES, Attempt, Backlog, Inbox
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
+
+    from converge.core.agent import Agent
+    from converge.network.identity_registry import IdentityRegistry
+    from converge.network.network import AgentNetwork
+    from converge.network.transport.base import Transport
+    from converge.observability.replay import ReplayLog
+    from converge.runtime._agent.reporter import Reporter
+    from converge.runtime.dead_letters import DeadLetterQueue
+    from converge.runtime.scheduler import Scheduler
+
+_log = logging.getLogger("converge.runtime.loop")  # the public name that users configure
+
+
+class Intake:
+    """Receives the messages of one run of an agent into `backlog`, and settles them afterwards."""
+
+    def __init__(
+        self,
+        agent: Agent,
+        *,
+        transport: Transport,
+        network: AgentNetwork,
+        registry: IdentityRegistry | None,
+        inbox: Inbox,
+        scheduler: Scheduler,
+        dead_letters: DeadLetterQueue,
+        replay_log: ReplayLog | None,
+        reporter: Reporter,
+        on_store: Callable[..., Awaitable[Any]],
+    ) -> None:
+        self._agent = agent
+        self._transport = transport
+        self._network = network
+        self._registry = registry
+        self._inbox = inbox
+        self._scheduler = scheduler
+        self._dead_letters = dead_letters
+        self._replay_log = replay_log
+        self._reporter = reporter
+        self._on_store = on_store
+        self.backlog = Backlog(inbox)
+        self.streak = FailureStreak()  # of `receive_waiting`
+
+    async def receive_waiting(self) -> None:
+        """Take the next message, and what has come with it, before the loop is woken."""
+        if unread := self._network.unread():  # it came while on_start waited for an answer
+            for message in unread:
+                await self._take(message)
+            return
+        await self._take(await self.receive())
+        for _ in range(min(self._transport.waiting, MAX_BATCH - 1)):
+            await self._take(await self.receive())
+
+    def receive(self) -> Awaitable[Message | None]:
+        """Wait for the next message; the result is None if it was refused."""
+        return self._transport.receive_verified(self._registry, allow_unsigned=self._registry is None)
+
+    async def _take(self, message: Message | None) -> None:
+        if message is None:
+            self._reporter.count("converge_messages_refused_total")
+            return
+        if not isinstance(message, Message):
+            raise TypeError(
+                f"receive_verified() of {type(self._transport).__name__} returned a {type(message).__name__}"
+            )
+        if self._replay_log is not None:
+            self._record(self._replay_log, message)
+        if self._network.requests.take(message):
+            self._reporter.count("converge_answers_received_total")
+            await self.acknowledge([message])
+            return
+        if self._dead_letters.in_use and self._dead_letters.has(message):
+            await self.acknowledge([message])
+            return
+        await self._inbox.push(message)
+        self._scheduler.notify()
+        self._reporter.count("converge_messages_received_total")
+        if self._reporter.lifecycle is not None:
+            await self._reporter.emit("message_received", message=message)
+
+    def _record(self, log: ReplayLog, message: Message) -> None:
+        try:
+            log.record_message(message)
+        except Exception:  # noqa: BLE001  # a log that fails costs no message
+            self._reporter.count("converge_replay_failures_total")
+            _log.exception("%s: message %r could not be recorded", self._agent.name, message.id)
+
+    async def acknowledge(self, messages: Sequence[Message]) -> None:
+        """Tell the transport that `messages` were handled; if it cannot note that, they may come again."""
+        if not messages:
+            return
+        try:
+            await call_user_code(self._transport.acknowledge, messages)
+        except Exception:  # noqa: BLE001  # the messages are handled, whatever the transport raises
+            self._reporter.count("converge_acknowledge_failures_total")
+            _log.exception("%s: %d messages could not be acknowledged", self._agent.name, len(messages))
+
+    async def failed(self, messages: list[Message], attempt: Attempt | None, error: Exception) -> None:
+        """Retry the `messages` that `decide` failed on, one by one. Give up on one that has failed too often."""
+        if len(messages) > 1:
+            self.backlog.show_alone(messages)
+            return
+        self._reporter.count("converge_messages_failed_total")
+        failed = Attempt(messages[0], 1 if attempt is None else attempt.failures + 1, describe(error))
+        if failed.failures < MAX_FAILURES:
+            self.backlog.retry(failed)
+        else:
+            await self.give_up(failed)
+
+    async def give_up(self, failed: Attempt) -> None:
+        """Make the message a dead letter, and only then let the transport forget it."""
+        name, message = self._agent.name, failed.message
+        try:
+            dropped = await self._dead_letters.add(message, failed.error, failed.failures, self._on_store)
+        except Exception:  # noqa: BLE001  # whatever a store raises, the message is not lost
+            self._reporter.count("converge_dead_letter_failures_total")
+            _log.exception("%s: message %r could not be set aside; it is tried again", name, message.id)
+            self.backlog.retry(failed)
+            return
+        self._reporter.count("converge_dead_letters_total")
+        self._reporter.count("converge_dead_letters_dropped_total", dropped)
+        kind = failed.error.partition(":")[0]  # the text may quote the payload
+        _log.error("%s: message %r is a dead letter after %d failures: %s", name, message.id, failed.failures, kind)
+        if dropped:
+            _log.warning("%s has too many dead letters; %d old ones were dropped", name, dropped)
+        await self._reporter.emit(
+            "message_dead_lettered", message=message, error=failed.error, failures=failed.failures
+        )
+        await self.acknowledge([message])
+
+    async def forget_dead_letters(self, messages: Iterable[Message]) -> None:
+        """Remove the records of dead letters that were shown again and handled."""
+        for message in messages:
+            try:
+                await self._dead_letters.handled(message, self._on_store)
+            except Exception:  # noqa: BLE001  # it is handled; at worst it is a dead letter again after a restart
+                self._reporter.count("converge_dead_letter_failures_total")
+                _log.exception("%s: the record of a requeued message could not be removed", self._agent.name)
+
+    def count_lost(self, messages: Sequence[Message]) -> None:
+        """Count `messages` that the agent has not dealt with when it ends, unless the transport brings them again."""
+        if not self._transport.redelivers:
+            self._reporter.count("converge_messages_dropped_at_stop_total", len(messages))
+
+    def close(self) -> None:
+        """End the run, once nothing receives any more."""
+        self._network.is_read = False
+        if self._transport.redelivers:  # after the next start, it brings again what was not acknowledged
+            self.backlog.clear()
+            self._dead_letters.restore()
