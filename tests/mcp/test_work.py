@@ -18,6 +18,8 @@ import mcp
 import pytest
 from attrs import evolve
 
+from converge.application.config import ApprovalsConfig, Config
+from converge.coordination.approvals import Approvals
 from converge.coordination.ballots import PoolBallots
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
@@ -26,11 +28,14 @@ from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import StoreView
 from converge.mcp_server._http import serve_http
-from converge.mcp_server._work.claims import claim_next
+from converge.mcp_server._work.claims import first_free, keep_if_free
 from converge.mcp_server._work.remote import TeamServer
 from converge.mcp_server._work.session import Session
+from converge.mcp_server._work.settings import check_enforceable
 from converge.mcp_server._work.worker import MAX_HELD, Team
 from converge.observability._http import Address
+from converge.policy.limits import Limit, Limits
+from converge.runtime.errors import ConfigError
 from tests.mcp.conftest import eventually
 from tests.mcp.serving import command
 
@@ -227,6 +232,61 @@ async def test_garbage_gets_an_error_and_the_session_goes_on(join: Join) -> None
     assert "use next_task" in (await client("rest"))["error"]
 
 
+async def test_an_old_claim_cannot_report_the_same_workers_new_attempt(join, tasks):
+    client = await join()
+    tasks.submit(Task("t", constraints={"max_retries": 1}))
+    await client("report", claim=(await client("next_task"))["claim"], result="no", failed=True)
+    assert (await client("next_task"))["claim"] == "t#2"
+    assert "taken over by attempt 2" in (await client("report", claim="t#1", result="late"))["error"]
+    for _ in range(2):
+        assert "stored" in await client("report", claim="t#2", result="ok")
+
+
+# -- rules
+
+
+async def test_claims_and_reports_wait_for_a_person(join, tasks):
+    async def answer(verdict):
+        (request,) = approvals.waiting()
+        verdict(request.id, by="ann")
+        return await client("next_task", wait_sec=50)
+
+    approvals = Approvals(tasks.store)
+    client = await join(config=Config(approvals=ApprovalsConfig(needed_for=["ClaimTask", "ReportTask"])))
+    tasks.submit_many([Task("a"), Task("b")])
+    for _ in range(2):
+        assert "ClaimTask of a waits for a person" in (await client("next_task"))["note"]
+    assert (await answer(approvals.deny))["settled"] == ["ClaimTask of a refused: ann denied it"]
+    await client("next_task")
+    assert (await answer(approvals.approve))["claim"] == "b#1"
+    for _ in range(2):
+        assert "waiting" in await client("report", claim="b#1", result="ok")
+    assert tasks.get_task("b").result is None
+    news = await answer(approvals.approve)
+    assert (news["settled"], news.get("no_longer_yours")) == (["ReportTask of b done"], None)
+    assert tasks.get_task("b").result == "ok"
+
+
+async def test_a_client_over_its_limit_is_told_and_can_still_report(join, tasks):
+    client = await join(config=Config(limits=Limits(decisions=Limit(total=1))))
+    tasks.submit_many(Task(f"t{n}") for n in range(20))
+    await client("next_task")
+    assert "decisions" in (await client("next_task"))["note"]
+    assert "stored" in await client("report", claim="t0#1", result="ok")
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        Config(limits=Limits(tools={"tell": Limit(total=1)})),
+        Config(approvals=ApprovalsConfig(needed_for=["InvokeTool:tell"])),
+    ],
+)
+def test_a_rule_that_would_never_match_is_refused(config):
+    with pytest.raises(ConfigError, match=r"[.:]tell.*cannot enforce this: its tell is the decision SendMessage"):
+        check_enforceable(config, "team")
+
+
 # -- paths
 
 
@@ -246,7 +306,7 @@ def test_paths_overlap_when_one_contains_the_other(held: Any, wanted: Any, is_fr
     tasks = TaskManager()
     tasks.submit_many([Task("held", inputs={"paths": held}), Task(inputs={"paths": wanted})])
     tasks.claim("any other agent", "held")
-    assert (claim_next(tasks, "me", tasks.list_pending_tasks) is not None) == is_free
+    assert (first_free(tasks, "me", tasks.list_pending_tasks) is not None) == is_free
 
 
 def test_a_worker_backs_off_when_another_claims_between_its_look_and_its_claim(tasks: TaskManager) -> None:
@@ -255,7 +315,8 @@ def test_a_worker_backs_off_when_another_claims_between_its_look_and_its_claim(t
         return tasks.get_tasks(["b"])
 
     tasks.submit_many(Task(name, inputs={"paths": ["src"]}) for name in "ab")
-    assert claim_next(tasks, "me", overtaken) is None
+    task = first_free(tasks, "me", overtaken)
+    assert not keep_if_free(tasks, task, tasks.claim("me", "b"))
     assert tasks.history("b")[-1].event == "released"
 
 

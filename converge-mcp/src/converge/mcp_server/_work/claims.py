@@ -11,15 +11,15 @@ import random
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, Self
 
-from converge.coordination._paths import find_overlap, paths_of
 from converge.coordination.errors import ClaimLost
-from converge.core._store.notices import as_of_now
+from converge.coordination.paths import find_overlap, paths_of
+from converge.core.store import as_of_now
 from converge.core.task import Task, TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
-    from converge.coordination.task_manager import TaskManager
+    from converge.coordination.task_manager import Claim, TaskManager
 
 
 class ClaimName(NamedTuple):
@@ -55,32 +55,29 @@ def why_lost(tasks: TaskManager, claim: ClaimName) -> str | None:
     return None if task.state is TaskState.ASSIGNED else f"the task is {task.state.value}"
 
 
-def claim_next(tasks: TaskManager, agent_id: str, candidates: Callable[[], list[Task]]) -> Task | None:
-    """Claim the first of `candidates()` that overlaps with no held task. One with invalid paths is failed."""
-    tried: set[str] = set()
+def first_free(
+    tasks: TaskManager, agent_id: str, candidates: Callable[[], list[Task]], tried: Collection[str] = ()
+) -> Task | None:
+    """Return the first of `candidates()` that overlaps with no held task, except those `tried`."""
+    held = _held(tasks)
+    untried = (each for each in candidates() if each.id not in tried)
+    # A task that the agent already holds, by an award for example, has to be either started or released.
+    return next((each for each in untried if each.assigned_to == agent_id or not find_overlap(each, held)), None)
 
-    def first_free() -> Task | None:
-        held = _held(tasks)
-        untried = (each for each in candidates() if each.id not in tried)
-        # A task that the agent already holds, by an award for example, has to be either started or released.
-        return next((each for each in untried if each.assigned_to == agent_id or not find_overlap(each, held)), None)
 
-    while (task := as_of_now(first_free)()) is not None:
-        tried.add(task.id)
-        if not (claim := tasks.claim(agent_id, task.id)):
-            continue
-        task.attempt = claim.attempt
-        with suppress(ClaimLost):
-            try:
-                paths = paths_of(task)
-            except ValueError as error:
-                tasks.fail_task(task.id, str(error), agent_id=agent_id, claim=claim, retry=False)
-                continue
-            if not paths or not find_overlap(task, as_of_now(_held)(tasks)):
-                return task
-            pause = random.uniform(0.01, 0.1)  # noqa: S311  # both workers may back off; avoid a second collision
-            tasks.release_task(agent_id, task.id, after_sec=pause, claim=claim)
-    return None
+def keep_if_free(tasks: TaskManager, task: Task, claim: Claim) -> bool:
+    """Return whether a claimed task may start. One that overlaps is released, and one with invalid paths is failed."""
+    with suppress(ClaimLost):
+        try:
+            paths = paths_of(task)
+        except ValueError as error:
+            tasks.fail_task(task.id, str(error), agent_id=claim.agent_id, claim=claim, retry=False)
+            return False
+        if not paths or not find_overlap(task, as_of_now(_held)(tasks)):
+            return True
+        pause = random.uniform(0.01, 0.1)  # noqa: S311  # both workers may back off; avoid a second collision
+        tasks.release_task(claim.agent_id, task.id, after_sec=pause, claim=claim)
+    return False
 
 
 def _held(tasks: TaskManager) -> list[Task]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import os
 import re
 import signal
@@ -16,33 +17,31 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from converge.application._plugins import ConfiguredPlugins
-from converge.application._store_names import NamedStore, named_store, without_password
+from converge.application import NamedStore, named_store
 from converge.coordination.errors import ClaimLost
 from converge.coordination.task_manager import TaskManager
-from converge.core._imports import fast_imports
 from converge.core.errors import ConvergeError
 from converge.mcp_server._command import check_http_options, http_options
 from converge.mcp_server._work.claims import ClaimName, why_lost
 from converge.mcp_server._work.install import FILES, local_entry, remote_entry, settings_with, write_settings
-from converge.observability._http import Address
-from converge.observability.logging import configure_logging
+from converge.mcp_server._work.settings import check_enforceable, config_for, describe_unused, state_folder
+from converge.observability.http import Address
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from converge.application.config import Config
     from converge.core.store import Store
     from converge.mcp_server._work.worker import Team
 
 __all__ = ["fence", "work"]
 
 _EXIT_LOST: Final = 75  # EX_TEMPFAIL
+_log = logging.getLogger(__name__)
 
 _store = click.option(
     "--store",
-    envvar="CONVERGE_STORE",
-    default="converge.toml",
-    help="Where the tasks are, such as sqlite:team.db.  [env: CONVERGE_STORE; default: that of ./converge.toml]",
+    help="Where the tasks are, such as sqlite:team.db.  [env: CONVERGE_STORE; default: that of converge.toml]",
 )
 _pool = click.option("--pool", metavar="ID", help="The pool to join.  [default: the one in the config file, or team]")
 _url = click.option("--url", help="The URL of a `converge work --http`, to use instead of the store.")
@@ -67,7 +66,7 @@ _token_env = click.option("--token-env", metavar="NAME", help="The variable with
 def work(
     context: click.Context,
     /,
-    store: str,
+    store: str | None,
     pool: str | None,
     name: str | None,
     capability: tuple[str, ...],
@@ -83,28 +82,27 @@ def work(
         if click.core.ParameterSource.COMMANDLINE in map(context.get_parameter_source, context.params):
             raise click.UsageError("options go after the client: converge work install CLIENT --store …")
         return
-    with fast_imports():
-        from converge.application.application import create_pools
-        from converge.coordination.pool_manager import PoolManager
-        from converge.mcp_server._work.worker import Team
+    from converge.application.application import log_as_configured
+    from converge.coordination.pool_manager import PoolManager
+    from converge.mcp_server._work.worker import Team
 
     tokens = check_http_options(**http)
     if name is not None and not re.fullmatch(r"\w[\w-]{0,39}", name):
         raise click.BadParameter("use up to 40 letters, digits, underscores and hyphens", param_hint="--name")
     if http["http"] is None and sys.stdin.isatty():
         raise click.UsageError("an MCP client starts this command; set one up with: converge work install CLIENT")
-    configure_logging("warning")
     named = named_store(store)
-    config, pool = named.config, _pool_id(named, pool)
-    with _user_errors(), _opened(named, create=True) as opened:
-        pools = PoolManager(opened, plugins=ConfiguredPlugins(config).manager if config else None)
-        if config is not None:
-            create_pools(config, pools)
-        if pools.get_pool(pool) is None:
-            pools.create_pool({"id": pool})
-        state = config.state if config else (named.path or Path()).parent / ".converge"
+    config = config_for(named)
+    pool = _pool_id(named, config, pool)
+    check_enforceable(config, pool)
+    log_as_configured(config)
+    if unused := describe_unused(config, pool):
+        _log.warning("%s", unused)
+    allowed = NamedStore.of(config) if config.plugins.disabled else named  # its plugin may be one of them
+    with _user_errors(), _opened(allowed, create=True) as opened:
         fence_command = (*_program(), "fence", *_store_option(named))
-        team = Team(pools, pool, state / "work", capability, idle, name, fence_command, config)
+        state = state_folder(named, config)
+        team = Team(PoolManager(opened), pool, state, capability, idle, name, fence_command, config)
         asyncio.run(_serve(team, tokens, http))
 
 
@@ -113,6 +111,7 @@ async def _serve(team: Team, tokens: dict[str, str], http: dict[str, Any]) -> No
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
             asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    await team.prepare()
     if http["http"] is None:
         from converge.mcp_server._work.session import serve_stdio
 
@@ -140,7 +139,9 @@ async def _serve(team: Team, tokens: dict[str, str], http: dict[str, Any]) -> No
 @_pool
 @_url
 @_token_env
-def install(client: str, write: bool, store: str, pool: str | None, url: str | None, token_env: str | None) -> None:
+def install(
+    client: str, write: bool, store: str | None, pool: str | None, url: str | None, token_env: str | None
+) -> None:
     """Print the settings that make a client a worker."""
     if (url and pool) or (token_env and not url):
         raise click.UsageError("give either --store and --pool, or --url and --token-env")
@@ -150,7 +151,7 @@ def install(client: str, write: bool, store: str, pool: str | None, url: str | N
         named = named_store(store)
         if not (option := _store_option(named)):
             raise click.UsageError("the password would end up in the settings; give --store a config file instead")
-        entry = local_entry(client, [*_program(), "work", *option, "--pool", _pool_id(named, pool)])
+        entry = local_entry(client, [*_program(), "work", *option, "--pool", _pool_id(named, config_for(named), pool)])
     if write:
         with _user_errors():
             write_settings(client, entry)
@@ -166,7 +167,9 @@ def install(client: str, write: bool, store: str, pool: str | None, url: str | N
 @_store
 @_url
 @_token_env
-def fence(claim: ClaimName, command: tuple[str, ...], store: str, url: str | None, token_env: str | None) -> None:
+def fence(
+    claim: ClaimName, command: tuple[str, ...], store: str | None, url: str | None, token_env: str | None
+) -> None:
     """Run COMMAND only while CLAIM is held, and stop it when the claim is lost.
 
     CLAIM is a task and its attempt, such as 't3#1'. The command finds them in CONVERGE_CLAIM, CONVERGE_TASK and
@@ -184,7 +187,7 @@ def fence(claim: ClaimName, command: tuple[str, ...], store: str, url: str | Non
 
 
 @contextmanager
-def _ask_store(store: str, claim: ClaimName) -> Iterator[Callable[[], str | None]]:
+def _ask_store(store: str | None, claim: ClaimName) -> Iterator[Callable[[], str | None]]:
     with _opened(named_store(store), create=False) as opened:
         yield partial(why_lost, TaskManager(opened), claim)
 
@@ -231,12 +234,14 @@ def _opened(named: NamedStore, *, create: bool) -> Iterator[Store]:
         yield store
 
 
-def _pool_id(named: NamedStore, wanted: str | None) -> str:
-    known = [pool.id for pool in named.config.pools] if named.config else []
+def _pool_id(named: NamedStore, config: Config, wanted: str | None) -> str:
+    if wanted and named.config is None:  # this store may have pools that the project does not list
+        return wanted
+    known = [pool.id for pool in config.pools]
     if wanted is None and len(known) == 1:
         return known[0]
     if known and wanted not in known:
-        raise click.UsageError(f"{named.text} has the pools {', '.join(known)}; choose one with --pool")
+        raise click.UsageError(f"{config.file.name} has the pools {', '.join(known)}; choose one with --pool")
     return wanted or "team"
 
 
@@ -251,9 +256,11 @@ def _store_option(named: NamedStore) -> list[str]:
     if named.config is not None:
         return ["--store", str(named.config.file.absolute())]
     options = {key: value for key, value in named.table.items() if key != "use"}
+    if "***" in named.text:
+        return []
     if named.path is None:
-        return [] if "***" in named.text else ["--store", named.text]
+        return ["--store", named.text]
     path = options["path"] = os.path.abspath(named.path)  # noqa: PTH100  # without "..", but links are kept
     listed = ",".join(f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in options.items())
     text = f"{named.table['use']}:{listed if len(options) > 1 else path}"
-    return ["--store", text] if without_password(listed) == listed else []
+    return ["--store", text]

@@ -17,7 +17,7 @@ from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
 from converge.coordination.task_manager import TaskManager
-from converge.core._store.notices import as_of_now
+from converge.core.store import as_of_now
 from converge.mcp_server._work.claims import ClaimName, why_lost
 from converge.mcp_server._work.session import Session
 

@@ -13,7 +13,6 @@ from contextlib import AsyncExitStack, aclosing, suppress
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, Final
 
-from converge.core._user_code import cancel_all
 from converge.core.errors import ConvergeError
 from converge.core.plain import to_json
 from converge.mcp_server._pipes import standard_streams
@@ -74,7 +73,7 @@ class Session:
     async def aclose(self) -> None:
         """Leave the team. The leases of the worker are no longer renewed, and run out."""
         if self._calls:
-            await cancel_all([*self._calls.values()], _FINISH_SEC)
+            await _cancel(*self._calls.values())
         await self._stack.aclose()
 
     async def _answer(self, method: str, params: object) -> dict[str, Any]:
@@ -122,6 +121,12 @@ class Session:
         return _error(INVALID_PARAMS, "initialize needs protocolVersion and clientInfo.name")
 
 
+async def _cancel(*tasks: asyncio.Task[Any]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks, timeout=_FINISH_SEC)
+
+
 def _error(code: int, text: str) -> dict[str, Any]:
     return {"error": {"code": code, "message": text}}
 
@@ -153,6 +158,6 @@ async def serve_stdio(team: Team, stop: asyncio.Event) -> None:
         reading = asyncio.create_task(read())
         reading.add_done_callback(lambda _: stop.set())
         await stop.wait()
-        await cancel_all([reading, *replies], _FINISH_SEC)  # at once: a call that waits must not take another task
+        await _cancel(reading, *replies)  # at once: a call that waits must not take another task
         if not reading.cancelled() and (error := reading.exception()) is not None:
             raise ValueError(f"cannot read a request, which may have up to {MAX_REQUEST_BYTES} bytes: {error}")

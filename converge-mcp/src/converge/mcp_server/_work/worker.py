@@ -8,52 +8,46 @@ import math
 import re
 import shlex
 import time
-from collections import deque
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager, suppress
+from collections import Counter, deque
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from attrs import frozen
+from attrs import Factory, evolve, frozen
 
-from converge.application._keys import identity_at, run_lock
-from converge.application._plugins import ConfiguredPlugins
+from converge.application import RuntimeBuilder, reserve_identity
 from converge.application.application import in_thread
 from converge.application.config import Config
 from converge.coordination.ballots import PoolBallots
-from converge.coordination.errors import ClaimLost, UnknownPool, UnknownTask
+from converge.coordination.errors import UnknownBallot, UnknownPool
 from converge.coordination.pool_manager import PoolManager
-from converge.coordination.task_manager import Claim, TaskManager
-from converge.core._key_file import make_key_folder
-from converge.core._store.notices import as_of_now
-from converge.core.agent import Agent
+from converge.core.agent import Agent, Outcome
+from converge.core.decisions import ClaimTask, Decision, FailTask, ReportTask, SendMessage, Vote
 from converge.core.errors import ConvergeError
+from converge.core.identity import Identity
 from converge.core.message import Message
 from converge.core.plain import pack
+from converge.core.store import as_of_now
+from converge.core.task import Task, TaskState
 from converge.core.tools import tool
-from converge.mcp_server._work.claims import ClaimName, claim_next, why_lost
-from converge.network.discovery import DiscoveryService
-from converge.network.errors import Undeliverable
+from converge.mcp_server._work.claims import ClaimName, first_free, keep_if_free, why_lost
+from converge.mcp_server._work.relay import RelayAgent
 from converge.network.nodes import NodeDirectory
-from converge.network.transport.store import StoreMailboxes, StoreTransport
 from converge.runtime.errors import AlreadyRunning, Refused
-from converge.runtime.loop import AgentRuntime
-from converge.runtime.node import Node
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
 
     from converge.coordination.ballots import Ballot
-    from converge.core.decisions import Decision
-    from converge.core.identity import Identity
-    from converge.core.task import Task
-    from converge.network.transport.base import Transport
+    from converge.coordination.task_manager import Claim, TaskManager
 
 MAX_WAIT_SEC: Final = 50.0  # opencode gives up on a call after 60 s
 MAX_HELD: Final = 16  # enough for subagents; a model in a loop cannot take the whole list
 MAX_UNREAD: Final = 200
 MAX_MESSAGE_BYTES: Final = 16_000
 _MAX_LISTED: Final = 20  # of colleagues and ballots: every answer takes room in the model's context
+_MAX_REFUSALS: Final = 8  # in one look at the list: a limit would refuse every task on it
 _LOOK_INTERVAL_SEC: Final = 1.0
 _NAME: Final = "worker-name:"
 _log = logging.getLogger(__name__)
@@ -70,22 +64,26 @@ class Team:
     idle_sec: float = 3600.0
     name: str | None = None
     fence: tuple[str, ...] = ("converge", "fence")
-    config: Config | None = None
+    config: Config = Factory(Config)
+
+    async def prepare(self) -> None:
+        """Create the pools. Raises `ConfigError` or a `PluginError` if no worker could be built as configured."""
+        async with self._builder() as builder:
+            builder.runtime(Agent(Identity.generate()), pools=[self.pool_id])
+            if builder.pools.get_pool(self.pool_id) is None:
+                builder.pools.create_pool({"id": self.pool_id})
 
     @asynccontextmanager
     async def join(self, client: str) -> AsyncIterator[Worker]:
         """Yield a running worker for the named client. Raises `Refused` if the pool does not admit it."""
-        store = self.pools.store
+        # A builder for each client, because a task manager renews the claims that were made through it.
         async with AsyncExitStack() as stack:
-            worker = await stack.enter_async_context(in_thread(lambda: self._member(client)))
-            runtime = AgentRuntime(
+            builder = await stack.enter_async_context(self._builder())
+            team = evolve(self, pools=builder.pools)
+            worker = await stack.enter_async_context(in_thread(lambda: team._member(client, builder.tasks)))
+            runtime = builder.runtime(
                 worker,
-                self._transport(worker.identity),
-                self.pools,
-                worker.tasks,
-                discovery_service=DiscoveryService(store),
-                claim_ttl_interval_sec=_LOOK_INTERVAL_SEC,
-                node=await stack.enter_async_context(Node(retention=self.config.retention if self.config else None)),
+                pools=[self.pool_id],
                 idle_timeout_sec=math.inf,  # it would fail the task; `Worker.on_tick` gives it back instead
                 keep_claims=True,
             )
@@ -93,9 +91,9 @@ class Team:
                 yield worker
 
     @contextmanager
-    def _member(self, client: str) -> Iterator[Worker]:
+    def _member(self, client: str, tasks: TaskManager) -> Iterator[Worker]:
         kind = self.name or next(iter(re.findall("[a-z0-9]{1,30}", client.lower())), "agent")
-        with self._free_name(kind) as (name, identity), closing(TaskManager(self.pools.store)) as tasks:
+        with self._free_name(kind) as (name, identity):
             pool = self.pools.get_pool(self.pool_id)
             if pool is None:
                 raise UnknownPool(self.pool_id)
@@ -111,8 +109,6 @@ class Team:
     def _free_name(self, kind: str) -> Iterator[tuple[str, Identity]]:
         """Reserve the first name that no local process uses and no key on another machine owns."""
         store = self.pools.store
-        make_key_folder(self.state / "keys")
-        (self.state / ".gitignore").write_text("*\n")  # coding agents run `git add -A`
         owners = store.get_many(store.list(f"{_NAME}{kind}-"))
         for name in (f"{kind}-{number}" for number in count(1)):
             key = self.state / "keys" / f"{name}.pem"
@@ -120,23 +116,23 @@ class Team:
                 continue
             with ExitStack() as stack:
                 try:
-                    stack.enter_context(run_lock(self.state / name, timeout_sec=0))
+                    identity = stack.enter_context(reserve_identity(self.state, name))
                 except AlreadyRunning:
                     continue
-                identity = identity_at(key)
+                (self.state / ".gitignore").write_text("*\n")  # coding agents run `git add -A`
                 store.put_if_absent(_NAME + name, identity.fingerprint)
                 if store.get(_NAME + name) == identity.fingerprint:
                     yield name, identity
                     return
 
-    def _transport(self, identity: Identity) -> Transport:
-        config, store = self.config, self.pools.store
-        if config is None or config.transport is None or config.transport["use"] == "local":
-            return StoreTransport(identity.fingerprint, store)
-        return ConfiguredPlugins(config).transport(identity, store, StoreMailboxes(store))
+    def _builder(self) -> RuntimeBuilder:
+        config = self.config
+        if config.transport is None or config.transport["use"] == "local":  # colleagues are in other processes
+            config = evolve(config, transport={"use": "store"})
+        return RuntimeBuilder(config, self.pools.store)
 
 
-class Worker(Agent):
+class Worker(RelayAgent):
     """An agent that decides nothing itself: its client does, through `call`. Its runtime renews what it holds.
 
     The docstrings of the four tools are what the model reads.
@@ -151,6 +147,10 @@ class Worker(Agent):
         self._nodes, self._ballots = NodeDirectory(tasks.store), PoolBallots(team.pools)
         self._given: dict[ClaimName, str] = {}  # what the client has not reported yet, with the objectives
         self._claiming = asyncio.Lock()  # subagents of one client must not get the same task
+        self._refusals = Counter[str]()  # by task, since the last claim; those tasks are tried last
+        self._denied: set[str] = set()  # tasks that a person did not let it claim
+        self._deferred: dict[str, Outcome] = {}  # claims and reports that wait for approval or the store, by task
+        self._settled: deque[str] = deque(maxlen=MAX_UNREAD)  # how waiting decisions ended, since the last answer
         self._unread: deque[Message] = deque()
         self._dropped = 0  # messages, since the last answer
         self._shown_ballots: set[str] = set()
@@ -176,7 +176,8 @@ class Worker(Agent):
             return
         left = self._heard_at + self._team.idle_sec - time.monotonic()
         self.context.call_again(left if left > 0 else _LOOK_INTERVAL_SEC)
-        if left <= 0 and not self._waiting:
+        is_reporting = any(map(self._claim_on, self._deferred))
+        if left <= 0 and not self._waiting and not is_reporting:
             with self._tolerating("giving its tasks back"):
                 for task_id in await self.context.run(self.tasks.release_claims, self.id):
                     _log.warning("%s made no call for %g s and lost task %s", self.name, self._team.idle_sec, task_id)
@@ -188,7 +189,23 @@ class Worker(Agent):
                 self._wake()
             else:
                 self._dropped += 1
-        return []
+        return super().decide(messages, tasks)
+
+    def on_outcome(self, outcome: Outcome, *, is_late: bool) -> None:
+        decision = outcome.decision
+        task_id: str = getattr(decision, "task_id", "")
+        if outcome.status == "waiting":
+            if task_id:
+                self._deferred[task_id] = outcome
+            return
+        self._deferred.pop(task_id, None)
+        if isinstance(decision, ReportTask | FailTask) and outcome.status == "done":
+            self._given = {claim: text for claim, text in self._given.items() if claim.task_id != task_id}
+        if is_late:
+            if isinstance(decision, ClaimTask) and outcome.status == "refused":
+                self._denied.add(task_id)
+            self._settled.append(_describe(outcome))
+            self._wake()
 
     # -- called by the client
 
@@ -227,12 +244,14 @@ class Worker(Agent):
                     held = {str(claim): text for claim, text in self._given.items() if self._holds(claim)}
                     if len(held) >= MAX_HELD:
                         raise Refused(f"You hold {len(held)} tasks. Report one first: {', '.join(held)}")
-                    task = await self.context.run(claim_next, self.tasks, self.id, self._candidates)
+                    task, obstacle = await self._claim_next()
                     also = {"also_held": held} if held else {}
                     if task is not None:
                         return self._give(task) | also
-                if self._unread or await self._has_new_ballot() or not await wait.for_news():
+                if self._unread or self._settled or await self._has_new_ballot() or not await wait.for_news():
                     break
+        if obstacle is not None:
+            return {"task": None, **also, "note": _describe(obstacle)}
         blocked = len(await self.context.run(as_of_now(self._candidates)))
         note = {"note": f"{blocked} more wait for paths that are being worked on. Call again with wait_sec."}
         return {"task": None, **also, **(note if blocked else {})}
@@ -249,23 +268,30 @@ class Worker(Agent):
 
         """
         name = ClaimName.parse(claim)
-        held = Claim(name.task_id, self.id, name.epoch, expires_at=0.0)
-        try:
-            if failed:
-                await self.context.run(self.tasks.fail_task, name.task_id, result, agent_id=self.id, claim=held)
+        pack(result)  # the runtime fails a task whose result cannot be stored; this way the client can correct it
+        async with self._claiming:  # a decision names no attempt, so no new one may begin between check and report
+            task = await self.context.run(self.tasks.get_task, name.task_id)
+            if task is None:
+                raise ValueError(f"Task {name.task_id!r:.100} not found. Copy the claim from next_task exactly.")
+            is_own = (task.assigned_to, task.attempt) == (self.id, name.epoch)
+            if is_own and not failed and task.state is TaskState.COMPLETED and task.result == result:
+                return {"stored": claim}
+            if is_own and task.state is TaskState.ASSIGNED:
+                decision = FailTask(task.id, result) if failed else ReportTask(task.id, result)
+                outcome = self._deferred.get(task.id) or await self.execute(decision)
+                if outcome.status == "done":
+                    return {"stored": claim}
+                if outcome.status == "waiting":
+                    return {"waiting": _describe(outcome)}
+                reason = _describe(outcome)
             else:
-                await self.context.run(self.tasks.report, self.id, name.task_id, result, claim=held)
-        except UnknownTask:
-            raise ValueError(f"Task {name.task_id!r:.100} not found. Copy the claim from next_task exactly.") from None
-        except ClaimLost:
-            self._given.pop(name, None)
-            reason = await self.context.run(why_lost, self.tasks, name) or "another agent holds it"
-            raise Refused(
-                f"Refused: {claim} is not yours any more ({reason}). "
-                "Stop working on it, publish nothing of it, and call next_task."
-            ) from None
+                lost = await self.context.run(why_lost, self.tasks, name)
+                reason = lost or "another agent holds it"
         self._given.pop(name, None)
-        return {"stored": claim}
+        raise Refused(
+            f"Refused: {claim} is not yours any more ({reason}). "
+            "Stop working on it, publish nothing of it, and call next_task."
+        )
 
     async def tell(self, to: str, text: str, wait_sec: float = 0) -> dict[str, Any]:
         """Send a message to a colleague. They see it with their next call; an answer comes with any later one of yours.
@@ -286,11 +312,11 @@ class Worker(Agent):
         answer: dict[str, Any] = {"sent": []}
         for agent_id, name in team.items():
             if to in ("all", name):
-                try:
-                    await self.context.network.send(Message(recipient=agent_id, payload=payload))
+                outcome = await self.execute(SendMessage(Message(recipient=agent_id, payload=payload)))
+                if outcome.status == "done":
                     answer["sent"].append(name)
-                except Undeliverable as error:
-                    answer.setdefault("not_sent", {})[name] = str(error)
+                else:
+                    answer.setdefault("not_sent", {})[name] = _describe(outcome)
         with self._wait(wait_sec) as wait:
             while answer["sent"] and not self._unread and await wait.for_news():
                 pass
@@ -305,11 +331,55 @@ class Worker(Agent):
 
         """
         found = await self.context.run(self._ballots.get, ballot)
-        options = {str(each): each for each in found.options} if found else {}
-        await self.context.run(self._ballots.vote, ballot, self.id, options.get(option, option))
+        if found is None or found.pool_id is None:  # the decision would start a vote without rules
+            raise UnknownBallot(ballot)
+        options = {str(each): each for each in found.options}
+        outcome = await self.execute(Vote(ballot, options.get(option, option)))
+        if outcome.status == "waiting":
+            return {"waiting": _describe(outcome)}
+        if outcome.status != "done":
+            raise Refused(_describe(outcome))
+        with self._tolerating("closing the ballot"):
+            await self.context.run(self._ballots.result, ballot)  # the last vote closes it
         return {"voted": option}
 
     # -- tasks
+
+    async def _claim_next(self) -> tuple[Task | None, Outcome | None]:
+        """Claim a task whose paths are free. Without one, return the claim that waits or was not allowed, if any."""
+        for outcome in self._deferred.values():
+            if isinstance(outcome.decision, ClaimTask):
+                return None, outcome  # a person is asked about one task at a time
+        # A report that waits must not end a later attempt. One that waits for approval expires with its own.
+        tried = {task_id for task_id, outcome in self._deferred.items() if outcome.is_temporary} | self._denied
+        refused: list[Outcome] = []
+        while len(refused) < _MAX_REFUSALS:
+            task = await self.context.run(as_of_now(first_free), self.tasks, self.id, self._candidates, tried)
+            if task is None:
+                break
+            tried.add(task.id)
+            if task.id in self._deferred and task.assigned_to == self.id:
+                continue
+            if self._claim_on(task.id) is None:
+                outcome = await self.execute(ClaimTask(task.id))
+                if outcome.status == "waiting":
+                    return None, outcome
+                if outcome.status != "done" and await self.context.run(self._is_unchanged, task):  # not a lost race
+                    self._refusals[task.id] += 1
+                    refused.append(outcome)
+            claim = self._claim_on(task.id)
+            if claim is not None and await self.context.run(keep_if_free, self.tasks, task, claim):
+                task.attempt = claim.attempt
+                self._refusals.clear()
+                return task, None
+        return None, next(iter(refused), None)
+
+    def _claim_on(self, task_id: str) -> Claim | None:
+        return next((claim for claim in self.tasks.claims_of(self.id) if claim.task_id == task_id), None)
+
+    def _is_unchanged(self, task: Task) -> bool:
+        now = self.tasks.get_task(task.id)
+        return now is not None and (now.state, now.attempt) == (task.state, task.attempt)
 
     def _candidates(self) -> list[Task]:
         """Return held tasks that this client has not seen (awards, earlier sessions), then pending ones."""
@@ -317,6 +387,7 @@ class Worker(Agent):
         joined = {self._team.pool_id}.intersection(pools.get_pools_for_agent(self.id))
         held = self.tasks.list_held_tasks(self.id)
         pending = self.tasks.list_pending_tasks_for_agent(self.id, joined, self.capabilities.names())
+        pending = sorted(pending, key=lambda task: self._refusals[task.id])
         return [
             task
             for task in (*(each for each in held if (each.id, each.attempt) not in self._given), *pending)
@@ -356,7 +427,9 @@ class Worker(Agent):
             "messages_dropped": self._dropped,
             "ballots": [{"ballot": b.id, "question": b.question, "options": [*map(str, b.options)]} for b in ballots],
             "no_longer_yours": [*map(str, lost)],
+            "settled": [*self._settled],
         }
+        self._settled.clear()
         self._dropped, self._shown_ballots = 0, {ballot.id for ballot in ballots}
         return {"you": self.name, "team": sorted(team.values())[:_MAX_LISTED]} | {k: v for k, v in news.items() if v}
 
@@ -406,6 +479,16 @@ class Worker(Agent):
     def _wake(self) -> None:
         for news in self._waiting:
             news.set()
+
+
+def _describe(outcome: Outcome) -> str:
+    """Return an outcome as the model reads it."""
+    task_id = getattr(outcome.decision, "task_id", None)
+    what = type(outcome.decision).__name__ + (f" of {task_id}" if task_id else "")
+    if outcome.status != "waiting":
+        return f"{what} {outcome.status}" + (f": {outcome.error}" if outcome.error else "")
+    cause = f"the store ({outcome.error})" if outcome.is_temporary else f"a person to approve {outcome.value}"
+    return f"{what} waits for {cause}. Do not repeat it or exit; call next_task with wait_sec until `settled` shows it."
 
 
 class _Wait:
