@@ -207,7 +207,7 @@ def test_a_plugin_that_is_disabled_is_not_used(rejected: Callable[..., str]) -> 
 
 def test_a_file_that_is_not_there_or_not_toml_is_named(project: Path, rejected: Callable[..., str]) -> None:
     assert rejected("other.toml") == "Error: there is no file other.toml. Did you mean 'converge.toml'?\n"
-    assert rejected("walkers") == "Error: there is no file walkers. Did you mean 'walkers.py'?\n"
+    assert rejected("wakers") == "Error: there is no file or module wakers. Did you mean 'walkers.py'?\n"
     assert rejected("wakers.py") == "Error: there is no file wakers.py. Did you mean 'walkers.py'?\n"
     (project / "converge.toml").write_text("[store\n")
     assert "converge.toml: invalid TOML" in rejected()

@@ -91,7 +91,7 @@ def program(tmp_path: Path) -> Path:
 
 
 @contextmanager
-def running(folder: Path, *arguments: str, says: str) -> Iterator[None]:
+def running(folder: Path, *arguments: str, says: str, left_out: str = "") -> Iterator[None]:
     """`converge run` while the block runs; `says` is all that it says, but for how to stop it."""
     command = [sys.executable, "-m", "converge.cli", "run", *arguments]
     with subprocess.Popen(command, cwd=folder, stderr=subprocess.PIPE, text=True) as process:
@@ -100,7 +100,8 @@ def running(folder: Path, *arguments: str, says: str) -> Iterator[None]:
         finally:
             process.send_signal(signal.SIGTERM)
             said = process.communicate(timeout=60)[1]
-        first, retention = said.splitlines()
+        *notes, first, retention = said.splitlines()
+        assert [note.rpartition(": ")[2] for note in notes] == ([left_out] if left_out else [])
         assert (process.returncode, first) == (130, f"{says}; stop with kill {process.pid}")
         assert "retention keeps completed tasks, cancelled tasks, approvals for 7 days;" in retention
 
@@ -127,7 +128,9 @@ def test_a_configuration_names_functions_with_and_without_a_decorator_and_worker
         '[[agents]]\nfunction = "hello:shout"\nconcurrency = 3\n[[agents]]\nfunction = "hello:join"\n'
         '[[agents]]\nclass = "hello:Reverser"\n'
     )
-    with running(program, says="shout, join, reverser: running on sqlite:tasks.db"):
+    with running(
+        program, says="shout, join, reverser: running on sqlite:tasks.db", left_out="pid, twice, clerk, reverse"
+    ):
         assert python(program, SUBMIT, "tasks.db", "shout", "turn") == "ABC\ncba\n"
 
 

@@ -15,8 +15,8 @@ from urllib.parse import urlsplit
 import pytest
 from click.testing import CliRunner
 
+from converge.application._dashboard import serve_dashboard
 from converge.application.config import Config
-from converge.cli._commands.run import _dashboard
 from converge.coordination.approvals import Approvals
 from converge.coordination.task_manager import TaskManager
 from converge.core.decisions import ClaimTask, InvokeTool
@@ -155,7 +155,7 @@ def test_the_command_says_what_to_do_when_it_cannot_start(tmp_path: Path) -> Non
     assert "CONVERGE_DASHBOARD_KEY must hold at least 16" in error("--listen", "0")
     with socket.create_server(("127.0.0.1", 0)) as taken:
         assert "already in use. Choose another port" in error("--listen", str(taken.getsockname()[1]))
-    with pytest.raises(ConfigError, match="cannot see a store in memory"), _dashboard(Config(), ()):
+    with pytest.raises(ConfigError, match="cannot see a store in memory"), serve_dashboard(Config()):
         pass
 
 

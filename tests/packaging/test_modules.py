@@ -14,7 +14,7 @@ PUBLIC = {
     "converge.application": ". application config tools",
     "converge.cli": ". main",
     "converge.coordination": (
-        ". approvals ballots bidding consensus contract_net delegation errors negotiation pool_manager "
+        ". approvals ballots bidding consensus contract_net delegation errors negotiation paths pool_manager "
         "retention task_manager task_trust"
     ),
     "converge.core": (

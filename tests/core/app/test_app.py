@@ -100,7 +100,7 @@ def test_what_does_not_fit_is_refused_at_the_call_with_the_name_of_the_argument(
         add.submit()
 
     @App(MemoryStore()).task
-    def untyped(value):  # type: ignore[no-untyped-def]  # as beginners write  # noqa: ANN001, ANN202
+    def untyped(value):  # type: ignore[no-untyped-def]  # as beginners write
         return value
 
     with pytest.raises(TypeError, match=r"'value' cannot be stored: \$\.at: datetime.datetime is not plain data"):
@@ -148,6 +148,7 @@ def test_workers_that_stop_do_not_use_up_the_retries_of_a_function() -> None:
         assert mine.tasks.claim("worker", handle.id)
         assert mine.tasks.release_claims("worker") == [handle.id]
     assert handle.status() is TaskState.PENDING
+    handle.cancel()
 
 
 def test_two_functions_of_one_name_are_refused() -> None:
@@ -231,16 +232,17 @@ async def test_a_shielded_handle_outlives_its_caller(tmp_path: Path) -> None:
         await until((tmp_path / "cancelled").exists)
 
 
-async def test_in_an_event_loop_nothing_waits_for_the_disk_and_nothing_is_lost(tmp_path: Path) -> None:
+async def test_in_an_event_loop_no_submission_or_cancellation_is_lost(tmp_path: Path) -> None:
     mine = App(SQLiteStore(tmp_path / "tasks.db"))
 
     @mine.task
     async def double(n: int) -> int:
+        if n == 0:
+            await asyncio.Event().wait()
         return 2 * n
 
     async with mine.workers():
         handles = [double.submit(n) for n in range(20)]
-        assert mine.tasks.get_task(handles[-1].id) is None, "it is written when the event loop has its turn"
         handles[0].cancel()
         assert await asyncio.gather(*handles[1:]) == [*range(2, 40, 2)]
         left = double.submit(50)  # nobody waits for it
@@ -258,7 +260,7 @@ def test_an_app_on_a_disk_can_be_run_again_and_again(tmp_path: Path) -> None:
     assert [mine.run(double.submit(n)) for n in range(3)] == [0, 2, 4]
 
 
-async def test_an_app_is_open_once_at_a_time_and_can_be_opened_after_its_closing_was_cancelled(tmp_path: Path) -> None:
+async def test_an_app_can_be_opened_after_its_closing_was_cancelled(tmp_path: Path) -> None:
     class Slow(SQLiteStore):
         def compare_and_set_many(self, writes: Iterable[Write]) -> list[int | None]:
             writes = [*writes]
@@ -278,9 +280,7 @@ async def test_an_app_is_open_once_at_a_time_and_can_be_opened_after_its_closing
         async with mine:
             double.submit(1)
 
-    one, other = asyncio.create_task(use()), asyncio.create_task(use())
-    with pytest.raises(RuntimeError, match="already open"):
-        await other
+    one = asyncio.create_task(use())
     await until(writing.is_set)
     one.cancel()
     disk.set()
@@ -429,15 +429,20 @@ async def test_a_plain_function_that_asks_is_told_to_be_a_coroutine() -> None:
 
 
 async def test_where_nobody_would_do_a_task_an_error_says_what_to_write() -> None:
-    with pytest.raises(NotOpen, match="write `async with app:` around this"):
-        functions.add.submit(1, 2)
+    handle = functions.add.submit(1, 2)
+    for waiting in (handle, handle.stored()):
+        with pytest.raises(NotOpen, match="write `async with app:` around this"):
+            await waiting
+    handle.cancel()
     with pytest.raises(NotOpen, match="write `async with app:` around this"):
         await functions.clerk.ask("x")
 
 
 def test_waiting_for_what_nobody_does_is_an_error_that_says_what_to_do() -> None:
+    handle = functions.add.submit(1, 2)
     with pytest.raises(NotOpen, match=r"Start it with `app.run\(...\)`, or use a store that processes share"):
-        functions.add.submit(1, 2).result()
+        handle.result()
+    handle.cancel()
 
 
 def test_run_says_what_it_takes() -> None:

@@ -21,16 +21,25 @@ from converge.app._app import App
 from converge.app._client import NotOpen
 from converge.app._functions import TaskFunction
 from converge.app._handle import AnswerFailed, Handle, TaskFailed
+from converge.app._member import Member
+from converge.app._pools import AppPool, Sale
+from converge.app._topics import AppTopic
 from converge.app._worker import GiveUp, Retry, Worker
+from converge.app._writes import NotStored
 
 __all__ = [
     "AgentFunction",
     "AnswerFailed",
     "App",
+    "AppPool",
+    "AppTopic",
     "GiveUp",
     "Handle",
+    "Member",
     "NotOpen",
+    "NotStored",
     "Retry",
+    "Sale",
     "TaskFailed",
     "TaskFunction",
     "Worker",

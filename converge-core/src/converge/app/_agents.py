@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast
 from converge.app._handle import AnswerFailed, Handle
 from converge.app._typed_function import AppFunction
 from converge.app._worker import BackgroundAgent, details_of, reason_of
+from converge.application._registry import Registered
 from converge.core._task_text import call_text
 from converge.core._user_code import call_in_thread, call_user_code
 from converge.core.agent import AgentState
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.runtime.context import AgentContext
 
-__all__ = ["AgentFunction", "AppAgent", "FunctionAgent"]
+__all__ = ["AgentFunction", "AppAgent", "FunctionAgent", "PluginAgent"]
 
 P = ParamSpec("P")
 C_co = TypeVar("C_co", covariant=True)
@@ -121,15 +122,15 @@ class FunctionAgent(BackgroundAgent):
             return function.to_result(await call_in_thread(f"converge-{self.name}", function.call, inputs))
 
 
-class AppAgent:
-    """A class-based agent added with `App.add`, to which tasks can be submitted."""
+class AppAgent(Registered):
+    """An agent added with `App.add`, to which tasks can be submitted."""
 
     def __init__(self, client: Client, name: str, make: Callable[[Identity], Agent]) -> None:
         self.name, self._client, self._make = name, client, make
 
     def submit(self, objective: Plain, /, **inputs: Plain) -> Handle[Any]:
         """Submit a task to this agent. Its result is plain data. Raises the same errors as a function's `submit`."""
-        task = Task(objective=objective, inputs=inputs, required_capabilities=[self.name])
+        task = Task(objective=objective, inputs=inputs, required_capabilities=[self.name], pool_id=self._pool_id)
         self._client.submit(task)
         return Handle(self._client, task, lambda result: result)
 
@@ -153,3 +154,27 @@ class AppAgent:
 
     def __repr__(self) -> str:
         return f"<AppAgent {self.name}>"
+
+
+class PluginAgent(AppAgent):
+    """An agent that the plugin `use` makes. `options` are the other keys of its `[[agents]]` entry."""
+
+    def __init__(self, client: Client, name: str, use: str, options: dict[str, Any]) -> None:
+        super().__init__(client, name, self._refuse)
+        for key in ("name", "use", "class", "function"):
+            if key in options:
+                raise TypeError(f"{name}: {key} is not an option; the first two arguments of app.add say that")
+        lists = {key: options.get(key, []) for key in ("tools", "capabilities", "pools")}
+        for key, value in lists.items():
+            if not isinstance(value, list | tuple):
+                raise TypeError(f"{name}: {key} must be a list, not {value!r:.80}")
+        self._tools = [tool for tool in lists["tools"] if not isinstance(tool, str | dict)]
+        self._entry = options | {
+            "use": use,
+            "tools": [tool for tool in lists["tools"] if isinstance(tool, str | dict)],
+            "capabilities": [name, *lists["capabilities"]],
+            "pools": [*lists["pools"]],
+        }
+
+    def _refuse(self, _identity: Identity) -> Agent:
+        raise TypeError(f"{self.name} is built from plugins by its run; start it with app.run() or `converge run`")

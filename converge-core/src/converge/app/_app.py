@@ -4,36 +4,40 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import os
 import signal
 import sys
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from functools import partial
-from pathlib import Path
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
-from converge.app._agents import AgentFunction, AppAgent
+from converge.app._agents import AgentFunction, AppAgent, PluginAgent
 from converge.app._client import Client, in_event_loop
 from converge.app._functions import TaskFunction
+from converge.app._opening import Opening
+from converge.app._pools import AppPool
 from converge.app._schedule import Schedule
-from converge.core._store.memory import MemoryStore
-from converge.core.agent import Agent
-from converge.core.identity import Identity
-from converge.core.store import Store
+from converge.app._topics import AppTopic
+from converge.app._worker import Worker
+from converge.application._registry import Program, Registered
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
     from datetime import timedelta
     from typing import Unpack
 
     from converge.app._functions import TaskOptions
     from converge.app._typed_function import AppFunction
     from converge.coordination.task_manager import TaskManager
+    from converge.core.agent import Agent
+    from converge.core.identity import Identity
+    from converge.core.store import Store
 
 __all__ = ["App"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
+_Plugin = str | dict[str, Any]
 _STOP_TIMEOUT_SEC = 20.0
 
 
@@ -55,25 +59,55 @@ class _AgentDecorator(Protocol):
     def __call__(self, function: Callable[P, R], /) -> AgentFunction[P, R, R]: ...
 
 
-class App:
+class App(Program):
     """A set of task functions and agents that share one store.
 
     `store` is a Store, or its name, such as `"sqlite:converge.db"`. By default it comes from the variable
-    CONVERGE_STORE, then from the `converge.toml` beside the file that creates the app; otherwise it is in memory. It is
-    opened when it is first needed.
+    CONVERGE_STORE, then from the project's `converge.toml`; otherwise it is in memory. It is opened when it is first
+    needed. `transport`, `executor` and each of `hooks` are the name of a plugin or a table `{"use": name, …}`. The
+    config file applies too, and may not contradict them.
 
-    `async with app:` lets an event loop, such as that of a web application, submit tasks and ask agents. The workers
+    `async with app:` lets an event loop, such as that of a web application, ask agents, pools and topics. The workers
     started by `converge run` do the work. With an in-memory store, which no other process can see, workers run in this
     process. `async with app.workers():` always runs them here.
     """
 
-    def __init__(self, store: Store | str | None = None) -> None:
-        file = sys._getframe(1).f_globals.get("__file__")  # of the module that makes this app
-        self._config = (Path(file).parent if file else Path()) / "converge.toml"
-        self._client = Client(partial(_open_store, store, self._config))
-        self.agents: dict[str, AppFunction[Any, Any] | AppAgent] = {}
+    def __init__(
+        self,
+        store: Store | str | None = None,
+        *,
+        transport: _Plugin | None = None,
+        executor: _Plugin | None = None,
+        hooks: Sequence[_Plugin] = (),
+    ) -> None:
+        tables: dict[str, Any] = {"pools": [], "run": _given(executor=executor)}
+        if transport is not None:
+            tables["transport"] = {"use": transport} if isinstance(transport, str) else transport
+        if hooks:
+            tables["plugins"] = {"hooks": [hooks] if isinstance(hooks, str | dict) else [*hooks]}
+        caller = sys._getframe(1)
+        super().__init__(caller.f_globals, store, tables)
+        self._made_at = self._file, caller.f_lineno
+        self._client = Client(self._open_store)
+        self._opening = Opening(self, self._client)
+        self.agents: dict[str, AppFunction[Any, Any] | AppAgent] = self._registered
         """The app's task functions and agents, by name."""
-        self._opened, self._is_open = AsyncExitStack(), False
+        self._script = self._original() if caller.f_code.co_name == "<module>" else None
+        if self._script is not None and caller.f_globals is not vars(sys.modules["__main__"]):
+            self._client, self._opening = self._script._client, self._script._opening
+            tables["pools"] = self._script._tables["pools"]
+        else:
+            self._script = None
+
+    def _original(self) -> App | None:
+        """Return the app that this one repeats: Python loads a script again when a module imports the app from it."""
+        apps = (each for each in vars(sys.modules["__main__"]).values() if issubclass(type(each), App))
+        return next((app for app in apps if app._made_at == self._made_at), None)
+
+    @property
+    def _by_name(self) -> SimpleNamespace:
+        """Its functions as attributes, for the processes that import them."""
+        return SimpleNamespace(**self.agents)
 
     @property
     def tasks(self) -> TaskManager:
@@ -139,20 +173,58 @@ class App:
 
         return decorate if function is None else decorate(function)
 
+    @overload
+    def add(self, name: str, kind: str, /, **options: object) -> AppAgent: ...
+    @overload
     def add(
         self, name: str, kind: Callable[Concatenate[Identity, P], Agent], /, *args: P.args, **kwargs: P.kwargs
-    ) -> AppAgent:
-        """Add an agent of class `kind`, such as a `Worker`. It is created with an identity and these arguments.
+    ) -> AppAgent: ...
 
-        The agent gets the capability `name`, which routes tasks to it.
+    def add(self, name: str, kind: Any, /, *args: Any, **kwargs: Any) -> AppAgent:
+        """Add an agent. It gets the capability `name`, which routes tasks to it.
+
+        A class, such as a `Worker`, is called with an identity and these arguments. The name of an agent plugin takes
+        the keys of an `[[agents]]` entry: `app.add("support", "llm", provider="anthropic", tools=["search"])`. These
+        are checked when the workers start; `tools` may also hold tool objects.
         """
-        made = AppAgent(self._client, name, lambda identity: kind(identity, *args, **kwargs))
+        if isinstance(kind, str):
+            if args:
+                raise TypeError(f"the options of the plugin {kind!r} have names: app.add({name!r}, {kind!r}, key=…)")
+            made: AppAgent = PluginAgent(self._client, name, kind, kwargs)
+        else:
+            made = AppAgent(self._client, name, lambda identity: kind(identity, *args, **kwargs))
+            made._only_works = getattr(getattr(kind, "func", kind), "decide", None) is Worker.decide
         self._add(made)
         return made
 
-    def _add(self, made: AppFunction[Any, Any] | AppAgent) -> None:
-        if self.agents.setdefault(made.name, made) is not made:
-            raise ValueError(f"this app already has {made.name!r}; choose another name")
+    def _add(self, made: Registered) -> None:
+        if self._registered.setdefault(made.name, made) is not made:
+            if self._registered[made.name]._program is self:
+                raise ValueError(f"this app already has {made.name!r}; choose another name")
+            self._registered[made.name] = made  # the second load of this script came here first
+        made._program = self
+        if self._script is not None:
+            self._script._registered.setdefault(made.name, made)
+
+    # -- working together
+
+    def pool(
+        self,
+        name: str,
+        *,
+        governance: _Plugin | None = None,
+        admission: _Plugin | None = None,
+        trust: _Plugin | None = None,
+        trust_threshold: float | None = None,
+    ) -> AppPool:
+        """Declare a pool. Each policy is the name of a plugin or a table `{"use": name, …}`, as in `[[pools]]`."""
+        policies = _given(governance=governance, admission=admission, trust=trust, trust_threshold=trust_threshold)
+        self._tables["pools"].append({"id": name, **policies})
+        return AppPool(self, self._client, name)
+
+    def topic(self, name: str, kind: type[R], /) -> AppTopic[R]:
+        """Declare a topic whose events have the type `kind`. Raises `TypeError` if that type cannot be stored."""
+        return AppTopic(self._client, self._add, name, kind)
 
     # -- running
 
@@ -191,7 +263,7 @@ class App:
             async def work() -> None:
                 stop = asyncio.Event()
                 request.set_on_stop(stop)
-                async with self.workers():
+                async with self._opening.running(works=True, ended=stop):
                     await stop.wait()
 
             asyncio.run(work())
@@ -213,44 +285,17 @@ class App:
             return ended[0]
 
     async def __aenter__(self) -> Self:
-        await self._opened.enter_async_context(self._running(works=False))
+        await self._opening.enter()
         return self
 
     async def __aexit__(self, *_error: object) -> None:
-        await self._opened.aclose()
-
-    def workers(self) -> AbstractAsyncContextManager[Self]:
-        """Open the app like `async with app:`, but always run workers in this process."""
-        return self._running(works=True)
+        await self._opening.leave()
 
     @asynccontextmanager
-    async def _running(self, *, works: bool) -> AsyncIterator[Self]:
-        from converge.app._running import running  # what only submits tasks needs none of it
-
-        client = self._client
-        own = Agent(Identity.generate())
-        own.name = "app"
-        if self._is_open:
-            raise RuntimeError("this app is already open")
-        self._is_open, client.keeps_tasks = True, False
-        try:
-            await client.open()
-            agents = [own]
-            for name, made in self.agents.items() if works or not client.is_shared else ():
-                agent = made.agent(Identity.generate())
-                agent.name = name
-                agents.append(agent)
-            async with running(agents, client, self._config):
-                client.agent = own
-                try:
-                    yield self
-                finally:
-                    try:
-                        await client.close()
-                    finally:
-                        client.agent = None
-        finally:
-            self._is_open = False
+    async def workers(self) -> AsyncIterator[Self]:
+        """Open the app like `async with app:`, but always run workers in this process."""
+        async with self._opening.running(works=True):
+            yield self
 
 
 async def _ended(wanted: Awaitable[R]) -> tuple[R] | SystemExit | KeyboardInterrupt:
@@ -261,14 +306,5 @@ async def _ended(wanted: Awaitable[R]) -> tuple[R] | SystemExit | KeyboardInterr
         return end
 
 
-def _open_store(store: Store | str | None, config: Path) -> Store:
-    if isinstance(store, Store):
-        return store
-    name = os.environ.get("CONVERGE_STORE") if store is None else store
-    if not name:
-        if not config.exists():
-            return MemoryStore()
-        name = str(config)
-    from converge.application._store_names import named_store  # not needed for a store in memory
-
-    return named_store(name).open(create=True)
+def _given(**options: object) -> dict[str, object]:
+    return {name: value for name, value in options.items() if value is not None}

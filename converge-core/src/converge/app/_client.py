@@ -1,37 +1,47 @@
-"""Submitting tasks and waiting for them, from an event loop and from code without one."""
+"""Submitting tasks and waiting for them, from any event loop and from code without one."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import threading
-from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+import time
+from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
+from typing import TYPE_CHECKING
 
+from converge.app._background import BackgroundLoop, at_exit, call_here, running_loop
+from converge.app._stranded import NO_WORKERS, StrandedTasks
 from converge.app._worker import awaiting, current_agent, current_task
-from converge.coordination.errors import UnknownTask
+from converge.app._writes import PendingWrites, Write
 from converge.core._budgets import inherit_budgets
+from converge.core._store.memory import MemoryStore
 from converge.core._task_text import current_user
-from converge.core._user_code import FailureStreak, call_in_thread
+from converge.core._user_code import call_in_thread
 from converge.core.errors import ConvergeError, StoreError
 from converge.core.tools import current_call
+from converge.observability.tracing import get_current_traceparent
 from converge.runtime._main_guard import check_main_guard
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Coroutine
-    from concurrent.futures import Future
+    from collections.abc import AsyncIterator, Callable, Iterator
 
+    from converge.app._results import Results
     from converge.coordination.task_manager import TaskBatcher, TaskManager
     from converge.core.agent import Agent
     from converge.core.store import Store
     from converge.core.task import Task, TaskState
-    from converge.runtime.node import Node
 
-__all__ = ["Client", "NotOpen", "in_event_loop"]
+__all__ = ["Client", "NotOpen", "block_agent", "in_event_loop"]
 
-_NOT_OPEN = "this app is not open here; write `async with app:` around this, or start it with `app.run(...)`"
+block_agent: ContextVar[Agent | None] = ContextVar("converge_block_agent", default=None)
+"""The agent of the enclosing `async with app:`. Waits that begin in the block end when it stops."""
+
+_NOT_OPEN = (
+    "this app is not open in this event loop; write `async with app:` around this, or start it with `app.run(...)`"
+)
 _UNCLAIMED_SEC = 5.0  # how long a task waits before a caller is told that nobody can do it
-_CLOSE_TIMEOUT_SEC = 5.0
 _log = logging.getLogger(__name__)
 
 
@@ -42,23 +52,32 @@ class NotOpen(ConvergeError, RuntimeError):
 class Client:
     """Submits an app's tasks and waits for them.
 
-    Inside an agent's job it uses the managers of that agent, else those of `agent`, which runs while the app is open.
-    When there is neither, as in a plain script, it uses the store directly, and blocks.
+    An agent's job uses the batcher of that agent, so that its submissions precede its result. Other coroutines use a
+    background loop, because their own may end at any time. Code without an event loop uses the store directly.
 
     `open_store` is called when the store is first needed. Methods may be called from any thread.
     """
 
     def __init__(self, open_store: Callable[[], Store]) -> None:
-        self.agent: Agent | None = None
         self.keeps_tasks = False
         """Whether the program was interrupted, so that what it waited for stays in the store."""
         self._open_store = open_store
         self._store: Store | None = None
         self._tasks: TaskManager | None = None
+        self._batcher: TaskBatcher | None = None  # of the background loop
+        self._stranded: StrandedTasks | None = None  # of a memory store
         self._opening = threading.Lock()
-        self._writes: dict[str, Future[object]] = {}  # by task: what an event loop has not written yet
-        self._results: _Results | None = None
+        self._background = BackgroundLoop()
+        self._submitted: dict[str, Write] = {}
+        self._exit_pid: int | None = None  # the process that calls `_exit`
         self._missing: set[str] = set()  # capabilities that nobody offered, so that each is logged once
+        self._checked_until: dict[str, float] = {}  # so that many waits share one lookup of a capability
+        # Several threads change these, so iterate over copies.
+        self._agents: dict[Agent, asyncio.AbstractEventLoop] = {}
+        self._workers: set[object] = set()
+        self._results: dict[tuple[object, ...], Results] = {}
+        self._waits: dict[asyncio.Future[Task], Agent | None] = {}  # outside jobs, with their `block_agent`
+        self._writes = PendingWrites(is_open=lambda: bool(self._agents))
 
     @property
     def store(self) -> Store:
@@ -76,7 +95,10 @@ class Client:
         store = self.store
         with self._opening:
             if self._tasks is None:
-                self._tasks = TaskManager(store)
+                tasks = TaskManager(store)
+                if isinstance(store, MemoryStore) and not store.shared:
+                    self._stranded = StrandedTasks(tasks, has_workers=lambda: bool(self._workers))
+                self._tasks = tasks
             return self._tasks
 
     @property
@@ -89,91 +111,247 @@ class Client:
         if self._tasks is None:
             await call_in_thread("converge-open", lambda: self.tasks)
 
+    # -- writing
+
     def submit(self, task: Task) -> None:
-        """Store `task`. In an event loop the write happens in the background, and `wait` awaits it."""
+        """Store `task`. If that could block an event loop, it happens in the background; see `take_write`."""
+        from converge.coordination.task_manager import SubmitMove  # as above
+
         check_main_guard()
         if _in_tool():
             inherit_budgets(task, current_call().budgets)
         elif (parent := current_task.get()) is not None:
             task.spend_from(parent)
-        agent = self._agent_here()
-        if agent is None:
-            self._check_place()
-            task.submitted_by = current_user()
-            self.tasks.submit(task)
-            return
-        tasks, task.submitted_by = self._tasks_of(agent), agent.id
-        if tasks.blocking and in_event_loop():
-            node = agent.context.node
-            self._write(task, node, _submit_with_retries(task, node.tasks(tasks).batcher))
+        self._check_place()
+        if self._exit_pid != os.getpid():
+            self._exit_pid = os.getpid()
+            at_exit(self._exit)
+        task.submitted_by = self._sender()
+        if self._would_block():
+            write = Write(task, SubmitMove(task, get_current_traceparent()), is_submission=True)
+            write.outcome.add_done_callback(lambda _: self._expect_workers())
+            self._start(write)
+            self._submitted[task.id] = write
         else:
-            tasks.submit(task)
+            self._tasks_here().submit(task)
+            self._expect_workers()
 
-    async def wait(self, task: Task) -> Task:
-        """Wait for the task to end, and return it."""
-        if (write := self._writes.get(task.id)) is not None:
-            await asyncio.shield(asyncio.wrap_future(write))  # finish the write, so the task can be cancelled
-        agent = self.require_agent()
-        tasks, node = self._tasks_of(agent), agent.context.node
-        if asyncio.get_running_loop() is not node.loop:  # a plain `work` may run one of its own, in its thread
-            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.wait(task), node.loop))
-        if self._results is None or self._results.served_by != (tasks, node):
-            self._results = _Results(tasks, node)
-        ended = self._results.ended(task.id)
+    def take_write(self, task: Task) -> Write | None:
+        """Return the background write of a task that was just submitted, if any, for its handle to keep."""
+        return self._submitted.pop(task.id, None)
+
+    async def confirm(self, task: Task, write: Write | None) -> None:
+        """Wait until the task is stored where a worker can find it. Raises `NotStored` or `NotOpen`."""
+        if write is not None:
+            await write.confirm()
+        if self._stranded is not None and self._lacks_workers():
+            self._ended_without_workers(task)
+
+    def cancel(self, task: Task, write: Write | None, reason: str | None = None) -> None:
+        """Cancel a task after its `write`. In an event loop this happens in the background."""
+        from converge.coordination.task_manager import CancelMove  # as above
+
+        if self._would_block() or (write is not None and not write.outcome.done()):
+            self._start(Write(task, CancelMove(self._sender(), task.id, reason), is_submission=False), after=write)
+        else:
+            self._tasks_here().cancel_task(task.id, reason, agent_id=self._sender())
+
+    def abandon(self, task: Task, write: Write | None) -> None:
+        """Cancel a task that is no longer awaited, unless the program was interrupted."""
+        if not self.keeps_tasks or current_agent.get() is not None:  # work that is done again submits its tasks again
+            self.cancel(task, write, "cancelled, as nobody waits for it any more")
+
+    def _would_block(self) -> bool:
+        if not in_event_loop():
+            return False
+        return (self._tasks is None and current_agent.get() is None) or self._tasks_here().blocking
+
+    def _start(self, write: Write, after: Write | None = None) -> None:
+        if (agent := current_agent.get()) is None:
+            job = self._background.start(write.run(self._open_batcher, after))
+        else:
+            node, tasks = agent.context.node, self._tasks_here()
+            job = asyncio.run_coroutine_threadsafe(write.run(lambda: node.tasks(tasks).batcher, after), node.loop)
+        self._writes.add(write)
+        job.add_done_callback(lambda _: write.end("its event loop has ended"))
+
+    def _open_batcher(self) -> TaskBatcher:
+        from converge.coordination.task_manager import TaskBatcher  # as above
+
+        if self._batcher is None:
+            self._batcher = TaskBatcher(self.tasks, call_here)
+        return self._batcher
+
+    def _expect_workers(self) -> None:
+        if self._stranded is not None:
+            self._stranded.report_soon()
+
+    # -- waiting
+
+    async def wait(self, task: Task, write: Write | None) -> Task:
+        """Wait for the task to end, and return it. Raises `NotStored` if its `write` fails."""
+        if write is not None:
+            if not write.outcome.done():
+                await asyncio.wrap_future(write.outcome)
+            write.check()
+        agent = current_agent.get()
+        if agent is None:
+            return await self._wait_outside_job(task)
+        loop = agent.context.node.loop
+        if running_loop() is not loop:  # a plain `work` may run one of its own, in its thread
+            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.wait(task, None), loop))
         with awaiting(task):
-            done, _ = await asyncio.wait({ended}, timeout=_UNCLAIMED_SEC)
-            if not done:
-                await agent.context.run(self._warn_if_unclaimable, agent, task)
-            return await asyncio.shield(ended)
+            return await self._ended(task)
 
-    def wait_blocking(self, task: Task, timeout: float | None) -> Task:
+    async def _wait_outside_job(self, task: Task) -> Task:
+        await self.open()
+        if self._lacks_workers():
+            return await call_in_thread("converge-read", self._ended_without_workers, task)
+        if self.tasks.blocking or self.is_shared:
+            ended = asyncio.wrap_future(self._background.start(self._ended(task, watches=True)))
+        else:
+            ended = asyncio.create_task(self._ended(task))
+        self._waits[ended] = block_agent.get()
+        try:
+            if self._lacks_workers():  # another thread has just stopped them
+                ended.cancel()
+            await asyncio.wait({ended})
+        finally:
+            del self._waits[ended]
+            ended.cancel()
+        if ended.cancelled():
+            raise NotOpen(f"this app was closed before task {task.id} has ended; the task stays")
+        return ended.result()
+
+    async def _ended(self, task: Task, *, watches: bool = False) -> Task:
+        from converge.app._results import Results  # as above
+
+        agent, tasks = current_agent.get(), self._tasks_here()
+        node = None if agent is None else agent.context.node
+        key = running_loop(), tasks, node
+        if (results := self._results.get(key)) is None:
+            for other, unused in self._results.copy().items():
+                if unused.is_idle:
+                    self._results.pop(other, None)
+            call = call_here if node is None else node.caller(tasks)
+            results = self._results[key] = Results(tasks, call, watches=watches)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_UNCLAIMED_SEC):
+                return await results.wait(task.id)
+        if agent is None:
+            self._warn_if_unclaimable(None, task)
+        else:
+            await agent.context.run(self._warn_if_unclaimable, agent, task)
+        return await results.wait(task.id)
+
+    def wait_blocking(self, task: Task, write: Write | None, timeout: float | None) -> Task:
         """Block until the task ends, and return it. Raises `TimeoutError` after `timeout` seconds."""
         if in_event_loop():
             raise RuntimeError("result() would block the event loop; write `await handle` instead")
-        agent = self._agent_here()
-        tasks = self._tasks_of(agent)
-        if agent is None and not self.is_shared:
-            found = tasks.get_task(task.id)
-            if found is not None and found.state.is_final:
-                return found
-            raise NotOpen(
-                "nobody works on this task: the store of this app is in the memory of this process, where the app does "
-                "not run. Start it with `app.run(...)`, or use a store that processes share, such as "
-                "CONVERGE_STORE=sqlite:converge.db, and start workers with `converge run`"
-            )
-        if (write := self._writes.get(task.id)) is not None:
-            write.result(timeout)
-        first = _UNCLAIMED_SEC if timeout is None else min(timeout, _UNCLAIMED_SEC)
+        left = timeout
         try:
-            return tasks.wait(task.id, first)
-        except TimeoutError:
-            self._warn_if_unclaimable(agent, task)
-        try:
-            return tasks.wait(task.id, None if timeout is None else timeout - first)
+            if write is not None:
+                began = time.monotonic()
+                write.outcome.result(timeout)
+                write.check()
+                left = None if timeout is None else max(0.0, timeout - (time.monotonic() - began))
+            if self._lacks_workers():
+                return self._ended_without_workers(task)
+            tasks = self._tasks_here()
+            first = _UNCLAIMED_SEC if left is None else min(left, _UNCLAIMED_SEC)
+            with suppress(TimeoutError):
+                return tasks.wait(task.id, first)
+            self._warn_if_unclaimable(current_agent.get(), task)
+            return tasks.wait(task.id, None if left is None else left - first)
         except TimeoutError:
             raise TimeoutError(f"timed out after {timeout} s: task {task.id} has not ended") from None
 
     def state_of(self, task: Task) -> TaskState:
         """Return the state of a task submitted here. In an event loop, this is the last known state."""
         if not in_event_loop():
-            found = self._tasks_of(self._agent_here()).get_task(task.id)
+            found = self._tasks_here().get_task(task.id)
             return task.state if found is None else found.state
         return task.state
 
-    def cancel(self, task: Task, reason: str | None = None) -> None:
-        """Cancel a task. In an event loop the write happens in the background."""
-        agent = self._agent_here()
-        tasks = self._tasks_of(agent)
-        cancel = partial(tasks.cancel_task, task.id, reason, agent_id=current_user() if agent is None else agent.id)
-        if agent is not None and tasks.blocking and in_event_loop():
-            self._write(task, agent.context.node, _after(self._writes.get(task.id), agent.context.run, cancel))
-        else:
-            cancel()
+    def _lacks_workers(self) -> bool:
+        return current_agent.get() is None and not self._workers and not self.is_shared
 
-    def abandon(self, task: Task) -> None:
-        """Cancel a task that is no longer awaited, unless the program was interrupted."""
-        if not self.keeps_tasks or current_agent.get() is not None:  # work that is done again submits its tasks again
-            self.cancel(task, "cancelled, as nobody waits for it any more")
+    def _ended_without_workers(self, task: Task) -> Task:
+        found = self.tasks.get_task(task.id)
+        if found is None or not found.state.is_final:
+            raise NotOpen(f"nobody works on this task: {NO_WORKERS}")
+        return found
+
+    def _warn_if_unclaimable(self, agent: Agent | None, task: Task) -> None:
+        """Log that `task` waits for a worker that nobody has started."""
+        from converge.network.discovery import DiscoveryQuery, DiscoveryService  # as above
+
+        needed, query = ", ".join(task.required_capabilities), DiscoveryQuery(capabilities=task.required_capabilities)
+        if needed in self._missing or time.monotonic() < self._checked_until.get(needed, 0.0):
+            return
+        self._checked_until[needed] = time.monotonic() + _UNCLAIMED_SEC
+        try:
+            if agent is None:
+                found = DiscoveryService(self.store).query(query, refresh_from_store=True)
+            else:
+                found = agent.context.network.discover(query)
+        except (StoreError, OSError):  # a hint must not end the wait
+            return
+        if not found:
+            self._missing.add(needed)
+            _log.warning("nobody offers %r, so task %s waits; start workers for it: `converge run`", needed, task.id)
+
+    # -- opening and closing
+
+    @contextmanager
+    def starting(self, *, works: bool) -> Iterator[None]:
+        """Enclose a run of the app, from before its start until after its stop. If it `works`, it has workers."""
+        run = object()
+        self.keeps_tasks = False
+        if works:
+            self._workers.add(run)
+        try:
+            yield
+        finally:
+            self._workers.discard(run)
+            if not self._workers and not self.is_shared:
+                self._end_waits(lambda _: True)
+            if self._stranded is not None:
+                self._stranded.report()
+
+    @asynccontextmanager
+    async def using(self, agent: Agent) -> AsyncIterator[None]:
+        """Act as `agent` in this event loop. At the end, finish the writes of this loop or raise `NotStored`."""
+        loop = self._agents[agent] = asyncio.get_running_loop()
+        try:
+            yield
+        finally:
+            del self._agents[agent]
+            is_last = not self._agents
+            try:
+                await self._writes.flush(lambda write: is_last or write.loop is loop)
+            finally:
+                self._end_waits(lambda owner: owner is agent)
+
+    async def flush_own(self) -> None:
+        """Finish the writes of the current asyncio task, or raise `NotStored`."""
+        caller = asyncio.current_task()
+        await self._writes.flush(lambda write: write.caller is caller)
+
+    def _end_waits(self, selects: Callable[[Agent | None], bool]) -> None:
+        for ended, owner in self._waits.copy().items():
+            if selects(owner):
+                with suppress(RuntimeError):  # its loop is closed
+                    ended.get_loop().call_soon_threadsafe(ended.cancel)
+
+    def _exit(self) -> None:
+        if self._exit_pid == os.getpid():
+            self._writes.flush_at_exit()
+            self._background.stop()
+            if self._stranded is not None:
+                self._stranded.report(is_exiting=True)
+
+    # -- who is calling
 
     def check_can_await(self, call: str) -> None:
         """Raise `RuntimeError` inside a synchronous job, which would mistake the coroutine for the answer."""
@@ -181,28 +359,26 @@ class Client:
             raise RuntimeError(f"a plain function cannot wait for {call}(…); write `async def`, and `await {call}(…)`")
 
     def require_agent(self) -> Agent:
-        """Return the agent that sends questions from this context. Raises `NotOpen` if there is none."""
-        agent = self._agent_here()
-        if agent is None:
+        """Return the agent that sends messages from this context and event loop. Raises `NotOpen` if there is none."""
+        loop, job = running_loop(), current_agent.get()
+        if job is not None and job.context.node.loop is loop:
+            return job
+        here = [agent for agent, its_loop in self._agents.copy().items() if its_loop is loop]
+        if not here and self._workers and not self.is_shared:
+            raise NotOpen(
+                "the agents of this app run in another event loop; to reach them, create it with "
+                '`App(transport="store")`, and write `async with app:` around this'
+            )
+        if not here:
             raise NotOpen(_NOT_OPEN)
-        return agent
+        return next((agent for agent in here if agent is block_agent.get()), here[0])
 
-    async def close(self) -> None:
-        """Wait until everything is written, and end the waits for results."""
-        if self._writes:
-            writes = [asyncio.wrap_future(write) for write in self._writes.values()]
-            _, left = await asyncio.wait(writes, timeout=_CLOSE_TIMEOUT_SEC)
-            for write in left:
-                write.cancel()
-            if left:
-                _log.error("the app is closing, and %d of its tasks could not be written", len(left))
-        if self._results is not None:
-            self._results.close()
+    def _sender(self) -> str:
+        agent = current_agent.get() or next(iter(self._agents.copy()), None)
+        return current_user() if agent is None else agent.id
 
-    def _agent_here(self) -> Agent | None:
-        return current_agent.get() or self.agent
-
-    def _tasks_of(self, agent: Agent | None) -> TaskManager:
+    def _tasks_here(self) -> TaskManager:
+        agent = current_agent.get()
         if agent is None:
             return self.tasks
         if agent.context.tasks is None:
@@ -210,135 +386,18 @@ class Client:
         return agent.context.tasks
 
     def _check_place(self) -> None:
-        """Raise `NotOpen` where a task would block the event loop, or never be done."""
-        if in_event_loop():
-            raise NotOpen(_NOT_OPEN)
-        if _in_tool() and not self.is_shared:
+        """Raise `NotOpen` in the process of a plain function, if no worker could see its tasks."""
+        if _in_tool() and not in_event_loop() and self._lacks_workers():
             raise NotOpen(
                 "this runs in a process of its own, which does not see the memory of the one where the app runs. Make "
                 "the function a coroutine (async def), or use a store that processes share, such as "
                 "CONVERGE_STORE=sqlite:converge.db"
             )
 
-    def _write(self, task: Task, node: Node, work: Coroutine[Any, Any, object]) -> None:
-        write = asyncio.run_coroutine_threadsafe(work, node.loop)
-        self._writes[task.id] = write
-
-        def written(write: Future[object]) -> None:
-            if self._writes.get(task.id) is write:
-                del self._writes[task.id]
-            if not write.cancelled() and (error := write.exception()) is not None:
-                _log.error("task %s of %s could not be written: %s", task.id, task.objective, error)
-
-        write.add_done_callback(written)
-
-    def _warn_if_unclaimable(self, agent: Agent | None, task: Task) -> None:
-        """Log that `task` waits for a worker that nobody has started."""
-        from converge.network.discovery import DiscoveryQuery, DiscoveryService  # as above
-
-        needed, query = ", ".join(task.required_capabilities), DiscoveryQuery(capabilities=task.required_capabilities)
-        if needed in self._missing:
-            return
-        if agent is None:
-            found = DiscoveryService(self.store).query(query, refresh_from_store=True)
-        else:
-            found = agent.context.network.discover(query)
-        if not found:
-            self._missing.add(needed)
-            _log.warning("nobody offers %r, so task %s waits; start workers for it: `converge run`", needed, task.id)
-
-
-async def _submit_with_retries(task: Task, batcher: TaskBatcher) -> None:
-    """Submit `task`, retrying while the store is full or unavailable."""
-    streak = FailureStreak()
-    while True:
-        try:
-            await batcher.submit(task)
-        except (StoreError, OSError) as error:
-            if isinstance(error, ValueError | LookupError):  # it would be the same next time
-                raise
-            if not streak.failures:
-                _log.warning("task %s of %s waits for the store: %s", task.id, task.objective, error)
-        else:
-            return
-        streak.failed()
-        await asyncio.sleep(streak.pause)
-
-
-class _Results:
-    """Waits for many tasks, checking the open ones once per change. Use it on the event loop of `node`."""
-
-    def __init__(self, tasks: TaskManager, node: Node) -> None:
-        self.served_by = tasks, node
-        self._tasks, self._on_store = tasks, node.caller(tasks)
-        self._waiting: dict[str, asyncio.Future[Task]] = {}
-        self._changed = asyncio.Event()
-        self._job: asyncio.Task[None] | None = None  # while somebody waits
-
-    def ended(self, task_id: str) -> asyncio.Future[Task]:
-        """Return a future for the finished task, shared by all waiters."""
-        loop = asyncio.get_running_loop()
-        if self._job is None or self._job.done():
-            self._waiting = {}
-            self._job = loop.create_task(self._follow(), name="converge-results")
-        self._changed.set()
-        return self._waiting.setdefault(task_id, loop.create_future())
-
-    def close(self) -> None:
-        """Fail all remaining waiters with `NotOpen`."""
-        if self._job is not None:
-            self._job.cancel()
-        while self._waiting:
-            task_id, ended = self._waiting.popitem()
-            ended.set_exception(NotOpen(f"this app was closed before task {task_id} has ended; the task stays"))
-            ended.exception()  # perhaps nobody waits any more
-
-    async def _follow(self) -> None:
-        loop, streak = asyncio.get_running_loop(), FailureStreak()
-        self._changed = changed = asyncio.Event()
-        remove = self._tasks.add_listener(lambda: cast("None", loop.call_soon_threadsafe(changed.set)))
-        try:
-            while self._waiting:
-                changed.clear()
-                try:
-                    found: dict[str, Task | None] = await self._on_store(self._ended_among, [*self._waiting])
-                    streak.succeeded()
-                except Exception as error:  # noqa: BLE001  # the store may be down; retry
-                    streak.failed()
-                    _log.warning("reading results failed (%d in a row): %s", streak.failures, error)
-                    await asyncio.sleep(streak.pause)
-                    continue
-                for task_id, task in found.items():
-                    ended = self._waiting.pop(task_id)
-                    if task is None:
-                        ended.set_exception(UnknownTask(task_id))
-                    else:
-                        ended.set_result(task)
-                if self._waiting:
-                    await changed.wait()
-        finally:
-            remove()
-
-    def _ended_among(self, task_ids: Collection[str]) -> dict[str, Task | None]:
-        still_open = self._tasks.open_among(task_ids)
-        ended: dict[str, Task | None] = {task_id: None for task_id in task_ids if task_id not in still_open}
-        return ended | {task.id: task for task in self._tasks.get_tasks(ended)}
-
-
-async def _after(write: Future[object] | None, call: Callable[..., Awaitable[object]], *args: object) -> object:
-    """Wait for `write`, then call `call` and return its result."""
-    if write is not None:
-        await asyncio.wrap_future(write)
-    return await call(*args)
-
 
 def in_event_loop() -> bool:
     """Return whether this thread runs an event loop now."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
+    return running_loop() is not None
 
 
 def _in_tool() -> bool:

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, ClassVar, Generic, ParamSpec, TypedDict, TypeV
 
 from attrs import field, frozen, validators
 
-from converge.app._agents import AppAgent
 from converge.app._handle import Handle
 from converge.app._processes import NotImportable, call_in_process, reference_of
 from converge.app._schedule import Timetable
 from converge.app._typed_function import AppFunction, TypedFunction
 from converge.app._worker import Worker
+from converge.application._registry import Registered
 from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS
 from converge.core._budgets import budgets_of, check_budget
 from converge.core._user_code import call_in_thread
@@ -65,6 +65,8 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
     Any worker for a function of this name, on the same store, may do the task.
     """
 
+    _only_works = True
+
     def __init__(
         self,
         client: Client,
@@ -103,8 +105,8 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         """Submit a task that calls the function with these arguments, and return its handle.
 
         In an event loop this does not wait for the store: the id of the task is known at once, and it is written in the
-        background. Raises `TypeError` for an argument that is invalid or cannot be stored, and `NotOpen` if no worker
-        could ever run the task.
+        background; `await handle.stored()` before you hand out the id. Raises `TypeError` for an argument that is
+        invalid or cannot be stored, and `NotOpen` if no worker could ever run the task.
         """
         task = self._task(self.typed.to_inputs(args, kwargs))
         self._client.submit(task)
@@ -129,6 +131,7 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
             inputs=inputs,
             constraints={**self._constraints},
             required_capabilities=[self.name],
+            pool_id=self._pool_id,
             idempotency_key=key,
         )
 
@@ -151,13 +154,18 @@ class FunctionWorker(Worker):
     converge_options: ClassVar[type[FunctionOptions]] = FunctionOptions
 
     @classmethod
-    def from_options(cls, options: FunctionOptions, *, identity: Identity, function: Callable[..., object]) -> Agent:
+    def from_options(
+        cls, options: FunctionOptions, *, identity: Identity, function: Registered | Callable[..., object]
+    ) -> Agent:
         """Build the "function" plugin: an agent for any function, with or without an `App` decorator."""
-        if isinstance(function, AppFunction | AppAgent):
+        if isinstance(function, Registered):
             agent = function.agent(identity)
         else:
             agent = cls(identity, function, TypedFunction(function))
-        if options.concurrency is not None and isinstance(agent, Worker):
+        if options.concurrency is not None:
+            if not isinstance(agent, Worker):
+                _log.warning("concurrency is not applied to %s: only a worker has it", getattr(function, "name", ""))
+                return agent
             agent.concurrency = options.concurrency
         return agent
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from converge.core.errors import ConvergeError
 from converge.core.task import Task, TaskState
@@ -38,41 +38,55 @@ class Handle(Generic[R_co]):
     """A submitted task. Await it to get the result, whichever process runs it.
 
     Cancelling the awaiting coroutine also cancels the task; `asyncio.shield(handle)` prevents that. In code without an
-    event loop, `result` waits. Both raise `TaskFailed` for a task that failed or was cancelled.
+    event loop, `result` waits. Both raise `TaskFailed` for a task that failed or was cancelled, and `NotStored` for
+    one that could not be written.
     """
 
     def __init__(self, client: Client, task: Task, convert: Callable[[Plain], R_co]) -> None:
         self._client, self._task, self._convert = client, task, convert
+        self._write = client.take_write(task)
 
     @property
     def id(self) -> str:
-        """The id of the task."""
+        """The id of the task. In a coroutine, await `stored` before you hand it out."""
         return self._task.id
+
+    async def stored(self) -> Self:
+        """Wait until the task is in the store, and return this handle.
+
+        Raises `NotStored` if the store rejects the task or has not confirmed it within 10 seconds; it is not retried
+        after that. Raises `NotOpen` for a memory store without workers. Cancelling this ends only the wait.
+        """
+        await self._client.confirm(self._task, self._write)
+        return self
 
     def __await__(self) -> Generator[Any, None, R_co]:
         return self._wait().__await__()
 
     async def _wait(self) -> R_co:
         try:
-            return self._value_of(await self._client.wait(self._task))
+            self._task = await self._client.wait(self._task, self._write)
         except asyncio.CancelledError:
-            self._client.abandon(self._task)
+            self._client.abandon(self._task, self._write)
             raise
+        return self._value_of(self._task)
 
     def result(self, timeout: float | None = None) -> R_co:
         """Wait for the result and return it. Raises `TimeoutError` after `timeout` seconds; the task continues.
 
         Blocks the thread: in a coroutine, await the handle instead.
         """
-        return self._value_of(self._client.wait_blocking(self._task, timeout))
+        return self._value_of(self._client.wait_blocking(self._task, self._write, timeout))
 
     def status(self) -> TaskState:
         """Return the task's state from the store or, in an event loop, the last known state without blocking."""
+        if self._write is not None:
+            self._write.check()
         return self._client.state_of(self._task)
 
     def cancel(self) -> None:
         """Cancel the task and any work on it. Does nothing if it has already ended."""
-        self._client.cancel(self._task)
+        self._client.cancel(self._task, self._write)
 
     def _value_of(self, task: Task) -> R_co:
         if task.state is not TaskState.COMPLETED:

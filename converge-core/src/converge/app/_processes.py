@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import logging
 import sys
+from contextlib import suppress
 from functools import partial
 from io import TextIOWrapper
 from typing import TYPE_CHECKING, Any, cast
 
 from attrs import astuple
 
-from converge.app._typed_function import TypedFunction
+from converge.app._typed_function import AppFunction, TypedFunction
 from converge.app._worker import GiveUp, Retry, details_of, reason_of
 from converge.core._user_code import as_exception, describe
 from converge.core.errors import ToolFailed, ToolNotImportable
 from converge.runtime._tools.limits import ToolLimits
-from converge.runtime._tools.reference import ToolReference, can_isolate
+from converge.runtime._tools.reference import ToolReference, _origin, can_isolate
 
 if TYPE_CHECKING:
     from converge.core.plain import Plain
@@ -39,7 +40,18 @@ def reference_of(function: object) -> ToolReference | None:
     try:
         return ToolReference.of_function(function) if can_isolate() else None
     except ToolNotImportable:
-        return None
+        return _through_app(function) if isinstance(function, AppFunction) else None
+
+
+def _through_app(function: AppFunction[Any, Any]) -> ToolReference | None:
+    """Return the reference of a function whose global name belongs to the wrapper of another decorator."""
+    module = sys.modules.get(function.__module__)
+    if module is not None and "<locals>" not in function.__qualname__:
+        for name, value in vars(module).items():
+            if value is function._program:
+                with suppress(ToolNotImportable):
+                    return ToolReference(*_origin(module.__name__), f"{name}._by_name.{function.name}", is_class=False)
+    return None
 
 
 async def call_in_process(

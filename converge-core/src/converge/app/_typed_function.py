@@ -7,13 +7,12 @@ import inspect
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from converge.app._worker import GiveUp
+from converge.application._registry import Registered
 from converge.core._typed_values import ValueType, check_parameters, hints_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from converge.core.agent import Agent
-    from converge.core.identity import Identity
     from converge.core.plain import Plain
 
 __all__ = ["AppFunction", "TypedFunction"]
@@ -92,7 +91,7 @@ class TypedFunction:
         return self._result.from_plain(data)
 
 
-class AppFunction(Generic[P, C_co]):
+class AppFunction(Registered, Generic[P, C_co]):
     """A function with a decorator of `App`. It can be called as before."""
 
     __qualname__: str
@@ -105,10 +104,6 @@ class AppFunction(Generic[P, C_co]):
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> C_co:
         """Call the function directly."""
         return self._function(*args, **kwargs)
-
-    def agent(self, identity: Identity) -> Agent:
-        """Create the agent that runs this function."""
-        raise NotImplementedError
 
     def __reduce__(self) -> str:
         return self.__qualname__  # pickled by its name, as functions are

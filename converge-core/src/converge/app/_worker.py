@@ -11,12 +11,12 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from converge.app._handle import AnswerFailed, TaskFailed
-from converge.core._task_text import shorten_ids
 from converge.core._user_code import GRACE_SEC, call_in_thread, call_user_code, cancel_all, describe, traceback_of
 from converge.core.agent import Agent
 from converge.core.decisions import ClaimTask, Decision, FailTask, ReleaseTask, ReportTask
 from converge.core.errors import ToolFailed
 from converge.core.task import TaskState
+from converge.core.text import shorten_ids
 from converge.observability.tracing import continuing, is_tracing, trace
 
 if TYPE_CHECKING:
@@ -81,8 +81,12 @@ class BackgroundAgent(Agent):
 
     def start_job(self, key: Hashable, job: Coroutine[Any, Any, Decision]) -> None:
         """Run `job`, known as `key`, until it ends or the agent stops."""
-        task = self._jobs[key] = asyncio.create_task(self._run(job))
+        self._jobs[key] = self._start(job)
+
+    def _start(self, job: Coroutine[Any, Any, Decision]) -> asyncio.Task[Decision]:
+        task = asyncio.create_task(self._run(job))
         task.add_done_callback(self._wake)
+        return task
 
     def ended_jobs(self) -> dict[Hashable, Decision]:
         """Return the decisions of the jobs that have finished since the last call, by key."""

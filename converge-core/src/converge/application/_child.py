@@ -15,12 +15,14 @@ import signal
 import sys
 import threading
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from attrs import asdict, frozen
 
 from converge.application._health import answer_reports
 from converge.application._private import private
+from converge.application._program import is_config_file, load_target
 from converge.application.application import Application, check, log_as_configured
 from converge.application.config import load_config
 from converge.core.errors import ConvergeError
@@ -28,9 +30,10 @@ from converge.plugins import PluginError
 from converge.runtime.errors import AgentFailed, ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Sequence
 
     from converge.application._health import ProcessMonitor
+    from converge.application._program_config import ProgramConfig
     from converge.application._signals import StopRequest
     from converge.application.config import Config
 
@@ -42,6 +45,7 @@ __all__ = [
     "STACK_SIGNAL",
     "ChildOptions",
     "main",
+    "prepare",
 ]
 
 EXIT_CONFIG: Final = 78
@@ -86,9 +90,7 @@ def main(request: StopRequest) -> int:
     options = ChildOptions(**json.loads(os.environ.pop(OPTIONS_VARIABLE)))
     try:
         with private(options.lock, options.reports, options.lifeline, *options.output_readers):
-            config = load_config(options.config, options.settings)
-            log_as_configured(config)
-            check(config)  # imports the user's modules, which may use an event loop of their own
+            config = prepare(options.config, options.settings)
             asyncio.run(_run(options, config, request))
     except Exception as error:
         if options.debug or not isinstance(error, (ConvergeError, OSError)):
@@ -98,6 +100,16 @@ def main(request: StopRequest) -> int:
             return EXIT_CONFIG
         return 1 if isinstance(error, AgentFailed) else EXIT_NOT_STARTED
     return 0 if request.number is None else EXIT_TERMINATED
+
+
+def prepare(target: str, settings: Sequence[str]) -> ProgramConfig:
+    """Load and check a run, and set up its log. Imports the user's modules, which may run an event loop."""
+    if is_config_file(target) and Path(target).exists():
+        log_as_configured(load_config(target, settings))  # for what those modules log
+    config = load_target(target, settings)
+    log_as_configured(config)
+    check(config)
+    return config
 
 
 async def _run(options: ChildOptions, config: Config, request: StopRequest) -> None:

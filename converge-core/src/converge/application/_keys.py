@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from attrs import frozen
 
 from converge.application._private import private
+from converge.application._program_config import ProgramAgent
 from converge.application.config import AgentConfig, Config
 from converge.core.errors import IdentityError
 from converge.core.identity import Identity
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-__all__ = ["Member", "agent_names", "identity_at", "members", "run_lock"]
+__all__ = ["Member", "agent_names", "identity_at", "members", "reserve_identity", "run_lock"]
 
 _LOCK_TIMEOUT_SEC = 5.0
 
@@ -48,7 +49,8 @@ def members(config: Config, process: int | None = None) -> list[Member]:
     """
     from converge.core._key_file import make_key_folder  # loads `cryptography`, which few commands need
 
-    make_key_folder(config.state / "keys")
+    for folder in {_key_file(config, agent, 1).parent for agent in config.agents}:
+        make_key_folder(folder)
     everyone = [(agent, number) for agent in config.agents for number in range(1, agent.count + 1)]
     return [
         Member(agent, number, identity_at(_key_file(config, agent, number)))
@@ -69,7 +71,8 @@ def agent_names(state: Path) -> dict[str, str]:
 
 
 def _key_file(config: Config, agent: AgentConfig, number: int) -> Path:
-    return config.state / "keys" / f"{agent.name}-{number}.pem"
+    home = agent.home if isinstance(agent, ProgramAgent) else None
+    return (home or config.state) / "keys" / f"{agent.name}-{number}.pem"
 
 
 def identity_at(path: Path) -> Identity:
@@ -78,6 +81,22 @@ def identity_at(path: Path) -> Identity:
         with suppress(FileExistsError):  # another process of this run has just created it
             Identity.generate().save(path)
     return Identity.load(path)
+
+
+@contextmanager
+def reserve_identity(state: Path, name: str) -> Iterator[Identity]:
+    """Yield the identity in `<state>/keys/<name>.pem`, which is created if missing, for this block alone.
+
+    Raises `AlreadyRunning` at once while it is reserved, by any process; a reservation ends with its process. Raises
+    `IdentityError` for a key that is damaged or open to other users, and `ValueError` if `name` is no file name.
+    """
+    from converge.core._key_file import make_key_folder  # as in `members`
+
+    if not name.strip(".") or set(name) & set("/\\\0"):
+        raise ValueError(f"the name {name!r} cannot be a file name")
+    make_key_folder(state / "keys")
+    with run_lock(state / name, timeout_sec=0):
+        yield identity_at(state / "keys" / f"{name}.pem")
 
 
 @contextmanager

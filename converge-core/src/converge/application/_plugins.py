@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import importlib
 import json
 import logging
-import os
-import sys
 from collections.abc import Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from attrs import Factory, define, evolve
 
+from converge.application._importing import import_from
 from converge.application._keys import Member
+from converge.application._program_config import ProgramAgent, ProgramConfig
+from converge.application._registry import Registered
 from converge.coordination.approvals import DECISIONS
 from converge.core._store.format import migrate
-from converge.core._user_code import call_with_timeout, describe_import
+from converge.core._user_code import call_with_timeout
 from converge.core.agent import Agent
 from converge.core.capability import Capability
 from converge.core.decisions import Decision
@@ -31,7 +31,6 @@ from converge.plugins._building import takes
 from converge.policy.approval import ApprovalPolicy
 from converge.policy.errors import PolicyOptionError
 from converge.runtime._agent.agent_tools import AgentTools
-from converge.runtime._main_guard import importing_program
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -71,6 +70,7 @@ class ConfiguredPlugins:
 
     def __init__(self, config: Config, plugins: PluginManager | None = None) -> None:
         self._config = config
+        self._given_store = config.given_store if isinstance(config, ProgramConfig) else None
         self.manager = (default_manager() if plugins is None else plugins).copy()
         self.manager.disable(config.plugins.disabled, source=config.place("[plugins] disabled"))
 
@@ -100,21 +100,23 @@ class ConfiguredPlugins:
 
     def store_is(self, what: Literal["shared", "networked"]) -> bool:
         """Return this attribute of the `[store]` plugin; see `Store`."""
-        return bool(getattr(self._find("store", self._config.store, self._config.place("[store]")), what, False))
+        store: object = self._given_store
+        if store is None:
+            store = self._find("store", self._config.store, self._config.place("[store]"))
+        return bool(getattr(store, what, False))
 
     def transport_table(self) -> dict[str, object]:
-        """Return `[transport]`; by default the store, if it connects several machines."""
-        default = "store" if self.store_is("networked") else "local"
+        """Return `[transport]`; by default the store, if it connects several machines or the processes of an app."""
+        has_apps = isinstance(self._config, ProgramConfig) and self._config.has_apps
+        default = "store" if self.store_is("shared" if has_apps else "networked") else "local"
         return self._config.transport or {"use": default}
 
-    def open_store(self) -> Store:
-        """Open the store of `[store]` for a run, and migrate it. Raises `StoreError` for a newer format."""
-        with ExitStack() as stack:
-            store = self.build_store()
-            stack.callback(store.close)
+    @contextmanager
+    def open_store(self) -> Iterator[Store]:
+        """Open the store for a run, and migrate it. Raises `StoreError` for a newer format."""
+        with self.build_store() if self._given_store is None else nullcontext(self._given_store) as store:
             migrate(store)
-            stack.pop_all()
-        return store
+            yield store
 
     def build_store(self) -> Store:
         """Open the store of `[store]`; a relative `path` is relative to the folder of the config file."""
@@ -145,7 +147,10 @@ class ConfiguredPlugins:
     def agent(self, member: Member) -> Agent:
         """Build the agent `member`, with its name and the capabilities of its entry."""
         config, found = member.config, self._agent_driver(member.config)
-        if config.kind == "function":
+        agent: object
+        if isinstance(found, Registered) and not config.options:
+            agent = found.agent(member.identity)
+        elif config.kind == "function":
             table = {"use": "function", **config.options}
             agent = self.manager.build("agent", table, where=config.place, identity=member.identity, function=found)
         else:
@@ -159,6 +164,8 @@ class ConfiguredPlugins:
         agent.name = member.name
         for name in config.capabilities:
             agent.capabilities.add(Capability(name))
+        if isinstance(config, ProgramAgent) and config.source._tools:
+            agent.tools = (*agent.tools, *config.source._tools)
         return agent
 
     def tools(self, agent: AgentConfig, agent_id: str, sources: ToolSources) -> ToolRegistry:
@@ -285,22 +292,11 @@ class ConfiguredPlugins:
         """Return the plugin that an agent entry uses, or the user's own class or function in the config's folder."""
         if agent.kind == "use":
             return self._find("agent", {"use": agent.driver}, agent.place)
+        if isinstance(agent, ProgramAgent):
+            return agent.source
         where = f"{agent.place} {agent.kind}"
         module_name, _, name = agent.driver.partition(":")
-        folder = str(self._config.folder)
-        if folder not in sys.path:
-            sys.path.insert(0, folder)
-        try:
-            with importing_program():
-                module = importlib.import_module(module_name)
-        except ModuleNotFoundError as error:
-            if error.name != module_name.partition(".")[0]:
-                raise ConfigError(where, f"importing {module_name!r} failed: {error}") from error
-            place = os.path.relpath(folder)
-            raise ConfigError(where, f"there is no module {module_name!r} in {place} or installed") from None
-        except Exception as error:
-            raise ConfigError(where, f"importing {module_name!r} failed: {describe_import(error)}") from error
-        found = getattr(module, name, None)
+        found = getattr(import_from(self._config.folder, module_name, where), name, None)
         if agent.kind == "function":
             if isinstance(found, type) or not callable(found):
                 raise ConfigError(where, f"{module_name} has no function {name!r}")

@@ -13,6 +13,7 @@ import logging
 import math
 import os
 import platform
+import re
 import threading
 import time
 from concurrent.futures import Future
@@ -32,8 +33,9 @@ from converge.runtime.errors import AlreadyRunning
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from contextlib import AbstractContextManager
 
-    from converge.application.config import Config
+    from converge.application.config import AgentConfig, Config
     from converge.core.plain import Plain
     from converge.core.store import Store
 
@@ -188,12 +190,21 @@ def _digests(config: Config) -> dict[str, str]:
         **{f"[{name}]": attrs.asdict(getattr(config, name)) for name in ("limits", "approvals")},
         **({} if config.retention is None else {"[retention]": attrs.asdict(config.retention)}),
         **{f"pool {pool.id}": attrs.asdict(pool) for pool in config.pools},
-        **{f"agent {agent.name}": attrs.asdict(attrs.evolve(agent, count=1, place="")) for agent in agents},
+        **{f"agent {agent.name}": _settings_of(agent) for agent in agents},
     }
     return {
-        part: hashlib.sha256(json.dumps(value, sort_keys=True, default=str).encode()).hexdigest()[:8]
+        part: hashlib.sha256(json.dumps(value, sort_keys=True, default=_text_of).encode()).hexdigest()[:8]
         for part, value in parts.items()
     }
+
+
+def _settings_of(agent: AgentConfig) -> dict[str, object]:
+    return attrs.asdict(attrs.evolve(agent, count=1, place=""), filter=attrs.filters.exclude("source", "home"))
+
+
+def _text_of(value: object) -> str:
+    """Return a text that is equal in all processes, also for an object that a program gives as an option."""
+    return re.sub(" at 0x[0-9a-f]+", "", str(value))
 
 
 class LeaseThread:
@@ -203,7 +214,7 @@ class LeaseThread:
     must stop, with an error or because the job was finished elsewhere.
     """
 
-    def __init__(self, open_store: Callable[[], Store], config: Config, lock: int) -> None:
+    def __init__(self, open_store: Callable[[], AbstractContextManager[Store]], config: Config, lock: int) -> None:
         self.acquired, self.ended = Future[None](), Future[None]()
         self._stop, self._finished = threading.Event(), False
         file = os.fstat(lock)
@@ -217,7 +228,7 @@ class LeaseThread:
         self._stop.set()
         self._thread.join(None if finished else 4 * _POLL_SEC)
 
-    def _run(self, open_store: Callable[[], Store], config: Config, lock: str) -> None:
+    def _run(self, open_store: Callable[[], AbstractContextManager[Store]], config: Config, lock: str) -> None:
         try:
             with open_store() as store:
                 lease = RunLease(store, config, lock)

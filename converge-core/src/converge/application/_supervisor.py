@@ -9,7 +9,7 @@ import signal
 import socket
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from functools import partial
 from typing import Any
 
@@ -20,6 +20,7 @@ from converge.application._child import EXIT_CONFIG, EXIT_NOT_STARTED, OPTIONS_V
 from converge.application._health import Report, ReportClient, merge_reports, serve_health
 from converge.application._keys import members, run_lock
 from converge.application._plugins import ConfiguredPlugins
+from converge.application._program_config import ProgramAgent
 from converge.application._runs import LeaseThread
 from converge.application.application import Application, OnProgress, check, in_thread, reporting
 from converge.application.config import Config
@@ -48,6 +49,7 @@ _log = logging.getLogger(__name__)
 async def run(
     config: Config,
     *,
+    target: str | None = None,
     settings: Sequence[str] = (),
     on_progress: OnProgress | None = None,
     on_output: OnOutput | None = None,
@@ -60,7 +62,7 @@ async def run(
 
     With `[run] processes = 1` the agents run in this process. With more they run in child processes, which are new
     interpreters (never forks) and end with this one, however it ends. A child that dies is started again, after growing
-    pauses; only one that cannot start at all ends the run. `settings` are those that `config` was loaded with.
+    pauses; only one that cannot start at all ends the run. `config` was loaded from `target` with `settings`.
     `on_output` gets the lines that children print, `on_listening` the URL of `/health`. `on_start` is called when no
     other run has these agents, before they start.
 
@@ -90,7 +92,7 @@ async def run(
                 await stack.enter_async_context(reporting(TaskManager(store), on_progress))
             options = partial(
                 ChildOptions,
-                config=str(config.file),
+                config=target or str(config.file),
                 settings=list(settings),
                 lock=lock,
                 debug=debug,
@@ -100,9 +102,12 @@ async def run(
             await stack.enter_async_context(serve_health(config, supervisor.report, on_listening, store))
             return await supervisor.run(stop)
 
-    with run_lock(config.state) as lock:
+    with run_lock(config.state) as lock, ExitStack() as own_locks:
         if not plugins.store_is("shared"):
             return await run_agents(lock, stop)
+        for agent in config.agents:
+            if isinstance(agent, ProgramAgent) and agent.home is not None:
+                own_locks.enter_context(run_lock(agent.lock_folder))
         return await _while_leased(LeaseThread(plugins.open_store, config, lock), partial(run_agents, lock), stop)
 
 

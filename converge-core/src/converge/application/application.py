@@ -7,50 +7,35 @@ import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import (
     AbstractAsyncContextManager,
-    AbstractContextManager,
     AsyncExitStack,
-    ExitStack,
     asynccontextmanager,
-    contextmanager,
 )
 from functools import partial
 from importlib.util import find_spec
 from itertools import groupby
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING
 
+from attrs import evolve
+
+from converge.application._builder import RuntimeBuilder, create_pools, limits_of, pool_limiters
 from converge.application._health import ProcessMonitor, check_http
 from converge.application._keys import Member, members
-from converge.application._plugins import ConfiguredPlugins, ToolSources
-from converge.coordination.approvals import Approvals
-from converge.coordination.bidding import StoredAuctions
-from converge.coordination.delegation import DelegationProtocol
-from converge.coordination.errors import PoolExists
-from converge.coordination.negotiation import NegotiationProtocol
-from converge.coordination.pool_manager import PoolManager
+from converge.application._plugins import ConfiguredPlugins
+from converge.application._program_config import ProgramAgent
+from converge.application._threads import in_thread
 from converge.coordination.retention import Sweeper
 from converge.coordination.task_manager import TaskManager, TaskProgress
-from converge.coordination.task_trust import TaskTrust
 from converge.core._user_code import call_in_thread
 from converge.core.errors import StoreError
-from converge.core.topic import Topic
-from converge.network.discovery import DiscoveryService
-from converge.network.transport.store import StoreMailboxes
 from converge.observability.logging import configure_logging
-from converge.observability.metrics import MetricsCollector
-from converge.policy.limits import Limiter, Limits, SharedLimiter
 from converge.runtime._inbox import Inbox
-from converge.runtime.dead_letters import DeadLetterQueue
 from converge.runtime.errors import AgentFailed, ConfigError
-from converge.runtime.limits import DecisionLimits
-from converge.runtime.loop import AgentRuntime
-from converge.runtime.node import Node
 
 if TYPE_CHECKING:
     from converge.application.config import Config
-    from converge.core.store import Store
-    from converge.network.transport.base import Transport
+    from converge.coordination.pool_manager import PoolManager
     from converge.plugins import PluginManager
-    from converge.runtime.lifecycle import Lifecycle
+    from converge.runtime.loop import AgentRuntime
 
 __all__ = [
     "Application",
@@ -73,9 +58,7 @@ Watch = Callable[[ProcessMonitor], AbstractAsyncContextManager[object]]
 
 _PROGRESS_INTERVAL_SEC = 0.1
 _START_TOGETHER = 256  # more would wait for each other until their start times out
-_CLOSE_TIMEOUT_SEC = 5.0
 _LAST_PROGRESS_SEC = 1.0
-_T = TypeVar("_T")
 _log = logging.getLogger(__name__)
 
 
@@ -88,8 +71,12 @@ def check(config: Config, plugins: PluginManager | None = None) -> None:
         raise ConfigError(config.file.name, "there are no [[agents]] to run")
     if config.run.processes > 1 and find_spec("fcntl") is None:
         raise ConfigError(config.place("[run] processes"), "several processes need Linux or macOS; use one, or WSL")
-    ConfiguredPlugins(config, plugins).check()
+    _check_agents(config, plugins)
     check_http(config)
+
+
+def _check_agents(config: Config, plugins: PluginManager | None) -> None:
+    ConfiguredPlugins(config, plugins).check()
     pools = {pool.id for pool in config.pools}
     for agent in config.agents:
         for name in agent.pools:
@@ -111,38 +98,6 @@ def log_as_configured(config: Config) -> None:
         raise ConfigError(config.place("[log] file"), f"{file} cannot be written: {error.strerror}") from None
     tells_retention = log.level == "warning" and config.run.until is None and config.store["use"] != "memory"
     logging.getLogger("converge.coordination.retention").setLevel(logging.INFO if tells_retention else logging.NOTSET)
-
-
-def create_pools(config: Config, pools: PoolManager) -> None:
-    """Create the `[[pools]]` that are missing. Raises `ConfigError` when one exists with other settings."""
-    for index, pool in enumerate(config.pools):
-        spec = {
-            "id": pool.id,
-            "topics": [Topic(name) for name in pool.topics],
-            "admission_policy": pool.admission,
-            "governance": pool.governance,
-            "trust_model": pool.trust,
-            "trust_threshold": pool.trust_threshold,
-        }
-        try:
-            pools.create_pool(spec)
-        except PoolExists as error:
-            raise ConfigError(config.place(f"[[pools]] {index}"), str(error)) from None
-
-
-class _Shared(NamedTuple):
-    """What all agents of a process use."""
-
-    store: Store
-    tasks: TaskManager
-    pools: PoolManager
-    discovery: DiscoveryService
-    approvals: Approvals
-    metrics: MetricsCollector
-    lifecycle: Lifecycle | None
-    tool_sources: ToolSources
-    pool_limiters: dict[str, Limiter]
-    node: Node
 
 
 class Application:
@@ -181,109 +136,50 @@ class Application:
         """
         stop = asyncio.Event() if stop is None else stop
         async with AsyncExitStack() as stack:
-            shared = await self._open_shared(stack)
-            transports: list[Transport] = []
-            inboxes: list[Inbox] = []
-            runtimes: dict[str, AgentRuntime] = {}
-            mailboxes = StoreMailboxes(shared.store)
-            for member in self._members:
-                transports.append(self._plugins.transport(member.identity, shared.store, mailboxes))
-                inboxes.append(Inbox())
-                runtimes[member.name] = self._runtime(member, shared, transports[-1], inboxes[-1])
+            store = await stack.enter_async_context(in_thread(self._plugins.open_store))
+            builder = await stack.enter_async_context(
+                RuntimeBuilder(self._config, store, plugins=self._plugins.manager)
+            )
+            if not await stack.enter_async_context(self._started(builder, stop)):
+                return False
+            if on_progress is not None:
+                await stack.enter_async_context(reporting(builder.tasks, on_progress))
+            return await self._wait_for_end(stop)
+
+    @asynccontextmanager
+    async def _started(self, builder: RuntimeBuilder, stop: asyncio.Event) -> AsyncIterator[bool]:
+        """Run the agents during the block. Yields False when `stop` is set before all have started."""
+        config = self._config
+        if self._process == 0:
+            await builder._node.run(Sweeper(builder.tasks.store, config.retention, tasks=builder.tasks)._log_retention)
+        inboxes = [Inbox() for _ in self._members]
+        runtimes: dict[str, AgentRuntime] = {}
+        for member, inbox in zip(self._members, inboxes, strict=True):
+            runtimes[member.name] = builder._runtime(
+                member,
+                self._plugins.agent(member),
+                inbox=inbox,
+                claim_ttl_interval_sec=None if runtimes else config.run.release_interval_sec,  # one does it for all
+                on_last_turn=partial(self._has_ended, member.name),
+            )
+        async with AsyncExitStack() as stack:
             stack.push_async_callback(_stop, runtimes.values())
             monitor = ProcessMonitor(
-                shared.metrics,
+                builder._metrics,
                 runtimes,
-                transports,
+                [runtime.transport for runtime in runtimes.values()],
                 inboxes,
-                tasks=shared.tasks,
-                node=shared.node,
-                lifecycle=shared.lifecycle,
-                parts={"tasks": shared.tasks, "pools": shared.pools, "discovery": shared.discovery},
+                tasks=builder.tasks,
+                node=builder._node,
+                lifecycle=builder._lifecycle,
+                parts={"tasks": builder.tasks, "pools": builder.pools, "discovery": builder._discovery},
             )
             stack.callback(monitor.close)
             if self._watch is not None:
                 await stack.enter_async_context(self._watch(monitor))
-            if not await self._start_unless_stopped(runtimes, shared, stop):
-                return False
-            self._runtimes = runtimes
-            if on_progress is not None:
-                await stack.enter_async_context(reporting(shared.tasks, on_progress))
-            return await self._wait_for_end(runtimes, stop)
-
-    async def _open_shared(self, stack: AsyncExitStack) -> _Shared:
-        """Open the store and the services that use it; `stack` closes them."""
-        config = self._config
-        store = await stack.enter_async_context(in_thread(self._plugins.open_store))
-        tasks, pools = await stack.enter_async_context(in_thread(partial(self._managers, store)))
-        tool_sources = ToolSources()
-        stack.push_async_callback(tool_sources.close)
-        metrics = MetricsCollector()
-        return _Shared(
-            store,
-            tasks,
-            pools,
-            DiscoveryService(store),
-            Approvals(store),
-            metrics,
-            self._plugins.lifecycle(metrics),
-            tool_sources,
-            pool_limiters(config, store),
-            await stack.enter_async_context(Node(retention=config.retention)),
-        )
-
-    @contextmanager
-    def _managers(self, store: Store) -> Iterator[tuple[TaskManager, PoolManager]]:
-        with ExitStack() as stack:
-            tasks, pools = TaskManager(store), PoolManager(store, plugins=self._plugins.manager)
-            stack.callback(tasks.close)
-            create_pools(self._config, pools)
-            if self._process == 0:
-                Sweeper(store, self._config.retention, tasks=tasks)._log_retention()
-            if any(pool.trust is not None for pool in self._config.pools):
-                trust = TaskTrust(store, pools=pools)
-                stack.callback(trust.close)
-                stack.callback(tasks.add_listener(trust))
-            yield tasks, pools
-
-    def _runtime(self, member: Member, shared: _Shared, transport: Transport, inbox: Inbox) -> AgentRuntime:
-        plugins, store, agent = self._plugins, shared.store, self._plugins.agent(member)
-        approval_policy = plugins.approval_policy(member.config, is_needed=bool(agent.needs_approval))
-        releases_claims = member is self._members[0]  # one agent does it for all of the process
-        return AgentRuntime(
-            agent,
-            transport,
-            shared.pools,
-            shared.tasks,
-            shared.metrics,
-            inbox=inbox,
-            discovery_service=shared.discovery,
-            tool_registry=plugins.tools(member.config, agent.id, shared.tool_sources),
-            executor_factory=plugins.executor_factory(member.config),
-            executor_kwargs={
-                "custom_handlers": plugins.handlers(
-                    agent=agent,
-                    agent_id=agent.id,
-                    store=store,
-                    task_manager=shared.tasks,
-                    pool_manager=shared.pools,
-                    discovery_service=shared.discovery,
-                ),
-                "votes_store": store,
-                "bidding_protocols": StoredAuctions(store),
-                "negotiation_protocol": NegotiationProtocol(store),
-                "delegation_protocol": DelegationProtocol(store),
-                "limits": limits_of(member, self._config, shared.pool_limiters),
-            },
-            claim_ttl_interval_sec=self._config.run.release_interval_sec if releases_claims else None,
-            lifecycle=shared.lifecycle,
-            dead_letters=DeadLetterQueue(agent.id, store),
-            approvals=None if approval_policy is None else shared.approvals,
-            approval_policy=approval_policy,
-            store=store,
-            node=shared.node,
-            on_last_turn=partial(self._has_ended, member.name),
-        )
+            if has_started := await self._start_unless_stopped(runtimes, builder, stop):
+                self._runtimes = runtimes
+            yield has_started
 
     def _has_ended(self, name: str) -> None:
         """Stop all agents once the last `until` agent has ended. Does so directly, as the event loop may be busy."""
@@ -297,10 +193,10 @@ class Application:
             runtime.begin_stop()
 
     async def _start_unless_stopped(
-        self, runtimes: dict[str, AgentRuntime], shared: _Shared, stop: asyncio.Event
+        self, runtimes: dict[str, AgentRuntime], builder: RuntimeBuilder, stop: asyncio.Event
     ) -> bool:
         """Start the agents; False when `stop` is set before all have started."""
-        starting = asyncio.create_task(self._start(runtimes, shared))
+        starting = asyncio.create_task(self._start(runtimes, builder))
         stopped = asyncio.create_task(stop.wait())
         try:
             await asyncio.wait({starting, stopped}, return_when=asyncio.FIRST_COMPLETED)
@@ -314,16 +210,26 @@ class Application:
                 starting.cancel()
                 await asyncio.gather(_stop(runtimes.values()), asyncio.wait({starting}))
 
-    async def _start(self, runtimes: dict[str, AgentRuntime], shared: _Shared) -> None:
-        await shared.tool_sources.open()
+    async def _start(self, runtimes: dict[str, AgentRuntime], builder: RuntimeBuilder) -> None:
+        await builder._tool_sources.open()
         tools = {member.config.name: runtimes[member.name].tool_names() for member in self._members}
         await self._plugins.check_approval_tools(tools)
+        on_store = builder._node.caller(builder.pools)
+        for member in self._registered_members():  # first, so that no vote begins with a part of its electorate
+            await on_store(self._join_pools, builder.pools, member)
         for group in _start_groups(self._members):
             for member in group:
                 if member.config.pools:
-                    await shared.node.caller(shared.pools)(self._join_pools, shared.pools, member)
+                    await on_store(self._join_pools, builder.pools, member)
             with self._plugins.approval_errors(group[0].config):
                 await _start_together([runtimes[member.name] for member in group])
+
+    def _registered_members(self) -> list[Member]:
+        """Return the members of pools that programs have registered, in all processes of this run."""
+        entries = [each for each in self._config.agents if each.pools and isinstance(each, ProgramAgent)]
+        if self._config.run.processes > 1:
+            return members(evolve(self._config, agents=[*entries]))
+        return [member for member in self._members if member.config in entries]
 
     def _join_pools(self, pools: PoolManager, member: Member) -> None:
         for pool in member.config.pools:
@@ -333,11 +239,11 @@ class Application:
                     f"pool {pool!r} does not admit {member.name}, whose id is {member.identity.fingerprint}",
                 )
 
-    async def _wait_for_end(self, runtimes: dict[str, AgentRuntime], stop: asyncio.Event) -> bool:
+    async def _wait_for_end(self, stop: asyncio.Event) -> bool:
         """Wait until the agents that `until` names have ended, or all; raises as soon as one has failed."""
         until = {member.name for member in self._members if member.config.name == self._config.run.until}
         running: set[asyncio.Task[object]] = {
-            asyncio.create_task(runtime.wait_stopped(), name=name) for name, runtime in runtimes.items()
+            asyncio.create_task(runtime.wait_stopped(), name=name) for name, runtime in self._runtimes.items()
         }
         stopped: asyncio.Task[object] = asyncio.create_task(stop.wait())
         stopped.add_done_callback(self._end_all)
@@ -356,21 +262,6 @@ class Application:
         finally:
             for task in {*running, stopped}:
                 task.cancel()
-
-
-def pool_limiters(config: Config, store: Store) -> dict[str, Limiter]:
-    """Return the limiters of the pools that have limits. Members in all processes on `store` share them."""
-    limits = {pool.id: pool.limits for pool in config.pools if pool.limits is not None}
-    return {pool: SharedLimiter(given, f"pool {pool}", store) for pool, given in limits.items()}
-
-
-def limits_of(member: Member, config: Config, pools: Mapping[str, Limiter]) -> DecisionLimits | None:
-    """Return the limits of an agent: its entry's, or else those of `[limits]`, and its pools'. None if it has none."""
-    own = config.limits if member.config.limits is None else member.config.limits
-    limiters = [pools[name] for name in member.config.pools if name in pools]
-    if own != Limits():
-        limiters.insert(0, Limiter(own, f"agent {member.name}"))
-    return DecisionLimits(limiters) if limiters else None
 
 
 def _start_groups(members: Iterable[Member]) -> Iterator[list[Member]]:
@@ -424,19 +315,3 @@ async def reporting(tasks: TaskManager, on_progress: OnProgress) -> AsyncIterato
         job.cancel()
         await asyncio.wait({job})
         await report(_LAST_PROGRESS_SEC)
-
-
-@asynccontextmanager
-async def in_thread(make: Callable[[], AbstractContextManager[_T]]) -> AsyncIterator[_T]:
-    """Create, enter and exit a blocking context manager, such as a store, in a thread."""
-    stack = ExitStack()
-    entering = asyncio.ensure_future(call_in_thread("converge-open", lambda: stack.enter_context(make())))
-    try:
-        yield await asyncio.shield(entering)
-    finally:
-        await asyncio.wait({entering})
-        try:
-            async with asyncio.timeout(_CLOSE_TIMEOUT_SEC):
-                await call_in_thread("converge-close", stack.close)
-        except TimeoutError:  # what is written at the close only saves work at the next start
-            _log.warning("closing the store timed out after %g s", _CLOSE_TIMEOUT_SEC)

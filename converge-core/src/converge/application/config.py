@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from attrs import field, frozen, validators
 
 from converge.coordination.retention import Retention
-from converge.core._did_you_mean import did_you_mean
+from converge.core.text import did_you_mean
 from converge.plugins import PluginError
 from converge.plugins._options import InvalidOptions, structure
 from converge.policy.limits import Limits
@@ -198,13 +198,18 @@ def load_config(path: str | Path, settings: Iterable[str] = (), environment: Map
     """
     file = Path(path).absolute()
     data = _of_program(file) if file.suffix == ".py" else _read(file, path)
+    _check_tables(file, data, _override(data, settings, os.environ if environment is None else environment))
+    return _config(file, data)
+
+
+def _override(data: _Table, settings: Iterable[str], environment: Mapping[str, str]) -> dict[str, str]:
+    """Apply the overrides to `data`. Return the tables that they have added, with the override that did."""
     added: dict[str, str] = {}
-    for source, keys, text in _overrides(settings, os.environ if environment is None else environment):
+    for source, keys, text in _overrides(settings, environment):
         if keys[0] not in data:
             added[keys[0]] = source
         _set(data, keys, _value(text), source)
-    _check_tables(file, data, added)
-    return _config(file, data)
+    return added
 
 
 def _read(file: Path, path: str | Path) -> _Table:

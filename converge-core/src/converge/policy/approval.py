@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from attrs import Attribute, field, frozen
 
-from converge.core._did_you_mean import did_you_mean
 from converge.core.decisions import InvokeTool
+from converge.core.text import did_you_mean
 from converge.policy.errors import PolicyOptionError
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pluggy
 
 from converge.core._deprecated import OLD_HOOKS, keep_old_names, warn_at_definition
-from converge.core._did_you_mean import did_you_mean
 from converge.core.decisions import ClaimTask, InvokeTool, ReportTask
+from converge.core.text import did_you_mean
 from converge.plugins._hooks import PROJECT, hookspec
 
 if TYPE_CHECKING:

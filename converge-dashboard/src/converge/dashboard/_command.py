@@ -11,16 +11,14 @@ import socket
 import sys
 import threading
 from contextlib import suppress
+from pathlib import Path
 from tempfile import NamedTemporaryFile
-from typing import TYPE_CHECKING
 
 import click
 
 from converge.application import NamedStore, named_store
+from converge.application.config import Config, RunConfig
 from converge.observability.http import Address
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 __all__ = ["dashboard"]
 
@@ -76,15 +74,14 @@ def dashboard(store: str | None, address: Address, hosts: tuple[str, ...], with_
 
 def _attach_to_run() -> NamedStore:
     """The store of the `converge run` at the other end of standard input. This process ends when that one does."""
-    from converge.application import load_target
 
     def exit_with_run() -> None:
         os.read(sys.stdin.fileno(), 1)
         os._exit(0)  # at once, because the next run needs the port; there is nothing to save
 
-    target, settings = json.loads(sys.stdin.readline())
+    file, store, state = json.loads(sys.stdin.readline())
     threading.Thread(target=exit_with_run, daemon=True).start()
-    return NamedStore.of(load_target(target, settings))
+    return NamedStore.of(Config(file=Path(file), store=store, run=RunConfig(state=Path(state))))
 
 
 def _listen(address: Address) -> socket.socket:

@@ -22,11 +22,11 @@ from attrs import field, fields, frozen
 
 from converge.coordination.errors import ClaimLost, InvalidTransition
 from converge.core._budgets import INHERITED, budgets_of, check_budget
-from converge.core._did_you_mean import did_you_mean
 from converge.core._task_text import call_text, shorten_ids
 from converge.core.clock import backoff
 from converge.core.plain import Plain, copied, pack, same, unpack_own
 from converge.core.task import Task, TaskState
+from converge.core.text import did_you_mean
 from converge.core.topic import Topic
 
 if TYPE_CHECKING:

@@ -356,7 +356,7 @@ NAMES = {
     "plugins.installed": {"plugins": "PluginInfo", "plugins._installed": "Installed normalize=_normalized"},
     "plugins.kinds": {
         "plugins": "KINDS PLUGIN_API Kind",
-        "core._did_you_mean": "did_you_mean",
+        "core.text": "did_you_mean",
         "plugins._installed": "GROUPS as_kind",
     },
     "plugins.lifecycle": {"runtime.lifecycle": "EVENTS LISTENER_TIMEOUT_SEC Lifecycle LifecycleSpecs"},

@@ -9,20 +9,19 @@ import os
 from contextlib import ExitStack
 from contextvars import Context
 from functools import cached_property
-from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, NamedTuple, Self
 
 from attrs import evolve
 
-from converge.app._programs import agents_of
 from converge.application._keys import Member
 from converge.application._plugins import ConfiguredPlugins
+from converge.application._program import config_of_target
 from converge.application.application import Application, check
-from converge.application.config import HttpConfig, load_config
+from converge.application.config import HttpConfig
 from converge.coordination.task_manager import TaskManager
-from converge.core._did_you_mean import did_you_mean
 from converge.core.identity import KEY_BYTES, Identity
+from converge.core.text import did_you_mean
 from converge.plugins import default_manager
 from converge.runtime.errors import ConfigError
 from converge.runtime.loop import STOP_TIMEOUT_SEC
@@ -32,6 +31,7 @@ from converge.testing.simulation._world import Event, Faults, SimulatedStore, Si
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
+    from pathlib import Path
     from types import TracebackType
 
     from converge.core.agent import Agent
@@ -80,10 +80,11 @@ class Simulation:
             raise TypeError(f"seed must be an int, not {seed!r}")
         self.seed, self._faults = seed, faults or Faults()
         self._plugins = default_manager() if plugins is None else plugins
-        file = Path(config)
-        real = load_config(file, [agents_of(file), *settings] if file.suffix == ".py" else settings, environment={})
+        real, _ = config_of_target(str(config), [*settings], environment={})
         check(evolve(real, run=evolve(real.run, processes=1), http=HttpConfig()), plugins)
         transport = ConfiguredPlugins(real, plugins).transport_table()
+        if real.transport is None and str(config).endswith(".py"):  # as on the shared store that a program would have
+            transport = {"use": "store"}
         self._has_network = transport["use"] != "store"
         if self._has_network:
             transport = {"use": "simulated"}
@@ -93,7 +94,7 @@ class Simulation:
                 "message_loss and message_delay_sec do not apply to the store transport; "
                 'use store_delay_sec and partitions, or settings=["transport.use=local"]',
             )
-        self._config = evolve(real, store={"use": "simulated"}, transport=transport)
+        self._config = evolve(real, store={"use": "simulated"}, transport=transport, given_store=None)
         self._random = Random(f"faults {seed}")
         self._members: list[Member] = []
         self._runs: dict[int, _Run] = {}  # the latest, by the number of the process

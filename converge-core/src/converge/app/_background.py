@@ -1,0 +1,102 @@
+"""Work that outlives the event loop of its caller: in a thread of its own, or when the process exits."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import sys
+import threading
+import weakref
+from contextlib import suppress
+from contextvars import Context
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+    from concurrent.futures import Future
+
+__all__ = ["BackgroundLoop", "at_exit", "call_here", "running_loop"]
+
+_IDLE_SEC = 1.0
+_T = TypeVar("_T")
+
+
+class BackgroundLoop:
+    """An event loop in a daemon thread, which ends when it is idle. Thread-safe.
+
+    Its coroutines call the store directly, since no further thread can be started at exit. So the loop may block, and
+    callers have to keep their own deadlines.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._running: tuple[threading.Thread, asyncio.AbstractEventLoop, asyncio.Event] | None = None
+        self._jobs: set[Future[Any]] = set()
+        self._was_used = False
+
+    def start(self, work: Coroutine[Any, Any, _T]) -> Future[_T]:
+        """Run `work`, without the caller's context variables. Cancelling the future cancels it."""
+        with self._lock:
+            if self._running is None or not self._running[0].is_alive():  # a fork leaves threads behind
+                loop, stop = asyncio.SelectorEventLoop(), asyncio.Event()
+                thread = threading.Thread(target=self._run, args=(loop, stop), name="converge-client", daemon=True)
+                thread.start()
+                self._running = thread, loop, stop
+            job = Context().run(asyncio.run_coroutine_threadsafe, work, self._running[1])
+            self._jobs.add(job)
+            self._was_used = True
+        job.add_done_callback(self._jobs.discard)
+        return job
+
+    def stop(self) -> None:
+        """Cancel what runs, and wait briefly for the thread."""
+        with self._lock:
+            if self._running is None:
+                return
+            thread, loop, stop = self._running
+            self._running = None
+            loop.call_soon_threadsafe(stop.set)
+        thread.join(_IDLE_SEC)
+
+    def _run(self, loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
+        with asyncio.Runner(debug=False, loop_factory=lambda: loop) as runner:
+            runner.run(self._until_idle(stop))
+
+    async def _until_idle(self, stop: asyncio.Event) -> None:
+        while True:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(stop.wait(), _IDLE_SEC)
+                return
+            with self._lock:
+                if not self._jobs and not self._was_used:
+                    self._running = None
+                    return
+                self._was_used = False
+
+
+async def call_here(call: Callable[..., _T], *args: object) -> _T:
+    """Call it in this thread, where the interface asks for something like `asyncio.to_thread`."""
+    return call(*args)
+
+
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the event loop that this thread runs now, if any."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
+def at_exit(method: Callable[[], None]) -> None:
+    """Call `method` at least once when the process exits, if its object still exists, while stores are still open."""
+    reference = weakref.WeakMethod(method)
+
+    def call() -> None:
+        if (alive := reference()) is not None:
+            alive()
+
+    # Finalizers close the stores. The first one installs their exit handler, and later handlers run before it.
+    weakref.finalize(call, bool).detach()
+    atexit.register(call)
+    if (util := sys.modules.get("multiprocessing.util")) is not None:  # its forked children skip `atexit`
+        util.Finalize(None, call, exitpriority=0)

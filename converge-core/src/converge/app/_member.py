@@ -1,0 +1,89 @@
+"""`Member`: a worker that also bids and votes when its pool is asked."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from typing import TYPE_CHECKING, Any
+
+from converge.app._worker import Worker, details_of, reason_of
+from converge.core._user_code import call_in_thread, call_user_code
+from converge.core.decisions import Decision, SendMessage, SubmitBid, Vote
+from converge.observability.logging import log_with_details
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from converge.core.message import Message
+    from converge.core.task import Task
+    from converge.runtime.context import AgentContext
+
+__all__ = ["Member"]
+
+_log = logging.getLogger(__name__)
+
+
+class Member(Worker):
+    """An agent for a pool: override `bid`, `vote` and `work`, or some of them.
+
+    Each may be a coroutine function; a plain one runs in a thread. An exception in `bid` or `vote` is logged, and
+    counts as None. Bids and votes are decisions, so policies and approvals apply to them.
+    """
+
+    def bid(self, item: Any) -> float | Awaitable[float | None] | None:  # noqa: ANN401  # plain data, narrowed by overrides
+        """Return the amount that this agent bids for `item`, or None to pass."""
+        return None
+
+    def vote(self, question: Any, options: list[Any]) -> object:  # noqa: ANN401  # as above
+        """Return one of `options`, or None to abstain."""
+        return None
+
+    def decide(self, messages: list[Message], tasks: list[Task]) -> Sequence[Decision]:
+        """Do what a `Worker` does, and answer the calls for bids and votes."""
+        for message in messages:
+            if message.recipient == self.id and message.is_signed and message.payload.keys() & {"auction", "ballot"}:
+                self._answers.add(self._start(self._answer(message)))
+        done = {job for job in self._answers if job.done()}
+        self._answers -= done
+        return [*(job.result() for job in done), *super().decide(messages, tasks)]
+
+    def bind(self, context: AgentContext | None) -> None:
+        """Set the context like `Worker.bind`, and cancel the answers of an earlier start."""
+        super().bind(context)
+        for job in getattr(self, "_answers", ()):
+            job.cancel()
+        self._answers: set[asyncio.Task[Decision]] = set()
+
+    async def _answer(self, call: Message) -> Decision:
+        try:
+            decision = await (self._bid(call) if "auction" in call.payload else self._vote(call))
+        except Exception as error:  # noqa: BLE001  # the others still bid and vote
+            log_with_details(_log, logging.ERROR, f"{self.name} cannot answer: {reason_of(error)}", details_of(error))
+            decision = None
+        return decision or SendMessage(call.reply({"pass": True}))
+
+    async def _bid(self, call: Message) -> Decision | None:
+        from converge.coordination.bidding import BiddingProtocol  # the processes of functions import this module
+
+        store, auction_id = self.context.store, str(call.payload["auction"])
+        assert store is not None  # an app has one
+        if await self.context.run(lambda: BiddingProtocol.open(store, auction_id).rules.seller) != call.sender:
+            raise ValueError(f"{call.sender} is not the seller in auction {auction_id}, and cannot describe its item")
+        amount = await self._call(self.bid, call.payload["item"])
+        return None if amount is None else SubmitBid(auction_id, amount, self.name)
+
+    async def _vote(self, call: Message) -> Decision | None:
+        from converge.coordination.ballots import PoolBallots  # as above
+
+        assert self.context.pools is not None  # an app has them
+        ballot = await self.context.run(PoolBallots(self.context.pools).get, str(call.payload["ballot"]))
+        if ballot is None or ballot.is_closed or not ballot.is_elector(self.id) or self.id in ballot.votes:
+            return None
+        option = await self._call(self.vote, ballot.question, [*ballot.options, *ballot.extra_options.get(self.id, ())])
+        return None if option is None else Vote(ballot.id, option)
+
+    async def _call(self, method: Callable[..., object], *args: object) -> Any:  # noqa: ANN401  # the executor checks it
+        if inspect.iscoroutinefunction(method):
+            return await call_user_code(method, *args)
+        return await call_in_thread(f"converge-{self.name}", method, *args)

@@ -1,0 +1,60 @@
+"""Reporting tasks that are left in a memory store without workers."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from converge.app._writes import names_of
+from converge.core.task import TaskState
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.coordination.task_manager import TaskManager
+
+__all__ = ["NO_WORKERS", "StrandedTasks"]
+
+NO_WORKERS = (
+    "the store of this app is in the memory of this process, where the app does not run. Start it with "
+    "`app.run(...)`, or use a store that processes share, such as CONVERGE_STORE=sqlite:converge.db, and start workers "
+    "with `converge run`. In a coroutine, you can also write `async with app:` around this and await the result"
+)
+_GRACE_SEC = 5.0  # `app.run(add.submit(1, 2))` submits before it starts the workers
+_log = logging.getLogger(__name__)
+
+
+class StrandedTasks:
+    """Logs each of the pending `tasks` once, unless the app `has_workers`. Thread-safe."""
+
+    def __init__(self, tasks: TaskManager, has_workers: Callable[[], bool]) -> None:
+        self._tasks, self._has_workers = tasks, has_workers
+        self._lock = threading.Lock()
+        self._timer: threading.Timer | None = None
+        self._reported: set[str] = set()
+
+    def report_soon(self) -> None:
+        """Report after the program has had time to start workers."""
+        with self._lock:
+            if self._timer is None and not self._has_workers():
+                self._timer = threading.Timer(_GRACE_SEC, self.report)
+                self._timer.daemon = True
+                with suppress(RuntimeError):  # the process is exiting, which reports too
+                    self._timer.start()
+
+    def report(self, *, is_exiting: bool = False) -> None:
+        """Report now."""
+        with self._lock:
+            if self._timer is not None:
+                self._timer.cancel()
+                self._timer = None
+            if self._has_workers() and not is_exiting:
+                return
+            count = self._tasks.progress().pending
+            left = self._tasks.list_tasks(TaskState.PENDING, limit=count) if count else []
+            new = [task for task in left if task.id not in self._reported]
+            self._reported = {task.id for task in left}
+        if new:
+            _log.error("nobody works on %s, which will be lost when this process ends: %s", names_of(new), NO_WORKERS)

@@ -1,0 +1,170 @@
+"""`RuntimeBuilder`: the one place where a configuration becomes runtimes."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack, ExitStack, contextmanager
+from typing import TYPE_CHECKING, Any, Self
+
+from converge.application._keys import Member
+from converge.application._plugins import ConfiguredPlugins, ToolSources
+from converge.application._threads import in_thread
+from converge.application.config import AgentConfig, Config
+from converge.coordination.approvals import Approvals
+from converge.coordination.bidding import StoredAuctions
+from converge.coordination.delegation import DelegationProtocol
+from converge.coordination.errors import PoolExists
+from converge.coordination.negotiation import NegotiationProtocol
+from converge.coordination.pool_manager import PoolManager
+from converge.coordination.task_manager import TaskManager
+from converge.coordination.task_trust import TaskTrust
+from converge.core.topic import Topic
+from converge.network.discovery import DiscoveryService
+from converge.network.transport.store import StoreMailboxes
+from converge.observability.metrics import MetricsCollector
+from converge.policy.limits import Limiter, Limits, SharedLimiter
+from converge.runtime.dead_letters import DeadLetterQueue
+from converge.runtime.errors import ConfigError
+from converge.runtime.limits import DecisionLimits
+from converge.runtime.loop import AgentRuntime
+from converge.runtime.node import Node
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+    from converge.core.agent import Agent
+    from converge.core.identity import Identity
+    from converge.core.store import Store
+    from converge.network.transport.base import Transport
+    from converge.plugins import PluginManager
+    from converge.runtime.lifecycle import Lifecycle
+
+__all__ = ["RuntimeBuilder", "create_pools", "limits_of", "pool_limiters"]
+
+
+class RuntimeBuilder:
+    """Builds runtimes on `store` with the transport, executor, handlers, hooks, approvals and limits of `config`.
+
+    `async with builder:` creates the configured pools and opens what the runtimes share; stop them before it ends.
+    The creator of `store` closes it. `plugins` finds the plugins, and `tasks` is the task manager to use, if there is
+    one already. Raises `ConfigError` or a `PluginError` for what cannot be built.
+    """
+
+    def __init__(
+        self, config: Config, store: Store, *, plugins: PluginManager | None = None, tasks: TaskManager | None = None
+    ) -> None:
+        self._config, self._store = config, store
+        self._plugins = ConfiguredPlugins(config, plugins)
+        self.tasks = TaskManager(store) if tasks is None else tasks
+        self.pools = PoolManager(store, plugins=self._plugins.manager)
+        self._discovery, self._approvals = DiscoveryService(store), Approvals(store)
+        self._mailboxes = StoreMailboxes(store)
+        self._metrics = MetricsCollector()
+        self._lifecycle: Lifecycle | None = None
+        self._tool_sources = ToolSources()
+        self._pool_limiters = pool_limiters(config, store)
+        self._node = Node(retention=config.retention)
+        self._opened = AsyncExitStack()
+
+    async def __aenter__(self) -> Self:
+        async with AsyncExitStack() as stack:
+            await stack.enter_async_context(in_thread(self._open_managers))
+            stack.push_async_callback(self._tool_sources.close)
+            self._lifecycle = self._plugins.lifecycle(self._metrics)
+            await stack.enter_async_context(self._node)
+            self._opened = stack.pop_all()
+        return self
+
+    async def __aexit__(self, *_error: object) -> None:
+        await self._opened.aclose()
+
+    def transport(self, identity: Identity) -> Transport:
+        """Build the configured transport, not started. The builder need not be open."""
+        return self._plugins.transport(identity, self._store, self._mailboxes)
+
+    def runtime(self, agent: Agent, *, pools: Iterable[str] = (), **options: Any) -> AgentRuntime:
+        """Build the runtime of `agent`, not started, under the limits of these `pools`. It does not join them.
+
+        `options` are further arguments of `AgentRuntime`, such as `keep_claims`.
+        """
+        entry = AgentConfig(name=agent.name, driver=type(agent).__name__, kind="class", pools=[*pools])
+        return self._runtime(Member(entry, 1, agent.identity), agent, **options)
+
+    def _runtime(self, member: Member, agent: Agent, **options: Any) -> AgentRuntime:
+        plugins, store = self._plugins, self._store
+        approval_policy = plugins.approval_policy(member.config, is_needed=bool(agent.needs_approval))
+        options.setdefault("claim_ttl_interval_sec", self._config.run.release_interval_sec)
+        return AgentRuntime(
+            agent,
+            self.transport(member.identity),
+            self.pools,
+            self.tasks,
+            self._metrics,
+            discovery_service=self._discovery,
+            tool_registry=plugins.tools(member.config, agent.id, self._tool_sources),
+            executor_factory=plugins.executor_factory(member.config),
+            executor_kwargs={
+                "custom_handlers": plugins.handlers(
+                    agent=agent,
+                    agent_id=agent.id,
+                    store=store,
+                    task_manager=self.tasks,
+                    pool_manager=self.pools,
+                    discovery_service=self._discovery,
+                ),
+                "votes_store": store,
+                "bidding_protocols": StoredAuctions(store),
+                "negotiation_protocol": NegotiationProtocol(store),
+                "delegation_protocol": DelegationProtocol(store),
+                "limits": limits_of(member, self._config, self._pool_limiters),
+            },
+            lifecycle=self._lifecycle,
+            dead_letters=DeadLetterQueue(agent.id, store),
+            approvals=None if approval_policy is None else self._approvals,
+            approval_policy=approval_policy,
+            store=store,
+            node=self._node,
+            **options,
+        )
+
+    @contextmanager
+    def _open_managers(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            stack.callback(self.tasks.close)
+            create_pools(self._config, self.pools)
+            if any(pool.trust is not None for pool in self._config.pools):
+                trust = TaskTrust(self._store, pools=self.pools)
+                stack.callback(trust.close)
+                stack.callback(self.tasks.add_listener(trust))
+            yield
+
+
+def create_pools(config: Config, pools: PoolManager) -> None:
+    """Create the `[[pools]]` that are missing. Raises `ConfigError` when one exists with other settings."""
+    for index, pool in enumerate(config.pools):
+        spec = {
+            "id": pool.id,
+            "topics": [Topic(name) for name in pool.topics],
+            "admission_policy": pool.admission,
+            "governance": pool.governance,
+            "trust_model": pool.trust,
+            "trust_threshold": pool.trust_threshold,
+        }
+        try:
+            pools.create_pool(spec)
+        except PoolExists as error:
+            raise ConfigError(config.place(f"[[pools]] {index}"), str(error)) from None
+
+
+def pool_limiters(config: Config, store: Store) -> dict[str, Limiter]:
+    """Return the limiters of the pools that have limits. Members in all processes on `store` share them."""
+    limits = {pool.id: pool.limits for pool in config.pools if pool.limits is not None}
+    return {pool: SharedLimiter(given, f"pool {pool}", store) for pool, given in limits.items()}
+
+
+def limits_of(member: Member, config: Config, pools: Mapping[str, Limiter]) -> DecisionLimits | None:
+    """Return the limits of an agent: its entry's, or else those of `[limits]`, and its pools'. None if it has none."""
+    own = config.limits if member.config.limits is None else member.config.limits
+    limiters = [pools[name] for name in member.config.pools if name in pools]
+    if own != Limits():
+        limiters.insert(0, Limiter(own, f"agent {member.name}"))
+    return DecisionLimits(limiters) if limiters else None

@@ -1,0 +1,160 @@
+"""Running a program's agents inside its own process, for `app.run`, `app.workers()` and `async with app`.
+
+Any number of processes may do so at once, so agents get new identities. One with a `home` has its stored identity, and
+runs in one process at a time; the others stand by.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from typing import TYPE_CHECKING
+
+from attrs import evolve
+
+from converge.application._builder import RuntimeBuilder
+from converge.application._health import ProcessMonitor, serve_health
+from converge.application._keys import Member, members, run_lock
+from converge.application._program import config_of_programs
+from converge.application._program_config import ProgramAgent, ProgramConfig
+from converge.application.application import Application, _check_agents, log_as_configured
+from converge.application.config import Config, LogConfig, PluginsConfig
+from converge.core.agent import Agent
+from converge.core.identity import Identity
+from converge.runtime.errors import AlreadyRunning, ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from converge.application._registry import Program
+    from converge.coordination.task_manager import TaskManager
+    from converge.core.store import Store
+
+__all__ = ["embedded"]
+
+_STANDBY_SEC = 0.5
+_log = logging.getLogger(__name__)
+
+
+@asynccontextmanager
+async def embedded(
+    program: Program, store: Store, tasks: TaskManager, *, works: bool, ended: asyncio.Event | None = None
+) -> AsyncIterator[Agent]:
+    """Yield a running agent that stands for the program itself. If it `works`, its agents run too.
+
+    `ended` is set when the agents of `[run] until` have ended.
+    """
+    config = config_of_programs([program], store=store)
+    own = Agent(Identity.generate())
+    own.name = "app"
+    if not works:  # it must not change the store's retention or pools, and need not have the workers' plugins
+        bare = Config(file=config.file, plugins=PluginsConfig(disabled=config.plugins.disabled))
+        bare = evolve(bare, transport=config.transport or {"use": "store" if store.shared else "local"})
+        async with RuntimeBuilder(bare, store, tasks=tasks) as builder, builder.runtime(own):
+            yield own
+        return
+
+    config = _for_this_process(config, can_end=ended is not None)
+    async with AsyncExitStack() as stack:
+        here, busy = _choose_members(config, stack, is_shared=store.shared)
+        builder = await stack.enter_async_context(RuntimeBuilder(config, store, tasks=tasks))
+        await stack.enter_async_context(builder.runtime(own, claim_ttl_interval_sec=None))
+        for member in here:
+            if member.config in busy or not store.shared:  # its identity ends here, so no ballot should wait for it
+                for pool in member.config.pools:
+                    leave = partial(builder.pools.leave_pool, member.identity.fingerprint, pool)
+                    stack.push_async_callback(own.context.run, leave)
+        application = Application(config, watch=partial(_serving, config), agents=here)
+        await stack.enter_async_context(application._started(builder, asyncio.Event()))
+        jobs = [asyncio.create_task(_stand_by(config, each)) for each in busy if not _can_copy(config, each)]
+        if ended is not None and config.run.until is not None:
+            jobs.append(asyncio.create_task(_wait_for_end(application, ended)))
+        try:
+            yield own
+        finally:
+            for job in jobs:
+                job.cancel()
+            for result in await asyncio.gather(*jobs, return_exceptions=True):
+                if isinstance(result, Exception):
+                    raise result
+
+
+def _for_this_process(config: ProgramConfig, *, can_end: bool) -> ProgramConfig:
+    """Check `config`, and name in the log what only `converge run` can apply."""
+    if config.log != LogConfig():
+        log_as_configured(config)
+    for note in config.notes:
+        _log.warning("%s", note)
+    run = config.run
+    for key, is_set in (("dashboard", run.dashboard), ("until", run.until and not can_end)):
+        if is_set:
+            _log.warning(
+                "%s is not applied inside a program; start it with `converge run`", config.place(f"[run] {key}")
+            )
+    config = evolve(config, run=evolve(run, until=run.until if can_end else None))
+    _check_agents(config, None)
+    return config
+
+
+def _choose_members(
+    config: ProgramConfig, stack: AsyncExitStack, *, is_shared: bool
+) -> tuple[list[Member], list[ProgramAgent]]:
+    """Return the agents to start, and the entries whose keys another process is using. `stack` holds the locks."""
+    here: list[Member] = []
+    busy: list[ProgramAgent] = []
+    for entry in config.agents:
+        if isinstance(entry, ProgramAgent) and entry.home is not None and is_shared:
+            try:
+                stack.enter_context(run_lock(entry.lock_folder, timeout_sec=0))
+            except AlreadyRunning:
+                busy.append(entry)
+                if not _can_copy(config, entry):
+                    _log.warning("%s runs in another process; it starts here when that one ends", entry.name)
+                    continue
+            else:
+                here += members(evolve(config, agents=[entry]))
+                continue
+        here += [Member(entry, number + 1, Identity.generate()) for number in range(entry.count)]
+    return here, busy
+
+
+def _can_copy(config: Config, entry: ProgramAgent) -> bool:
+    """Return whether a copy with a new identity gains no vote, and escapes no rule of a pool."""
+    pools = [pool for pool in config.pools if pool.id in entry.pools]
+    return entry.source._only_works and not any(pool.governance or pool.admission or pool.trust for pool in pools)
+
+
+async def _stand_by(config: ProgramConfig, entry: ProgramAgent) -> None:
+    """Run the agents of `entry` once their keys are free."""
+    config = evolve(config, run=evolve(config.run, until=None))
+    while True:
+        await asyncio.sleep(_STANDBY_SEC)
+        try:
+            with run_lock(entry.lock_folder, timeout_sec=0):
+                await Application(config, 1, agents=members(evolve(config, agents=[entry]))).run()
+                return
+        except AlreadyRunning:
+            continue
+        except Exception:  # noqa: BLE001  # the store may be down
+            _log.exception("%s could not take over from the other process; trying again", entry.name)
+
+
+async def _wait_for_end(application: Application, ended: asyncio.Event) -> None:
+    try:
+        await application._wait_for_end(asyncio.Event())
+    finally:
+        ended.set()
+
+
+@asynccontextmanager
+async def _serving(config: Config, monitor: ProcessMonitor) -> AsyncIterator[None]:
+    """Serve `[http]`, unless another process of the project does: a test or a script may run beside the service."""
+    async with AsyncExitStack() as stack:
+        try:
+            announce = partial(_log.info, "/health, /ready and /metrics at %s")
+            await stack.enter_async_context(serve_health(config, monitor.report, announce, monitor.store))
+        except (ConfigError, OSError) as error:
+            _log.warning("%s is not served by this process: %s", config.place("[http]"), error)
+        yield

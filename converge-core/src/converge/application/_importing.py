@@ -1,0 +1,108 @@
+"""Importing the user's code: a program by its path or module name, and what an `[[agents]]` entry names."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from converge.application._project import find_config, module_of
+from converge.application._registry import Program, Registered
+from converge.core._user_code import describe_import
+from converge.core.text import did_you_mean
+from converge.runtime._main_guard import importing_program
+from converge.runtime.errors import ConfigError, MissingMainGuard
+
+if TYPE_CHECKING:
+    from types import ModuleType
+
+__all__ = ["import_from", "import_programs", "registered_in"]
+
+
+def import_from(folder: Path, name: str, where: str) -> ModuleType:
+    """Import a module that is in `folder` or installed. Raises `ConfigError`."""
+    if str(folder) not in sys.path:
+        sys.path.insert(0, str(folder))
+    try:
+        with importing_program():
+            return importlib.import_module(name)
+    except ModuleNotFoundError as error:
+        if not f"{name}.".startswith(f"{error.name}."):
+            raise ConfigError(where, f"importing {name!r} failed: {error}") from error
+        raise ConfigError(where, f"there is no module {name!r} in {os.path.relpath(folder)} or installed") from None
+    except Exception as error:
+        raise ConfigError(where, f"importing {name!r} failed: {describe_import(error)}") from error
+
+
+def import_programs(target: str) -> tuple[ModuleType, list[Program]]:
+    """Import `shop/tasks.py`, `shop.tasks` or `shop.tasks:app`, and return the module with its apps."""
+    source, colon, name = target.rpartition(":")
+    if not colon or not name.isidentifier():
+        source, name = target, ""
+    where = Path(source).name
+    try:
+        module = _import_file(Path(source)) if source.endswith(".py") else _import_name(source)
+    except ConfigError as error:
+        if not isinstance(error.__cause__, MissingMainGuard):
+            raise
+        text = (
+            'put the lines that start it, such as app.run(...), under `if __name__ == "__main__":`; '
+            "each process of the run imports it, and would start it again"
+        )
+        raise ConfigError(where, text) from error.__cause__
+    apps = {key: value for key, value in vars(module).items() if issubclass(type(value), Program)}
+    if name and name not in apps:
+        raise ConfigError(where, f"it has no App named {name!r}.{did_you_mean(name, apps)}")
+    programs = [apps[name]] if name else [*dict.fromkeys(apps.values())]
+    if not any(program._registered for program in programs):
+        raise ConfigError(where, "it has no App with functions; write `app = App()`, and @app.task above a function")
+    return module, programs
+
+
+def registered_in(module: ModuleType | None, name: str) -> Registered | None:
+    """Return what `module` has registered as `name`, even if another decorator has wrapped it since."""
+    scope = {} if module is None else vars(module)
+    if isinstance(found := scope.get(name), Registered):
+        return found
+    for program in scope.values():
+        made: Registered | None = program._registered.get(name) if issubclass(type(program), Program) else None
+        if made is not None and (found is None or made.__module__ == scope["__name__"]):
+            return made
+    return None
+
+
+def _import_file(file: Path) -> ModuleType:
+    if not file.exists():
+        raise FileNotFoundError(_not_found(file))
+    if not file.stem.isidentifier():
+        raise ConfigError(file.name, "other processes import it by its name; use letters, digits and underscores only")
+    folder, name = module_of(file)
+    if (beside := str(file.absolute().parent)) != str(folder) and beside not in sys.path:
+        sys.path.append(beside)  # a script in a package may import its neighbours by their own names
+    module = import_from(folder, name, file.name)
+    if module.__file__ is None or not file.samefile(module.__file__):
+        raise ConfigError(file.name, f"there is another module of this name, {module.__file__}; rename the file")
+    return module
+
+
+def _import_name(name: str) -> ModuleType:
+    top, config = name.partition(".")[0], find_config()
+    if not all(part.isidentifier() for part in name.split(".")):
+        raise FileNotFoundError(_not_found(Path(name)))
+    folders = [Path.cwd(), *([] if config is None else [config.parent])]
+    folder = next((each for each in folders if (each / top).is_dir() or (each / f"{top}.py").exists()), folders[0])
+    try:
+        return import_from(folder, name, name)
+    except ConfigError as error:
+        if error.__cause__ is None:
+            raise FileNotFoundError(_not_found(Path(name), "file or module")) from None
+        raise
+
+
+def _not_found(file: Path, what: str = "file") -> str:
+    beside = [*file.parent.glob("*.py"), *file.parent.glob("*.toml")]
+    same = [each for each in beside if each.stem == file.name]
+    hint = f" Did you mean {str(same[0])!r}?" if same else did_you_mean(str(file), map(str, beside))
+    return f"there is no {what} {file}.{hint}"

@@ -1,0 +1,47 @@
+"""A configuration with the parts that only code can give: agents and a store as objects."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from attrs import asdict, frozen
+
+from converge.application._registry import Registered
+from converge.application.config import AgentConfig, Config
+from converge.core.store import Store
+
+__all__ = ["ProgramAgent", "ProgramConfig"]
+
+
+@frozen(kw_only=True)
+class ProgramAgent(AgentConfig):
+    """The entry of an agent that a program has registered.
+
+    `home` is the state folder of one whose identity must not depend on how the program was started: a member of a pool
+    or a subscriber. Its keys are there, and a lock that lets one run at a time use them.
+    """
+
+    source: Registered
+    home: Path | None
+
+    @classmethod
+    def of(cls, entry: AgentConfig, source: Registered, state: Path) -> ProgramAgent:
+        """Return `entry` with its source."""
+        fields = asdict(entry, recurse=False)
+        fields["place"] = f"{entry.place.partition(' [[')[0]}, agent {entry.name}"
+        return cls(**fields, source=source, home=state if entry.pools or source._keeps_identity else None)
+
+    @property
+    def lock_folder(self) -> Path:
+        """The folder with the lock of its keys."""
+        assert self.home is not None  # the others have no lock of their own
+        return self.home / "locks" / self.name
+
+
+@frozen(kw_only=True)
+class ProgramConfig(Config):
+    """`given_store` is open, and replaces `[store]`. `notes` say what is left out, for the log."""
+
+    given_store: Store | None
+    has_apps: bool
+    notes: list[str]

@@ -1,0 +1,96 @@
+"""What a program has registered in code, as `converge.app` hands it to a run. Imports no runtime."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from converge.application._project import find_config, module_of
+from converge.core._store.memory import MemoryStore
+from converge.core.store import Store
+from converge.core.tools import current_call
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from converge.application._store_names import NamedStore
+    from converge.core.agent import Agent
+    from converge.core.identity import Identity
+    from converge.core.tools import Tool
+
+__all__ = ["RUN_VARIABLE", "Program", "Registered"]
+
+RUN_VARIABLE: Final = "CONVERGE_RUN_STORE"
+"""Tells the processes of plain functions which store their run uses, and for which programs."""
+
+
+class Registered:
+    """An agent of a program."""
+
+    name: str
+    _program: Program
+    _entry: Mapping[str, Any] = {}
+    """Keys of its `[[agents]]` entry. With `use`, that plugin makes the agent."""
+    _tools: Sequence[Tool] = ()
+    _only_works = False
+    """Whether it does nothing but tasks, so that more copies of it add capacity and nothing else."""
+    _keeps_identity = False
+
+    @property
+    def _pool_id(self) -> str | None:
+        return next(iter(self._entry.get("pools", ())), None)
+
+    def agent(self, identity: Identity) -> Agent:
+        """Create the agent with this identity."""
+        raise NotImplementedError
+
+
+class Program:
+    """The agents, pools and settings of the module with the globals `scope`. `tables` are as in a config file."""
+
+    def __init__(self, scope: Mapping[str, Any], store: Store | str | None, tables: dict[str, Any]) -> None:
+        file = scope.get("__file__")
+        self._file = Path(file or "app.py").absolute()
+        self._module = getattr(scope.get("__spec__"), "name", None) or module_of(self._file)[1]
+        self._store, self._tables = store, tables
+        self._registered: dict[str, Any] = {}  # each is a `Registered`
+        self._store_of_run: NamedStore | None = None
+
+    def _config_file(self) -> Path | None:
+        """Return the nearest `converge.toml`. An installed package has no project, so the current folder counts."""
+        found = find_config(self._file.parent)
+        is_installed = not {"site-packages", "dist-packages"}.isdisjoint(self._file.parts)
+        return find_config() if found is None and is_installed else found
+
+    def _open_store(self) -> Store:
+        """Open the store of the run that loaded it; else its own, that of CONVERGE_STORE, the configured, or memory."""
+        name = self._store if self._store is not None else os.environ.get("CONVERGE_STORE")
+        named = self._store_of_run or self._store_of_parent()
+        if named is None:
+            if isinstance(name, Store):
+                return name
+            file = None if name else self._config_file()
+            if not name and file is None and "CONVERGE_STORE__USE" not in os.environ:
+                return MemoryStore()
+            from converge.application._store_names import NamedStore, named_store  # not needed for memory
+            from converge.application.config import load_config
+
+            if name:
+                named = named_store(name)
+            else:
+                config = load_config(file or self._file)
+                named = NamedStore(str(config.file), config.store, config)
+        return named.open(create=True)
+
+    def _store_of_parent(self) -> NamedStore | None:
+        with suppress(KeyError, RuntimeError):
+            current_call()  # a program that a task merely starts chooses its own store
+            table, files = json.loads(os.environ[RUN_VARIABLE])
+            if str(self._file) in files:
+                from converge.application._store_names import NamedStore
+
+                return NamedStore("the store of this run", table)
+        return None

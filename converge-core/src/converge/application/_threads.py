@@ -1,0 +1,35 @@
+"""Blocking context managers in an event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager
+from typing import TYPE_CHECKING, TypeVar
+
+from converge.core._user_code import call_in_thread
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+
+__all__ = ["in_thread"]
+
+_CLOSE_TIMEOUT_SEC = 5.0
+_T = TypeVar("_T")
+_log = logging.getLogger(__name__)
+
+
+@asynccontextmanager
+async def in_thread(make: Callable[[], AbstractContextManager[_T]]) -> AsyncIterator[_T]:
+    """Create, enter and exit a blocking context manager, such as a store, in a thread."""
+    stack = ExitStack()
+    entering = asyncio.ensure_future(call_in_thread("converge-open", lambda: stack.enter_context(make())))
+    try:
+        yield await asyncio.shield(entering)
+    finally:
+        await asyncio.wait({entering})
+        try:
+            async with asyncio.timeout(_CLOSE_TIMEOUT_SEC):
+                await call_in_thread("converge-close", stack.close)
+        except TimeoutError:  # what is written at the close only saves work at the next start
+            _log.warning("closing the store timed out after %g s", _CLOSE_TIMEOUT_SEC)
