@@ -93,7 +93,8 @@ DOCUMENTED: dict[str, dict[str, str]] = {
 UNREACHABLE = ("NewConnectionError", "NameResolutionError", "ConnectTimeoutError", "ProxyError")
 """What pip prints when the network is the problem."""
 IMPORT_ALL = """
-import importlib, json, sys
+import importlib, json, sys, warnings
+warnings.filterwarnings("ignore", "converge.* is deprecated", module="__main__")  # it imports old paths on purpose
 missing = []
 for module, names in json.loads(sys.argv[1]).items():
     try:

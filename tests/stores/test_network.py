@@ -174,6 +174,7 @@ def test_waiting_times_out_on_a_store_that_always_may_have_changed() -> None:
 @pytest.mark.parametrize("fault", [answer_lost, request_lost])
 def test_each_change_of_a_task_is_made_once_when_its_outcome_is_unknown(fault: Fault) -> None:
     tasks = TaskManager(store := Remote())
+    tasks.submit(Task("first"))  # stores the format number
     steps: list[Callable[[], object]] = [
         lambda: tasks.submit(Task("t", constraints={"max_retries": 1})),
         lambda: tasks.claim("anna", "t"),

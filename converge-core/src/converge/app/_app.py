@@ -17,6 +17,7 @@ from converge.app._functions import TaskFunction
 from converge.app._opening import Opening
 from converge.app._pools import AppPool
 from converge.app._schedule import Schedule
+from converge.app._store import open_store
 from converge.app._topics import AppTopic
 from converge.app._worker import Worker
 from converge.application._registry import Program, Registered
@@ -88,7 +89,7 @@ class App(Program):
         caller = sys._getframe(1)
         super().__init__(caller.f_globals, store, tables)
         self._made_at = self._file, caller.f_lineno
-        self._client = Client(self._open_store)
+        self._client = Client(partial(open_store, self))
         self._opening = Opening(self, self._client)
         self.agents: dict[str, AppFunction[Any, Any] | AppAgent] = self._registered
         """The app's task functions and agents, by name."""

@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-import json
-import os
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from converge.application._project import find_config, module_of
-from converge.core._store.memory import MemoryStore
-from converge.core.store import Store
-from converge.core.tools import current_call
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -19,6 +13,7 @@ if TYPE_CHECKING:
     from converge.application._store_names import NamedStore
     from converge.core.agent import Agent
     from converge.core.identity import Identity
+    from converge.core.store import Store
     from converge.core.tools import Tool
 
 __all__ = ["RUN_VARIABLE", "Program", "Registered"]
@@ -64,33 +59,3 @@ class Program:
         found = find_config(self._file.parent)
         is_installed = not {"site-packages", "dist-packages"}.isdisjoint(self._file.parts)
         return find_config() if found is None and is_installed else found
-
-    def _open_store(self) -> Store:
-        """Open the store of the run that loaded it; else its own, that of CONVERGE_STORE, the configured, or memory."""
-        name = self._store if self._store is not None else os.environ.get("CONVERGE_STORE")
-        named = self._store_of_run or self._store_of_parent()
-        if named is None:
-            if isinstance(name, Store):
-                return name
-            file = None if name else self._config_file()
-            if not name and file is None and "CONVERGE_STORE__USE" not in os.environ:
-                return MemoryStore()
-            from converge.application._store_names import NamedStore, named_store  # not needed for memory
-            from converge.application.config import load_config
-
-            if name:
-                named = named_store(name)
-            else:
-                config = load_config(file or self._file)
-                named = NamedStore(str(config.file), config.store, config)
-        return named.open(create=True)
-
-    def _store_of_parent(self) -> NamedStore | None:
-        with suppress(KeyError, RuntimeError):
-            current_call()  # a program that a task merely starts chooses its own store
-            table, files = json.loads(os.environ[RUN_VARIABLE])
-            if str(self._file) in files:
-                from converge.application._store_names import NamedStore
-
-                return NamedStore("the store of this run", table)
-        return None

@@ -12,7 +12,7 @@ from attrs import field, frozen
 
 from converge.core import _aead, _wire
 from converge.core._wire import DEFAULT_FRAME_BYTES, MAX_ELEMENTS, MAX_FRAME_BYTES, MAX_TOPICS, pack_limited
-from converge.core._wire import VERSION as WIRE_VERSION
+from converge.core._wire import VERSION as _VERSION
 from converge.core.errors import DecryptionError, MessageDecodeError, SignatureError, SigningError
 from converge.core.identity import fingerprint_of
 from converge.core.plain import Json, check_count, check_text, from_json, repack, sorted_copy, to_json, unpack_own
@@ -33,6 +33,9 @@ __all__ = [
     "new_id",
     "sign_batch",
 ]
+
+WIRE_VERSION = _VERSION
+"""The version of the message frames that this release writes."""
 
 ENCRYPTION = "A256GCM"
 """The value of the `enc` header of an encrypted payload: AES-256-GCM under a shared key."""

@@ -114,7 +114,10 @@ def unreadable_records(store: Store) -> Iterator[ForeignRecord | StoreCorruption
     except ForeignRecord as error:
         yield error
         return
+    kinds = {key.partition(":")[0] for key in store.list()}  # saves a round trip for each kind without records
     for prefix, read in _READERS.items():
+        if prefix.partition(":")[0] not in kinds:
+            continue
         for key, value in scan(store, prefix):
             if isinstance(value, StoreCorruption):
                 yield value

@@ -1,0 +1,50 @@
+"""Which store an app uses."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from converge.application._registry import RUN_VARIABLE, Program
+from converge.core._store.memory import MemoryStore
+from converge.core.store import Store
+from converge.core.tools import current_call
+
+if TYPE_CHECKING:
+    from converge.application._store_names import NamedStore
+
+__all__ = ["open_store"]
+
+
+def open_store(program: Program) -> Store:
+    """Open the store of the run that loaded it; else its own, that of CONVERGE_STORE, the configured, or memory."""
+    name = program._store if program._store is not None else os.environ.get("CONVERGE_STORE")
+    named = program._store_of_run or _store_of_parent(program)
+    if named is None:
+        if isinstance(name, Store):
+            return name
+        file = None if name else program._config_file()
+        if not name and file is None and "CONVERGE_STORE__USE" not in os.environ:
+            return MemoryStore()
+        from converge.application._store_names import NamedStore, named_store  # not needed for memory
+        from converge.application.config import load_config
+
+        if name:
+            named = named_store(name)
+        else:
+            config = load_config(file or program._file)
+            named = NamedStore(str(config.file), config.store, config)
+    return named.open(create=True)
+
+
+def _store_of_parent(program: Program) -> NamedStore | None:
+    with suppress(KeyError, RuntimeError):
+        current_call()  # a program that a task merely starts chooses its own store
+        table, files = json.loads(os.environ[RUN_VARIABLE])
+        if str(program._file) in files:
+            from converge.application._store_names import NamedStore
+
+            return NamedStore("the store of this run", table)
+    return None
