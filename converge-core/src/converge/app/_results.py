@@ -7,9 +7,9 @@ import logging
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any
 
-from converge.coordination._tasks.store import _TASK
 from converge.coordination.errors import UnknownTask
 from converge.core._store.notices import NOTIFIED_INTERVAL_SEC, Pace
+from converge.core._store.task_layout import TASK
 from converge.core._user_code import FailureStreak
 from converge.core.store import versioned
 
@@ -108,8 +108,8 @@ class Results:
 
     def _ended_among(self, task_ids: Sequence[str]) -> dict[str, Task | None]:
         """Return the tasks that have ended, and None for those that do not exist."""
-        found = versioned(self._tasks.store).versions_of(_TASK + task_id for task_id in task_ids)
-        versions = {task_id: found.get(_TASK + task_id, 0) for task_id in task_ids}
+        found = versioned(self._tasks.store).versions_of(TASK + task_id for task_id in task_ids)
+        versions = {task_id: found.get(TASK + task_id, 0) for task_id in task_ids}
         changed = [task_id for task_id in task_ids if versions[task_id] != self._open.get(task_id)]
         read = {task.id: task for task in self._tasks.get_tasks(changed)} if changed else {}
         ended = {each: read.get(each) for each in changed if each not in read or read[each].state.is_final}

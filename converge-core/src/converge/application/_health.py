@@ -156,8 +156,8 @@ class ProcessMonitor:
         on_store = call_directly if self._node is None else self._node.run
         with suppress(TimeoutError):
             async with asyncio.timeout(_PROGRESS_TIMEOUT_SEC):
-                progress = await on_store(tasks.progress)
-                self._task_counts = {"pending": progress.pending, "claimed": progress.claimed}
+                pending, held = await on_store(tasks._progress.open)
+                self._task_counts = {"pending": pending, "claimed": sum(held.values())}
                 if (now := time.monotonic()) >= self._look_at:  # it costs 0.1 s for 100,000 tasks
                     self._look_at = now + _OLDEST_INTERVAL_SEC
                     self._oldest_pending = await on_store(tasks.oldest_pending)

@@ -12,19 +12,15 @@ import logging
 import math
 import threading
 from collections import Counter
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Literal, cast
 
 from converge.coordination._tasks.batcher import MAX_TOGETHER, TaskBatcher
-from converge.coordination._tasks.cache import (
-    ANYTHING,
-    Filter,
-    TaskCache,
-    TaskChanges,
-    TaskProgress,
-    TimedTask,
-    is_same_lease,
-)
+from converge.coordination._tasks.cache import TaskCache, TaskChanges
+from converge.coordination._tasks.dependents import Dependents
+from converge.coordination._tasks.kinds import oldest_by_kind
+from converge.coordination._tasks.maintenance import TaskMaintenance
 from converge.coordination._tasks.moves import (
     CancelMove,
     ClaimMove,
@@ -35,13 +31,16 @@ from converge.coordination._tasks.moves import (
     ReportMove,
     SubmitMove,
 )
-from converge.coordination._tasks.planner import MovePlanner, check_agent, submission
+from converge.coordination._tasks.planner import MovePlanner, check_agent
+from converge.coordination._tasks.progress import ProgressCounter, TaskProgress
+from converge.coordination._tasks.ready import ANYTHING, Filter
 from converge.coordination._tasks.record import Claim, FailedAttempt, TaskEvent, TaskRecord, retry_id
-from converge.coordination._tasks.store import TaskStore
-from converge.coordination._tasks.writer import Change, Changed, TaskWriter, raised, stored_ids
+from converge.coordination._tasks.store import TaskStore, id_of
+from converge.coordination._tasks.writer import Change, Changed, TaskWriter, raised
 from converge.coordination.errors import ClaimLost, InvalidTransition, UnknownTask
 from converge.core._deprecated import keep_old_names
 from converge.core._store.memory import MemoryStore
+from converge.core._store.task_layout import HELD, PREFIX, milliseconds
 from converge.core.clock import AwakeClock, Clock, SystemClock
 from converge.core.task import Task, TaskState
 from converge.observability.metrics import Sample
@@ -50,6 +49,7 @@ from converge.observability.tracing import get_current_traceparent
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
+    from converge.coordination._tasks.timers import TimedTask
     from converge.core.plain import Plain
     from converge.core.store import Notices, Store
     from converge.core.topic import Topic
@@ -76,6 +76,8 @@ __all__ = [
 
 
 _POLL_SEC, _MAX_POLL_SEC = 0.005, 0.1  # how often a waiting caller reads its task: at first, and after a few seconds
+_FORGOTTEN_AT_ONCE = 100
+_OLDEST_READ = 100  # of each lane
 _NO_LOCK = nullcontext()
 _log = logging.getLogger(__name__)
 
@@ -100,6 +102,9 @@ class TaskManager:
         self._cache = TaskCache(self._tasks, self._clock)
         self._planner = MovePlanner(self._tasks, self._cache, self._clock)
         self._writer = TaskWriter(self._tasks, self._cache, self._clock)
+        self._dependents = Dependents(self._tasks, self._writer, self._clock)
+        self._maintenance = TaskMaintenance(self._tasks, self._cache, self._writer, self._dependents, self._clock)
+        self._progress = ProgressCounter(self._tasks)
         self._claiming = threading.RLock()
         self._lock = threading.Lock()  # of counters and listeners
         self._listeners: dict[object, Callable[[], None]] = {}
@@ -135,7 +140,7 @@ class TaskManager:
         new = self._planner.new_records(tasks, get_current_traceparent())
         self._cache.mirror.begin_submit(tasks)
         try:
-            stored = self._writer.apply([submission(record) for record in new.values()], as_one=True)
+            stored = self._writer.apply([self._planner.submission(record) for record in new.values()], as_one=True)
             results = dict(zip(new, stored, strict=True))
             for task in tasks:
                 if isinstance(result := results[task.id], Changed):
@@ -150,13 +155,13 @@ class TaskManager:
     def get_task(self, task_id: str) -> Task | None:
         """Return the task from the store, or None when it does not exist."""
         found = self._tasks.read(task_id)
-        return None if found is None else found[0].to_task()
+        return None if found is None else self._tasks.one_whole(found[0]).to_task()
 
     def get_tasks(self, task_ids: Iterable[str]) -> list[Task]:
         """Return the existing tasks among `task_ids`, in the given order, with one store call."""
         task_ids = [*task_ids]
         found = self._tasks.read_many(task_ids)
-        return [found[task_id][0].to_task() for task_id in task_ids if task_id in found]
+        return self._as_tasks(found[task_id][0] for task_id in task_ids if task_id in found)
 
     def list_tasks(self, state: TaskState | None = None, *, limit: int = 100) -> list[Task]:
         """Return up to `limit` tasks, most recently changed first, optionally only those in `state`.
@@ -166,7 +171,7 @@ class TaskManager:
         if limit < 0:
             raise ValueError(f"a limit must be 0 or more, not {limit}")
         states = {each.value for each in TaskState} if state is None else {state.value}
-        return [record.to_task() for record in self._tasks.latest(states, limit)]
+        return self._as_tasks(self._tasks.latest(states, limit))
 
     def find_ids(self, start: str) -> list[str]:
         """Return the sorted task ids that begin with `start`."""
@@ -187,14 +192,14 @@ class TaskManager:
         """Return the PENDING tasks an agent could claim, higher priority first, then the longest waiting.
 
         None does not filter; an empty collection selects the tasks that require nothing. A task's topic fits when it
-        `matches` one of `topics`. With `limit`, agents see tasks of one priority from different starting points.
+        `matches` one of `topics`. With `limit`, the agents of one manager start at different tasks of a priority.
         """
         if limit is not None and limit < 0:
             raise ValueError(f"a limit must be 0 or more, not {limit}")
         wanted = Filter(pool_ids, capabilities, topics)
-        with self._cache.synced() as index:
-            found = index.pending(wanted, agent_id, limit)
-        return [record.to_task() for record in found]
+        with self._synced() as cache:
+            found = cache.ready.pending(wanted, agent_id, limit)
+        return self._as_tasks(found)
 
     def list_new_tasks(
         self,
@@ -212,13 +217,13 @@ class TaskManager:
         """
         if limit is not None and limit < 0:
             raise ValueError(f"a limit must be 0 or more, not {limit}")
-        with self._cache.synced() as index:
-            found, place = index.arrived_after(after, Filter(pool_ids, capabilities, topics), limit)
-        return [record.to_task() for record in found], place
+        with self._synced() as cache:
+            found, place = cache.ready.arrived_after(after, Filter(pool_ids, capabilities, topics), limit)
+        return self._as_tasks(found), place
 
     def list_held_tasks(self, agent_id: str) -> list[Task]:
         """Return the tasks ASSIGNED to an agent, the oldest claim first."""
-        return [held.record.to_task() for held in self._held(agent_id)]
+        return self._as_tasks(held.record for held in self._held(agent_id))
 
     def claims_of(self, agent_id: str) -> list[Claim]:
         """Return the claims that the agent made through this manager and still holds, oldest first.
@@ -229,23 +234,27 @@ class TaskManager:
 
     def open_among(self, task_ids: Collection[str]) -> set[str]:
         """Return those of `task_ids` that are PENDING or ASSIGNED."""
-        with self._cache.synced() as index:
-            return {task_id for task_id in task_ids if index.is_open(task_id)}
+        with self._synced() as cache:
+            return cache.open_among(task_ids)
 
     def holders(self) -> Collection[str]:
         """Return the ids of the agents that hold a task."""
-        with self._cache.synced() as index:
-            return index.holders()
+        with self._synced() as cache:
+            return {lane.removeprefix(HELD) for lane in cache.heads.first(cache.heads.held())}
 
     def progress(self) -> TaskProgress:
         """Return how many tasks are open, and how many have ended since this manager first read the store."""
-        with self._cache.synced() as index:
-            return index.progress()
+        self.sync()
+        return self._progress.progress(self._cache.first_cursor)
 
     def oldest_pending(self) -> dict[str, float]:
-        """Return the age in seconds of the oldest PENDING task of each kind, as in `samples`. Scans them all."""
-        with self._cache.synced() as index:
-            oldest = index.oldest_pending()
+        """Return the age in seconds of the oldest PENDING task of each kind, as in `samples`.
+
+        It looks at the first 100 tasks for each combination of pool, capabilities and topic.
+        """
+        self._tasks.format.migrate()
+        entries = self._tasks.lanes.read(self._tasks.lanes_of(TaskState.PENDING.value), _OLDEST_READ)
+        oldest = oldest_by_kind(self._tasks.records(entries))
         now = self._clock.time()
         return {kind: max(0.0, now - submitted_at) for kind, submitted_at in oldest.items()}
 
@@ -476,14 +485,11 @@ class TaskManager:
         read and looks expired gets half its length as grace, so that a live holder can renew it.
         """
         now = self._clock.monotonic() if now_ts is None else self._clock.awake_at(now_ts)
-        with self._cache.synced() as index:
-            due = [record for record in index.due(now) if self._cache.could_renew(record, now)]
-        changes = [Change(record.id, _expire, (record,)) for record in due]
-        results = self._writer.apply(changes)
+        written_at = self._tasks.last_read.written_at
         try:
-            return stored_ids(results) + self._writer.fail_dependents()
+            return self._maintenance.expire(now)
         finally:
-            if changes:
+            if self._tasks.last_read.written_at != written_at:
                 self._announce()
 
     def release_orphans(self, agent_id: str) -> list[str]:
@@ -543,20 +549,8 @@ class TaskManager:
 
         A task that was requeued is no longer among them. The cost depends only on the number of FAILED tasks.
         """
-        dead: list[TaskRecord] = []
-        outdated: list[str] = []
-        hinted = self._tasks.dead_ids()
-        found = self._tasks.read_many([*hinted, *map(retry_id, hinted)])
-        for task_id in hinted:
-            record, _ = found.get(task_id, (None, 0))
-            if record is None or record.is_open:
-                continue  # another process is just failing it, or tried to; the hint stays
-            if not record.is_dead or retry_id(task_id) in found:
-                outdated.append(task_id)
-            elif pool_id is None or record.pool_id == pool_id:
-                dead.append(record)
-        self._tasks.remove_dead_hints(outdated)
-        return [record.to_task() for record in sorted(dead, key=lambda record: record.ended_at)]
+        self._tasks.format.migrate()
+        return [task for task in self.get_tasks(self._tasks.dead_ids()) if pool_id in (None, task.pool_id)]
 
     def requeue(self, task_id: str, *, constraints: Mapping[str, Plain] | None = None, by: str | None = None) -> str:
         """Submit a copy of a FAILED or CANCELLED task, and return the copy's id: `<id>~2`, then `~3`, ….
@@ -570,17 +564,17 @@ class TaskManager:
             raise InvalidTransition(
                 f"task {task_id} is {record.state}; only a failed or cancelled one can be retried", task_id
             )
-        copy = record.to_first_task(retry_id(task_id))
+        copy = self._tasks.one_whole(record).to_first_task(retry_id(task_id))
         copy.constraints |= constraints or {}
         copy.submitted_by = by
-        existing = {*self._tasks.existing(copy.depends_on)}
+        existing = self._tasks.versions(copy.depends_on)
         copy.depends_on = [self._latest_copy(name) for name in copy.depends_on if name in existing]
         self.submit(copy)
-        self._tasks.remove_dead_hints([task_id])
+        self._writer.apply([Change(task_id, _mark_retried)])  # if this fails, the copy shows it while it is kept
         return copy.id
 
     def _latest_copy(self, task_id: str) -> str:
-        while self._tasks.read_valid(retry_id(task_id)) is not None:
+        while self._tasks.read_many([retry_id(task_id)]):
             task_id = retry_id(task_id)
         return task_id
 
@@ -590,6 +584,7 @@ class TaskManager:
         A COMPLETED task that was forgotten still counts for those that depend on it. Raises `InvalidTransition` when
         the task has not ended: cancel it first.
         """
+        self._tasks.format.migrate()
         found = self._tasks.read(task_id)
         if found is None:
             return False
@@ -597,29 +592,30 @@ class TaskManager:
             raise InvalidTransition(
                 f"task {task_id} is {found[0].state}; only one that has ended can be forgotten", task_id
             )
-        self._writer.fail_dependents()
-        self._tasks.forget([task_id])
-        return True
+        self._dependents.settle([task_id])
+        return bool(self._tasks.forget([found])) or self.forget(task_id)
 
     def forget_ended(self, older_than_sec: float, *, state: TaskState | None = None, limit: int | None = None) -> int:
         """Delete tasks that ended over `older_than_sec` seconds ago, in `state` if given, and return the count.
 
-        With `limit`, it stops after that many; they are deleted 100 at a time. Tasks that ended in another process may
-        be missed until that process has listed them, which it does 100 at a time and when it closes.
+        With `limit`, it stops after that many; they are deleted 100 at a time.
         `converge.coordination.retention` calls this regularly.
         """
         return self._forget_ended(-math.inf, older_than_sec, state, limit)
 
     def _forget_ended(self, after: float, older_than_sec: float, state: TaskState | None, limit: int | None) -> int:
         """Like `forget_ended`, for the tasks that ended after the Unix time `after`."""
-        self._writer.fail_dependents()
-        self._tasks.remove_hints()
-        before, forgotten = self._clock.time() - older_than_sec, 0
-        for each in TaskState if state is None else [state]:
-            for key in self._tasks.ended_lists(each, after, before):
-                if limit is not None and forgotten >= limit:
-                    return forgotten
-                forgotten += self._tasks.forget_list(key, after, before)
+        self._tasks.format.migrate()
+        before, forgotten = milliseconds(self._clock.time() - older_than_sec), 0
+        states = [each.value for each in TaskState if each.is_final and state in (None, each)]
+        for lane in (lane for each in states for lane in self._tasks.lanes_of(each)):
+            entries = self._tasks.entries(lane, (milliseconds(after) + 1, 0), _FORGOTTEN_AT_ONCE)
+            old = takewhile(lambda entry: entry.rank <= before, entries)
+            while (limit is None or forgotten < limit) and (some := [*islice(old, _FORGOTTEN_AT_ONCE)]):
+                versions = {id_of(entry): entry.version for entry in some}
+                self._dependents.settle(versions)
+                found = self._tasks.read_each([*versions])
+                forgotten += self._tasks.forget((record, versions[record.id]) for record, _ in found)
         return forgotten
 
     def find_ended(self) -> Iterator[None]:
@@ -631,7 +627,7 @@ class TaskManager:
 
     def sync(self) -> bool:
         """Read the store's new changes, and return whether there were any. Cheap if there are none."""
-        return self._cache.sync()
+        return self._maintenance.sync()
 
     def poll(self) -> bool:
         """Call `sync`, then the listeners if anything changed since the last `poll`. Return whether it did.
@@ -653,8 +649,8 @@ class TaskManager:
 
     def changes_after(self, place: int) -> tuple[TaskChanges, int]:
         """Return the agents affected by changes after position `place` (initially 0), and the latest position."""
-        with self._cache.synced() as index:
-            return index.changes_after(place)
+        with self._synced() as cache:
+            return cache.changes_after(place)
 
     def tick(self) -> None:
         """Record that this process is awake. Call it about once a second, as the runtime does, or never.
@@ -666,11 +662,12 @@ class TaskManager:
 
     def due_in(self) -> float | None:
         """Return the seconds until `poll` may find a change without any write, or None if nothing is scheduled."""
-        return self._cache.due_in()
+        at = self._cache.timers.next_pause_end
+        return None if at == math.inf else max(0.0, at - self._clock.monotonic())
 
     def notices(self) -> Notices | None:
-        """Return an object that signals writes to the store; see `VersionedStore.notices`."""
-        return self._tasks.store.notices()
+        """Return an object that signals writes of tasks; see `VersionedStore.notices`."""
+        return self._tasks.store.notices_under(PREFIX)
 
     def add_listener(self, listener: Callable[[], None]) -> Callable[[], None]:
         """Call `listener` whenever tasks may have changed, in the thread that changed them.
@@ -688,8 +685,7 @@ class TaskManager:
         return remove
 
     def close(self) -> None:
-        """Flush deferred writes. The store stays open: its creator closes it."""
-        self._tasks.remove_hints()
+        """Do nothing: no write is deferred. The store stays open, since its creator closes it."""
 
     # -- making changes
 
@@ -741,27 +737,49 @@ class TaskManager:
         return results
 
     def _finish(self, results: Iterable[Changed | Exception]) -> None:
-        """Fail the dependents of failed tasks and call the listeners, after changes that are stored."""
-        has_changed = may_fail_others = False
+        """Move the dependents of ended tasks and call the listeners, after changes that are stored."""
+        has_changed = False
+        ended: dict[str, None] = {}  # and those that new tasks depend on, which may have ended before
         for result in results:
             if isinstance(result, Changed) and result.stored:
                 record, has_changed = result.record, True
-                if record.has_failed or (record.depends_on and record.is_pending):
-                    may_fail_others = True
-        if may_fail_others:
-            try:
-                self._writer.fail_dependents()
-            except Exception:  # noqa: BLE001  # the changes are stored, so the caller must not see an error
-                self._count("dependents_left")
-                _log.exception("could not fail the tasks that depend on a failed one; release_expired_claims will")
+                if not record.is_open:
+                    ended[record.id] = None
+                elif record.depends_on and not record.attempt:
+                    ended |= dict.fromkeys(record.depends_on)
+        try:
+            self._dependents.settle(ended)
+        except Exception:  # noqa: BLE001  # the changes are stored, so the caller must not see an error
+            self._count("dependents_left")
+            _log.exception("could not move the tasks that depend on an ended one; release_expired_claims will")
         if has_changed:
             self._announce()
 
     # -- helpers
 
+    @contextmanager
+    def _synced(self) -> Iterator[TaskCache]:
+        with self._cache.lock:
+            self._maintenance.sync()
+            yield self._cache
+
+    def _as_tasks(self, records: Iterable[TaskRecord]) -> list[Task]:
+        return [record.to_task() for record in self._tasks.whole(records)]
+
+    def _offers(self, wanted: Filter, limit: int) -> tuple[list[Task], bool]:
+        """Return the first tasks that no other worker was just offered, and whether a later call may find more.
+
+        It knows the lanes as of the last `sync`, which notifies the listeners of a new one.
+        """
+        with self._cache.lock:
+            if self._cache.cursor is None:
+                self.sync()
+            records, has_more = self._cache.ready.take(wanted, limit)
+        return self._as_tasks(records), has_more
+
     def _held(self, agent_id: str) -> list[TimedTask]:
-        with self._cache.synced() as index:
-            return index.held_by(agent_id)
+        with self._synced() as cache:
+            return cache.timers.held_by(agent_id)
 
     def _held_here(self, agent_id: str) -> list[TimedTask]:
         return [held for held in self._held(agent_id) if self._cache.claims.holds(held.record)]
@@ -771,7 +789,7 @@ class TaskManager:
         found = self._tasks.read_again(task_id)
         if found is None:
             raise UnknownTask(task_id)
-        return None if found[0].is_open else found[0].to_task()
+        return None if found[0].is_open else self._tasks.one_whole(found[0]).to_task()
 
     def _pauses(self, task_id: str, timeout: float | None) -> Iterator[float]:
         """Yield the pauses between the reads of a caller that waits. Raises `TimeoutError` after the last."""
@@ -805,11 +823,8 @@ def _wanted(pool_ids: Collection[str] | None, capabilities: Collection[str] | No
     return ANYTHING if pool_ids is None and capabilities is None else Filter(pool_ids, capabilities)
 
 
-def _expire(record: TaskRecord, due: TaskRecord, now: float) -> TaskRecord:
-    """Expire a task's lease or deadline, unless the task has changed since it was `due`."""
-    if not is_same_lease(record, due):
-        return record
-    return record.miss_deadline(now) if record.is_pending else record.expire(now)
+def _mark_retried(record: TaskRecord, _now: float) -> TaskRecord:
+    return record.relabelled(retried=True) if record.is_dead and not record.retried else record
 
 
 keep_old_names(__name__)

@@ -14,6 +14,7 @@ from collections import OrderedDict
 from enum import Enum
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Self
 
+from converge.core._store.lanes import FeedLanes, LaneEntry, Lanes, lane_of
 from converge.core._store.notices import FileNotices, Notices, Notifier, as_of_now
 from converge.core._store.updates import resolve
 from converge.core.errors import (
@@ -37,6 +38,8 @@ __all__ = [
     "Deleted",
     "Feed",
     "FileNotices",
+    "LaneEntry",
+    "Lanes",
     "Notices",
     "Notifier",
     "Store",
@@ -46,6 +49,7 @@ __all__ = [
     "check_cursor",
     "check_item",
     "check_key",
+    "lane_of",
     "update",
     "versioned",
 ]
@@ -263,6 +267,22 @@ class VersionedStore(Store):
     def delete_many(self, keys: Iterable[str]) -> None:
         """Remove all keys in one commit; absent ones are not an error."""
 
+    def delete_unchanged(self, versions: Mapping[str, int]) -> builtins.list[str]:
+        """Remove each key that has the given version, and return those keys.
+
+        This default compares first and then deletes, so it can remove a write in between. Override it to be atomic.
+        """
+        keys = [key for key, version in self.versions_of(versions).items() if versions[key] == version]
+        self.delete_many(keys)
+        return keys
+
+    def lanes(self, prefix: str) -> Lanes:
+        """Return an index of the keys under `prefix`, by which processes find their tasks. Does no I/O.
+
+        This default reads all those keys once and keeps the index in memory. A database overrides it.
+        """
+        return FeedLanes(self, prefix)
+
     @abstractmethod
     def changes(self, cursor: int | None = None, prefix: str = "") -> tuple[int, list[Change]]:
         """Return a new cursor and the latest state of each key changed after `cursor`, oldest first.
@@ -291,6 +311,10 @@ class VersionedStore(Store):
         None, as in this default, when the store cannot signal writes: callers then poll it every 5 to 10 ms.
         """
         return None
+
+    def notices_under(self, prefix: str) -> Notices | None:
+        """Like `notices`, but it need not signal the writes of keys that do not start with `prefix`."""
+        return self.notices()
 
 
 class Feed:

@@ -20,7 +20,7 @@ from converge.core._store.migrations import RETIRED, converted
 from converge.core._store.records import decoded
 from converge.core._store.updates import UNREADABLE, copy_aside, known_fields, scan
 from converge.core.errors import ForeignRecord, StoreCorruption
-from converge.core.store import versioned
+from converge.core.store import VersionedStore, lane_of, versioned
 from converge.network._discovery.descriptor import Registration
 from converge.network.nodes import NodeRecord
 from converge.policy._trust_scores import _read as read_standing
@@ -88,7 +88,6 @@ _READERS: dict[str, Callable[[str, Any], object]] = {
     "conversation:": partial(_shape, _Conversation),
     "dead-letter:": lambda _, value: DeadLetter.from_plain(value),
     "delegation:": partial(_record, DelegationRecord.from_plain),
-    "ended:": partial(_shape, list[str]),
     "limits:": partial(_shape, dict[str, Any]),
     "negotiation:": partial(_record, NegotiationSession.from_plain),
     "node:": partial(_record, NodeRecord.from_plain),
@@ -132,8 +131,16 @@ def unreadable_records(store: Store) -> Iterator[ForeignRecord | StoreCorruption
             except UNREADABLE as error:
                 yield ForeignRecord(key, str(error))
             else:
-                if is_migrated and (new is not value or prefix in RETIRED):
+                if is_migrated and (
+                    new is not value or prefix in RETIRED or (prefix == "task:" and not lane_of(value))
+                ):
                     yield ForeignRecord(key, "it has an older format than its store")
+                elif prefix == "task:" and _has_lost_inputs(store, key, value):
+                    yield ForeignRecord(key, "the record with its inputs is missing")
+
+
+def _has_lost_inputs(store: VersionedStore, key: str, task: dict[str, Any]) -> bool:
+    return bool(task.get("input_bytes")) and [*store.versions_of([f"input:{task.get('token')}", key])] == [key]
 
 
 def repair_records(store: Store) -> Iterator[ForeignRecord]:

@@ -15,9 +15,11 @@ from typing import TYPE_CHECKING, Generic, Literal, TypeAlias, TypeVar
 from converge.coordination._pools import PoolRecord
 from converge.coordination._protocols.approval_record import ApprovalRecord, ApprovalState
 from converge.coordination._tasks.record import retry_id
-from converge.coordination._tasks.store import TaskStore
+from converge.coordination._tasks.store import TaskStore, id_of
 from converge.coordination.contract_net import Contract
+from converge.core._store.format import FORMAT, format_of
 from converge.core._store.records import Follower
+from converge.core._store.task_layout import ENDED
 from converge.core.clock import AwakeClock, Clock, SystemClock
 from converge.core.errors import CursorExpired
 from converge.core.store import DELETED, MAX_KEY_BYTES, versioned
@@ -260,7 +262,9 @@ class StoreView:
 
     @cached_property
     def _failed_ids(self) -> set[str]:
-        """Read after the tasks: a hint is written before its task fails, and removed when it is retried."""
+        """The FAILED tasks that nobody has retried. Read after the tasks, to include those that just failed."""
+        if format_of(self.store) < FORMAT:
+            return {hint.removeprefix("dead:") for hint in self.store.list("dead:")}
         return {*self._tasks.dead_ids()}
 
     @cached_property
@@ -301,16 +305,39 @@ class StoreView:
     def _load(self) -> dict[str, TaskRecord]:
         if self._cursor is None:
             cursor = self._tasks.cursor()  # taken first, so that the feed repeats what changes while this reads
-            ids = [*self._tasks.open_ids(), *self._tasks.dead_ids()[: self._history]]
-            ids += self._tasks.latest_ended(self._history)
-            self._listed = {task.id: task for task, _ in self._tasks.read_many(dict.fromkeys(ids)).values()}
+            self._listed = self._read(self._listed_ids() if format_of(self.store) == FORMAT else self._scanned_ids())
             self._cursor, self._trim_at = cursor, len(self._listed) + self._history
             self._looked_up.clear()  # they are older than the cursor
         return self._listed
 
+    def _listed_ids(self) -> list[str]:
+        tasks = self._tasks
+        entries = [
+            each for lane in tasks.lanes_of("pending") + tasks.lanes_of("assigned") for each in tasks.entries(lane)
+        ]
+        entries += tasks.lanes.read(tasks.lanes.names(ENDED), self._history, last=True)
+        return [*map(id_of, entries)]
+
+    def _scanned_ids(self) -> list[str]:
+        """Like `_listed_ids` for a store that has no lanes yet, because a view never migrates."""
+        found: list[str] = []
+        ended: dict[str, list[tuple[float, str]]] = {}
+        for task, _ in self._tasks.read_each(self._tasks.ids("")):
+            if task.is_open:
+                found.append(task.id)
+            else:
+                ended.setdefault(task.state, []).append((task.ended_at, task.id))
+        return found + [task_id for tasks in ended.values() for _, task_id in heapq.nlargest(self._history, tasks)]
+
+    def _read(self, task_ids: Iterable[str]) -> dict[str, TaskRecord]:
+        return {
+            task.id: task for task in self._tasks.whole(each for each, _ in self._tasks.read_many(task_ids).values())
+        }
+
     def _follow(self, cursor: int) -> None:
         self._cursor, changes = self._tasks.changes(cursor)
-        for task_id, task, _ in changes:
+        changes |= {task.id: task for task in self._tasks.whole(filter(None, changes.values()))}
+        for task_id, task in changes.items():
             self._looked_up.pop(task_id, None)
             if task is None:
                 self._listed.pop(task_id, None)
@@ -340,8 +367,8 @@ class StoreView:
 
     def _look_up(self, task_ids: Iterable[str]) -> None:
         if missing := [each for each in task_ids if each not in self._listed and each not in self._looked_up]:
-            found = self._tasks.read_many(each for each in missing if len(each.encode()) <= _MAX_ID_BYTES)
-            self._looked_up |= {each: found[each][0] if each in found else None for each in missing}
+            found = self._read(each for each in missing if len(each.encode()) <= _MAX_ID_BYTES)
+            self._looked_up |= {each: found.get(each) for each in missing}
 
 
 class _Table(Generic[_T]):

@@ -17,7 +17,7 @@ from attrs import field, frozen
 
 from converge.coordination._paths import find_overlap
 from converge.coordination._protocols.approval_record import ApprovalRecord
-from converge.coordination._tasks.cache import Filter
+from converge.coordination._tasks.ready import Filter
 from converge.coordination._tasks.record import TaskRecord, retry_id
 from converge.coordination.contract_net import Contract
 from converge.core.text import printable, readable_duration, shorten_ids

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, cast
 
-from converge.coordination._tasks.cache import Filter
 from converge.coordination._tasks.moves import ClaimMove, Move, MoveResult, ReportMove, SubmitMove
+from converge.coordination._tasks.ready import Filter
 from converge.observability.tracing import get_current_traceparent
 
 if TYPE_CHECKING:

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple, TypeAlias
 
-from converge.coordination._tasks.cache import ANYTHING, Filter
+from converge.coordination._tasks.ready import ANYTHING, Filter
 from converge.coordination._tasks.record import Claim, FailedAttempt
 from converge.core.plain import Plain
 from converge.core.task import Task

@@ -6,8 +6,8 @@ import math
 from functools import partial
 from typing import TYPE_CHECKING
 
-from converge.coordination._tasks.cache import ANYTHING, Filter, TaskCache
 from converge.coordination._tasks.moves import CancelMove, ClaimMove, FailMove, Move, MoveResult, ReportMove, SubmitMove
+from converge.coordination._tasks.ready import ANYTHING, Filter
 from converge.coordination._tasks.record import Claim, TaskRecord
 from converge.coordination._tasks.writer import Change, Changed
 from converge.coordination.errors import ClaimLost, InvalidTransition, TaskConflict, UnknownTask
@@ -17,6 +17,7 @@ from converge.core.task import Task, TaskState
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
+    from converge.coordination._tasks.cache import TaskCache
     from converge.coordination._tasks.store import TaskStore
     from converge.core.clock import AwakeClock
 
@@ -37,8 +38,8 @@ class MovePlanner:
         if isinstance(move, SubmitMove):
             task, traceparent, submitted_by = move
             if task.state is TaskState.PENDING and not task.depends_on:  # nothing else to check
-                return submission(TaskRecord.of(task, self._clock.time(), traceparent, submitted_by))
-            return submission(self.new_records([task], traceparent, submitted_by)[task.id])
+                return self.submission(TaskRecord.of(task, self._clock.time(), traceparent, submitted_by))
+            return self.submission(self.new_records([task], traceparent, submitted_by)[task.id])
         if isinstance(move, CancelMove):
             text = "cancelled" if move.agent_id is None else f"cancelled by {move.agent_id}"
             text = text if move.reason is None else f"{text}: {move.reason}"
@@ -97,24 +98,34 @@ class MovePlanner:
         new: dict[str, TaskRecord] = {}
         for task in tasks:
             record = TaskRecord.of(task, now, traceparent, submitted_by)
-            _check_same(new.setdefault(task.id, record), record, now)
+            self._check_same(new.setdefault(task.id, record), record, now)
         existing: set[str] = set()
         if len(new) > 1 or any(task.state is not TaskState.PENDING or task.depends_on for task in tasks):
-            existing.update(self._tasks.existing(new))  # one conflict must keep all of them out
+            existing.update(self._tasks.versions(new))  # one conflict must keep all of them out
             found = self._tasks.read_many(existing)
             for task_id in existing:
-                _check_same((found.get(task_id) or self._tasks.read_existing(task_id))[0], new[task_id], now)
+                self._check_same((found.get(task_id) or self._tasks.read_existing(task_id))[0], new[task_id], now)
         for task in tasks:
             if task.state is not TaskState.PENDING and task.id not in existing:
                 raise ValueError(f"task {task.id} is {task.state.value}; only a PENDING task can be submitted")
         return self._sorted(new, existing) if any(record.depends_on for record in new.values()) else new
+
+    def submission(self, record: TaskRecord) -> Change:
+        """Return the change that stores a new task, unless the same task exists."""
+        return Change(record.id, self._check_same, (record,), record)
+
+    def _check_same(self, known: TaskRecord, record: TaskRecord, _now: float) -> TaskRecord:
+        """Return `known`. Raises `TaskConflict` when `record` is a different task."""
+        if known is not record and not self._tasks.one_whole(known).same_task_as(record):
+            raise TaskConflict(f"another task has the id {record.id}; choose a new id for this one", record.id)
+        return known
 
     def _try_claim(self, record: TaskRecord, agent_id: str, wanted: Filter, now: float) -> TaskRecord:
         """Return the transition of `claim`, which depends on what this manager holds and on other tasks."""
         self._cache.confirm(record)
         if record.assigned_to == agent_id and self._cache.claims.holds(record):
             return record
-        if record.is_pending and record.depends_on:
+        if record.is_pending and record.blocked:
             needed = [each for each, _ in self._tasks.read_many(record.depends_on).values()]
             for each in needed:
                 if each.has_failed:
@@ -122,10 +133,12 @@ class MovePlanner:
             if any(each.is_open for each in needed):
                 return record
         fits = wanted is ANYTHING or wanted.takes(record)
-        if record.is_pending and record.not_before is not None:
-            with self._cache.synced() as index:
-                fits = fits and index.is_ready(record.id)
-        is_due = (record.is_assigned or now >= record.deadline) and self._cache.is_due(record)
+        is_due, may_be_due = False, record.is_assigned or now >= record.deadline
+        if may_be_due or record.not_before is not None:
+            with self._cache.lock:
+                self._cache.sync()
+                fits = fits and (record.not_before is None or self._cache.timers.has_rested(record))
+                is_due = may_be_due and self._cache.timers.is_due(record)
         if is_due and record.is_pending:
             return record.miss_deadline(now)
         return record.try_claim(agent_id, now, fits=fits, is_expired=is_due)
@@ -149,19 +162,7 @@ class MovePlanner:
         return ordered
 
 
-def submission(record: TaskRecord) -> Change:
-    """Return the change that stores a new task, unless the same task exists."""
-    return Change(record.id, _check_same, (record,), record)
-
-
 def check_agent(agent_id: object, task_id: str) -> None:
     """Raise `ClaimLost` unless `agent_id` is a valid id."""
     if not isinstance(agent_id, str) or not agent_id:
         raise ClaimLost(f"an agent id is a non-empty str, not {agent_id!r}", task_id)
-
-
-def _check_same(known: TaskRecord, record: TaskRecord, _now: float) -> TaskRecord:
-    """Return `known`. Raises `TaskConflict` when `record` is a different task."""
-    if known is not record and not known.same_task_as(record):
-        raise TaskConflict(f"another task has the id {record.id}; choose a new id for this one", record.id)
-    return known

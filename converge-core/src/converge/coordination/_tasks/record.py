@@ -22,6 +22,7 @@ from attrs import field, fields, frozen
 
 from converge.coordination.errors import ClaimLost, InvalidTransition
 from converge.core._budgets import INHERITED, budgets_of, check_budget
+from converge.core._store.lanes import LANE
 from converge.core._task_text import call_text, shorten_ids
 from converge.core.clock import backoff
 from converge.core.plain import Plain, copied, pack, same, unpack_own
@@ -69,12 +70,13 @@ _STATES = frozenset(state.value for state in TaskState if state is not TaskState
 _SHAPE: dict[str, tuple[type, ...]] = {
     **dict.fromkeys(("id", "evaluator", "state"), (str,)),
     **dict.fromkeys(("pool_id", "assigned_to", "error", "idempotency_key"), (str, NoneType)),
-    **dict.fromkeys(("traceparent", "submitted_by"), (str, NoneType)),
+    **dict.fromkeys(("traceparent", "submitted_by", "token"), (str, NoneType)),
+    **dict.fromkeys(("blocked", "retried"), (bool, NoneType)),
     **dict.fromkeys(("inputs", "constraints"), (dict,)),
     **dict.fromkeys(("outputs", "topic"), (dict, NoneType)),
     "stamp": (list, NoneType),
     **dict.fromkeys(("required_capabilities", "depends_on", "history"), (list,)),
-    **dict.fromkeys(("priority", "attempt", "failures", "not_started"), (int,)),
+    **dict.fromkeys(("priority", "attempt", "failures", "not_started", "input_bytes"), (int,)),
     **dict.fromkeys(("claimed_at", "lease_expires_at", "not_before"), (int, float, NoneType)),
     "submitted_at": (int, float),
 }
@@ -173,6 +175,12 @@ class TaskRecord:
     result: Plain = None
     error: str | None = None
     history: list[Plain] = field(factory=list)
+    token: str | None = None
+    """Names its side records, if it has any; see `task_layout`."""
+    input_bytes: int = 0
+    """The size of the parts of its request that are in a side record, and so are missing here."""
+    blocked: bool | None = None
+    retried: bool | None = None
     stamp: list[Plain] | None = field(default=None, eq=False)
     """When this was stored, for processes on the same host; see `AwakeClock`."""
 
@@ -216,7 +224,8 @@ class TaskRecord:
         if not isinstance(data, dict):
             raise ValueError(f"it is {type(data).__name__}, not a dict")
         values = data.copy()
-        if unknown := data.keys() - _DEFAULTS.keys():  # kept apart, where they cannot hide a method
+        values.pop(LANE, None)  # it follows from the other fields
+        if unknown := values.keys() - _DEFAULTS.keys():  # kept apart, where they cannot hide a method
             values[_UNKNOWN] = {name: values.pop(name) for name in sorted(unknown)}
         record = _record(values)
         record._check()
@@ -227,6 +236,14 @@ class TaskRecord:
         values = self.__dict__.copy()
         values.update(values.pop(_UNKNOWN, ()))
         return values
+
+    def with_inputs(self, parts: Mapping[str, Plain]) -> TaskRecord:
+        """Return the record with the large parts of its request. It is for reading, not to be stored."""
+        return self._with(**{name: parts[name] for name in _IMMUTABLE if name in parts}, input_bytes=None)
+
+    def relabelled(self, **changes: object) -> TaskRecord:
+        """Return the record with changes that move it to another lane, but are no event in its history."""
+        return self._with(**changes)
 
     def same_task_as(self, other: TaskRecord) -> bool:
         """Return whether all fields that never change are equal. It does not matter whose budget pays for the task."""
@@ -423,6 +440,7 @@ class TaskRecord:
             claimed_at=now,
             lease_expires_at=now + self.lease_sec,
             not_before=None,
+            blocked=None,
             history=self._history(now, "claimed", agent_id, attempt, None),
         )
 
@@ -449,6 +467,7 @@ class TaskRecord:
             claimed_at=None,
             lease_expires_at=now + start_within_sec,
             not_before=None,
+            blocked=None,
             history=self._history(now, "awarded", agent_id, attempt, None),
         )
 
@@ -708,7 +727,7 @@ _DEFAULTS: dict[str, Any] = {each.name: None for each in fields(TaskRecord)} | {
     "constraints": {},
     "required_capabilities": [],
     "depends_on": [],
-    **dict.fromkeys(("priority", "attempt", "failures", "not_started"), 0),
+    **dict.fromkeys(("priority", "attempt", "failures", "not_started", "input_bytes"), 0),
 }
 """The value of each field that is not stored. Records never change, so they can share these."""
 for _name, _value in _DEFAULTS.items():

@@ -72,23 +72,12 @@ class TaskWriter:
                 results[index] = result
         return cast("list[Changed | Exception]", results)
 
-    def fail_dependents(self) -> list[str]:
-        """Fail the direct and indirect dependents of FAILED or CANCELLED tasks, and return their ids."""
-        failed: list[str] = []
-        while True:
-            with self._cache.synced() as index:
-                hopeless = index.unsatisfiable()
-            changes = [Change(task_id, TaskRecord.miss_dependency, reason) for task_id, reason in hopeless]
-            found = stored_ids(self.apply(changes))
-            if not found:
-                return failed
-            failed += found
-
     def _try_to_store(
         self, changes: Sequence[Change], *, as_one: bool, is_first: bool
     ) -> list[Changed | Exception | None]:
         """One round of `apply`. The result is None for each change that needs another round."""
         try:
+            self._tasks.format.migrate()
             found = self._records_for(changes, use_known=is_first)
         except Exception as error:  # noqa: BLE001  # it is the result of each of them
             return [error] * len(changes)

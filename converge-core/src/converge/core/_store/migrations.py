@@ -6,18 +6,20 @@ record that one cannot read stays as it is, and `converge store check` reports i
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import math
+import re
 import time
-import zlib
-from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from converge.core._store.updates import UNREADABLE, scan
+from converge.core._store import task_layout
+from converge.core._store.lanes import LANE
+from converge.core._store.updates import UNREADABLE, read_some, scan
 from converge.core.errors import StoreCorruption
 from converge.core.plain import pack, same
-from converge.core.store import update
+from converge.core.store import Write, update
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,13 +27,14 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.store import VersionedStore
 
-__all__ = ["MIGRATIONS", "RETIRED", "converted"]
+__all__ = ["MIGRATIONS", "RETIRED", "converted", "label_hinted_tasks"]
 
 RETIRED: Final = ("vote:", "parked:", "ballot-votes:")
 """The prefixes under which a migrated store has no records."""
 
 _EXPIRING = ("approval:", "auction:", "ballot:", "dead-letter:", "delegation:", "negotiation:")
-_IDS_IN_A_LIST = _LISTS_IN_A_COMMIT = 100
+_TASKS_IN_A_COMMIT = 200
+_LIST = re.compile(r"ended:[a-z]+:\d{12}:[0-9a-f]{8}")
 _log = logging.getLogger(__name__)
 
 
@@ -44,25 +47,80 @@ def _to_format_1(store: VersionedStore) -> dict[str, Plain]:
             except UNREADABLE as error:
                 _log.warning("%r cannot be migrated and stays as it is (%r); see `converge store check`", key, error)
 
-    ended: list[tuple[float, str, str]] = []
+    latest = time.time()
     has_old_tasks = has_new_tasks = False
-    for key, task in scan(store, "task:"):
+    for _, task in scan(store, "task:"):
         match task:
-            case {"stamp": _}:  # this field is as old as retention
+            case {"stamp": _} | {"_lane": _}:  # no task had these before retention existed
                 has_new_tasks = True
-            case {"state": str(state), "history": [*_, [int() | float() as at, *_]]} if math.isfinite(at):
+            case {"history": [*_, [int() | float() as at, *_]]} if math.isfinite(at):
                 has_old_tasks = True
-                if state in ("completed", "failed", "cancelled"):
-                    ended.append((at, state, key.removeprefix("task:")))
-    _list_ended_tasks(store, ended)
+                latest = max(latest, at)
 
     had_retention = has_new_tasks or bool(store.list("retention:"))
     if has_old_tasks or (not had_retention and any(map(store.list, _EXPIRING))):
-        return {"kept_until": max([time.time(), *(at for at, _, _ in ended)])}
+        return {"kept_until": latest}
     return {}
 
 
-MIGRATIONS: Final[tuple[Callable[[VersionedStore], dict[str, Plain]], ...]] = (_to_format_1,)
+def _to_format_2(store: VersionedStore) -> dict[str, Plain]:
+    """Put tasks into lanes, which replace the `open:`, `dead:` and `ended:` hints."""
+    _label(store, store.list("task:"))
+    label_hinted_tasks(store)
+    return {}
+
+
+def label_hinted_tasks(store: VersionedStore) -> int:
+    """Put the tasks that have a hint into lanes, delete the hints, and return the number of tasks that were in none.
+
+    A process of 0.1 writes a hint before each new task, and cannot change a task that is in a lane. So calling this
+    now and then finds all that such a process still writes.
+    """
+    lists = {key: ids for key, ids in scan(store, "ended:") if _LIST.fullmatch(key) and isinstance(ids, list)}
+    task_ids = [key.removeprefix("open:") for key in store.list("open:")]
+    task_ids += [each for ids in lists.values() for each in ids]
+    count = _label(store, [f"task:{each}" for each in task_ids]) if task_ids else 0
+    if lists:
+        store.delete_many(lists)
+    return count
+
+
+def _label(store: VersionedStore, keys: list[str]) -> int:
+    """Label these tasks in the order of their last writes, which stays their order in a lane."""
+    versions: dict[str, int] = {}
+    for start in range(0, len(keys), 10 * _TASKS_IN_A_COMMIT):
+        versions |= store.versions_of(keys[start : start + 10 * _TASKS_IN_A_COMMIT])
+    keys, count = sorted(versions, key=versions.__getitem__), 0
+    for start in range(0, len(keys), _TASKS_IN_A_COMMIT):
+        batch = keys[start : start + _TASKS_IN_A_COMMIT]
+        hints = store.versions_of([kind + key.removeprefix("task:") for key in batch for kind in ("open:", "dead:")])
+        while writes := [write for task in read_some(store, batch) for write in _labelled(store, *task)]:
+            results = zip(writes, store.compare_and_set_many(writes), strict=True)
+            stored = {write.key: version for write, version in results if write.expected}
+            batch = [key for key, version in stored.items() if version is None]
+            count += len(stored) - len(batch)
+        if hints:
+            store.delete_unchanged(hints)
+    return count
+
+
+def _labelled(store: VersionedStore, key: str, task: Any, version: int) -> list[Write]:  # noqa: ANN401  # as stored
+    """Return the writes that put a task into its lane. Every process chooses the same keys for its side records."""
+    try:
+        if LANE in task:
+            return []
+        if task["state"] == "failed" and store.get_versioned(f"dead:{task['id']}") is None:
+            task["retried"] = True
+        token = hashlib.sha256(pack([key, task["submitted_at"], version])).hexdigest()[:32]
+        sides = task_layout.split(task, token) if task["state"] in ("pending", "assigned") else {}
+        task[LANE] = task_layout.label(task)
+    except UNREADABLE as error:
+        _log.warning("%r cannot be migrated and stays as it is (%r); see `converge store check`", key, error)
+        return []
+    return [*(Write(side, value, 0) for side, value in sides.items()), Write(key, task, version)]
+
+
+MIGRATIONS: Final[tuple[Callable[[VersionedStore], dict[str, Plain]], ...]] = (_to_format_1, _to_format_2)
 """Each returns the fields that are stored together with its format number."""
 
 
@@ -143,20 +201,6 @@ def _text(message: dict[str, Any]) -> str:
     """Return a chat message as text, with its function calls."""
     calls = [f"{call['name']}({call['raw'] or call['arguments']})" for call in message["tool_calls"]]
     return "\n".join(filter(None, [message["content"], *calls]))
-
-
-def _list_ended_tasks(store: VersionedStore, ended: list[tuple[float, str, str]]) -> None:
-    """Write the `ended:` lists for (time, state, id). A list is forgotten as a whole, so it spans an hour at most."""
-    hours: defaultdict[tuple[str, float], list[tuple[float, str]]] = defaultdict(list)
-    for at, state, task_id in sorted(ended):
-        hours[state, at // 3600].append((at, task_id))
-    lists: list[tuple[str, Plain]] = []
-    for (state, _), tasks in hours.items():
-        for start in range(0, len(tasks), _IDS_IN_A_LIST):
-            times, ids = zip(*tasks[start : start + _IDS_IN_A_LIST], strict=True)
-            lists.append((f"ended:{state}:{int(times[-1]):012}:{zlib.crc32(pack(ids)):08x}", [*ids]))
-    for start in range(0, len(lists), _LISTS_IN_A_COMMIT):
-        store.put_many(dict(lists[start : start + _LISTS_IN_A_COMMIT]))
 
 
 def _without(record: dict[str, Any], *names: str) -> dict[str, Any]:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.store import Store, VersionedStore, Write
 
-__all__ = ["UNREADABLE", "copy_aside", "known_fields", "resolve", "scan", "with_unknown_fields"]
+__all__ = ["UNREADABLE", "copy_aside", "known_fields", "read_some", "resolve", "scan", "with_unknown_fields"]
 
 UNREADABLE: Final = (AttributeError, KeyError, TypeError, ValueError)
 """What reading a damaged record, or one of another shape, raises."""
@@ -46,14 +46,17 @@ def scan(store: VersionedStore, prefix: str) -> Iterator[tuple[str, Any]]:
     """Yield the keys under `prefix` with their values, reading a few at a time; `StoreCorruption` for a damaged one."""
     keys = store.list(prefix)
     for start in range(0, len(keys), _SCANNED_AT_ONCE):
-        yield from _read(store, keys[start : start + _SCANNED_AT_ONCE])
+        for key, value, _ in read_some(store, keys[start : start + _SCANNED_AT_ONCE]):
+            yield key, value
 
 
-def _read(store: VersionedStore, keys: list[str]) -> list[tuple[str, Any]]:
+def read_some(store: VersionedStore, keys: list[str]) -> list[tuple[str, Any, int]]:
+    """Return the existing keys in their order, with values and versions; `StoreCorruption` and 0 for a damaged one."""
     try:
-        return [(key, value) for key, (value, _) in store.get_many(keys).items()]
+        found = store.get_many(keys) if keys else {}
     except StoreCorruption as error:
-        return [(keys[0], error)] if len(keys) == 1 else [each for key in keys for each in _read(store, [key])]
+        return [(keys[0], error, 0)] if len(keys) == 1 else [each for key in keys for each in read_some(store, [key])]
+    return [(key, *found[key]) for key in keys if key in found]
 
 
 def copy_aside(store: Store, key: str) -> None:

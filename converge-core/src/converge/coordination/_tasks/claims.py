@@ -1,0 +1,108 @@
+"""The claims that were made through one task manager."""
+
+from __future__ import annotations
+
+import math
+import threading
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from converge.coordination._tasks.record import Claim, TaskRecord
+
+__all__ = ["ClaimBook"]
+
+
+class ClaimBook:
+    """The latest claim of each agent on each open task. Thread-safe.
+
+    Lost claims stay until the task has ended, because a late report is rejected by its old attempt number.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._claims: dict[str, dict[str, Claim]] = {}
+        self._held: dict[str, dict[str, Claim]] = {}  # by agent and task, without those known to be lost
+        self._begun: dict[str, tuple[int, float]] = {}  # the latest attempt at each task, and when it began
+
+    def get(self, agent_id: str, task_id: str) -> Claim | None:
+        """Return the latest claim of the agent on the task."""
+        with self._lock:
+            return self._claims.get(task_id, {}).get(agent_id)
+
+    def remember(self, record: TaskRecord, monotonic: float) -> Claim:
+        """Record and return the claim of an ASSIGNED record. A later known claim is not replaced."""
+        claim = record.to_claim()
+        with self._lock:
+            of_task = self._claims.setdefault(record.id, {})
+            known = of_task.get(claim.agent_id)
+            if known is None or (known.attempt, known.expires_at) < (claim.attempt, claim.expires_at):
+                of_task[claim.agent_id] = claim
+                self._held.setdefault(claim.agent_id, {})[claim.task_id] = claim
+                if self._begun.get(record.id, (0, 0.0))[0] < claim.attempt:
+                    self._begun[record.id] = claim.attempt, monotonic
+        return claim
+
+    def begin(self, claim: Claim, monotonic: float) -> None:
+        """Set the monotonic start time of a claim's attempt."""
+        with self._lock:
+            if self._begun.get(claim.task_id, (0, 0.0))[0] == claim.attempt:
+                self._begun[claim.task_id] = claim.attempt, monotonic
+
+    def begun_at(self, record: TaskRecord) -> float:
+        """Return the monotonic time at which this manager made a record's claim, or infinity if another one did."""
+        with self._lock:
+            attempt, begun = self._begun.get(record.id, (0, 0.0))
+            return begun if attempt == record.attempt else math.inf
+
+    def of_agent(self, agent_id: str) -> list[Claim]:
+        """Return the claims that the agent still holds, as far as this manager has seen; the oldest first."""
+        with self._lock:
+            return [*self._held.get(agent_id, {}).values()]
+
+    def see(self, record: TaskRecord) -> None:
+        """Update the claims on a task from a record that was stored or read."""
+        with self._lock:
+            of_task = self._claims.get(record.id)
+            if of_task is None:
+                return
+            for claim in of_task.values():
+                if not record.is_open or (record.attempt >= claim.attempt and not _is_of(record, claim)):
+                    self._remove_held(claim)
+            if not record.is_open:
+                del self._claims[record.id]
+                del self._begun[record.id]
+
+    def forget(self, task_id: str) -> None:
+        """Drop the claims on a task that was deleted."""
+        with self._lock:
+            for claim in self._claims.pop(task_id, {}).values():
+                self._remove_held(claim)
+            self._begun.pop(task_id, None)
+
+    def holders_of(self, task_id: str) -> list[str]:
+        """Return the agents that hold the task by a claim made here, as far as this manager has seen."""
+        with self._lock:
+            return [agent_id for agent_id in self._claims.get(task_id, ()) if task_id in self._held.get(agent_id, ())]
+
+    def __contains__(self, task_id: str) -> bool:
+        return task_id in self._claims
+
+    def _remove_held(self, claim: Claim) -> None:
+        held = self._held.get(claim.agent_id, {})
+        held.pop(claim.task_id, None)
+        if not held:
+            self._held.pop(claim.agent_id, None)
+
+    def holds(self, record: TaskRecord) -> bool:
+        """Return whether the claim of an ASSIGNED record was made through this manager."""
+        claim = self.get(record.assigned_to or "", record.id)
+        return claim is not None and claim.attempt == record.attempt
+
+    def task_ids(self) -> list[str]:
+        """Return the ids of the tasks with claims."""
+        with self._lock:
+            return [*self._claims]
+
+
+def _is_of(record: TaskRecord, claim: Claim) -> bool:
+    return record.is_assigned and (record.assigned_to, record.attempt) == (claim.agent_id, claim.attempt)

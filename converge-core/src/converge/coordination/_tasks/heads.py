@@ -1,0 +1,160 @@
+"""The first entries of the lanes that a process uses, with when it first saw each. It holds no task."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, NamedTuple
+
+from attrs import Factory, define
+
+from converge.core._store.task_layout import DEADLINES, HELD, LATER, READY
+from converge.core.store import LaneEntry
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+    from converge.core.clock import AwakeClock
+    from converge.core.store import Lanes
+
+__all__ = ["HEAD", "LaneHeads", "Sighting"]
+
+HEAD = 512
+"""How many entries of a lane are kept. Those of running tasks are all kept."""
+
+_ALL = 2**31 - 1
+
+
+class Sighting(NamedTuple):
+    """When a write was first seen, by both clocks, and the monotonic time before which it cannot have happened."""
+
+    at: float
+    unix: float
+    after: float
+
+
+@define
+class _Head:
+    entries: dict[str, tuple[LaneEntry, Sighting]] = Factory(dict)
+    is_whole: bool = True  # whether the lane has no further entries
+    is_sorted: bool = True
+    last: LaneEntry | None = None  # the lane has no other entries up to this one
+    stale_since: float | None = None  # the monotonic time from which changes were skipped
+
+
+class LaneHeads:
+    """Knows which lanes have entries, and reads the head of one when it is asked for. Not thread-safe."""
+
+    def __init__(self, lanes: Lanes, clock: AwakeClock) -> None:
+        self._lanes, self._clock = lanes, clock
+        self.ready: dict[str, None] = {}
+        """The ready lanes, and perhaps some that are empty by now."""
+        self._heads: dict[str, _Head] = {}  # of all held, later and deadline lanes, and of ready lanes in use
+        self._lane_of: dict[str, str] = {}  # of the keys in the heads
+
+    def held(self) -> list[str]:
+        """Return the lanes of the agents that may hold a task."""
+        return [lane for lane in self._heads if lane.startswith(HELD)]
+
+    def reload(self, looked_at: float) -> set[str]:
+        """Start again, because the changes since `looked_at` are not known. Return the lanes that may have changed."""
+        ready = dict.fromkeys(self._lanes.names(READY))
+        timed = [*self._lanes.names(HELD), *(entry.lane for entry in self._lanes.read([LATER, DEADLINES], 1))]
+        changed = {*self.ready, *ready, *self._heads, *timed}
+        self.ready = ready
+        for lane in self._heads.keys() - timed:
+            self._drop(lane)
+        for lane in timed:
+            head = self._heads.setdefault(lane, _Head())
+            if head.stale_since is None:
+                head.stale_since = looked_at
+        return changed
+
+    def apply(self, changes: Iterable[LaneEntry], looked_at: float) -> set[str]:
+        """Take in the changes since `looked_at`. Return the lanes that keys have entered, or are known to have left."""
+        seen, changed = self._sighting(looked_at), set[str]()
+        for entry in changes:
+            _, version, key, lane = entry
+            changed.add(lane)
+            if (old := self._lane_of.get(key)) is not None:
+                if self._heads[old].entries[key][0].version >= version:
+                    continue  # a head was read after this change
+                changed.add(old)
+                del self._heads[old].entries[key], self._lane_of[key]
+            if lane.startswith(READY):
+                self.ready[lane] = None
+            elif lane not in self._heads and (lane.startswith(HELD) or lane in (LATER, DEADLINES)):
+                self._heads[lane] = _Head()
+            if (head := self._heads.get(lane)) is not None:
+                self._add(head, entry, seen)
+        for lane in changed & self._heads.keys():
+            self._drop_if_empty(lane)
+        return changed
+
+    def first(self, lanes: Collection[str], wanted: int = HEAD // 2) -> dict[str, list[tuple[LaneEntry, Sighting]]]:
+        """Return the head of each lane that has entries: at least `wanted` of them, up to `HEAD`, if it has so many."""
+        if unread := [lane for lane in lanes if self._needs_reading(lane, min(wanted, HEAD))]:
+            self._read([lane for lane in unread if lane.startswith(HELD)], _ALL)
+            self._read([lane for lane in unread if not lane.startswith(HELD)], HEAD)
+        found = {}
+        for lane in lanes:
+            if (head := self._heads.get(lane)) is not None:
+                if not head.is_sorted:
+                    head.entries, head.is_sorted = {each[0].key: each for each in sorted(head.entries.values())}, True
+                found[lane] = [*head.entries.values()]
+        return found
+
+    def is_whole(self, lane: str) -> bool:
+        """Return whether `first` has just returned all entries of the lane."""
+        return lane not in self._heads or self._heads[lane].is_whole
+
+    def _needs_reading(self, lane: str, wanted: int) -> bool:
+        head = self._heads.get(lane)
+        if head is None:
+            return lane in self.ready
+        return head.stale_since is not None or (not head.is_whole and len(head.entries) < wanted)
+
+    def _read(self, lanes: list[str], limit: int) -> None:
+        found: dict[str, list[LaneEntry]] = {lane: [] for lane in lanes}
+        for entry in self._lanes.read(lanes, limit) if lanes else ():
+            found[entry.lane].append(entry)
+        for lane, entries in found.items():
+            old = self._drop(lane)
+            seen = self._sighting(old.stale_since if old.is_whole and old.stale_since is not None else -math.inf)
+            head = self._heads[lane] = _Head(is_whole=len(entries) < limit, last=max(entries, default=None))
+            for entry in entries:
+                if (other := self._lane_of.get(entry.key)) is not None:
+                    del self._heads[other].entries[entry.key]
+                known = old.entries.get(entry.key)
+                head.entries[entry.key] = known if known is not None and known[0] == entry else (entry, seen)
+                self._lane_of[entry.key] = lane
+            self._drop_if_empty(lane)
+
+    def _add(self, head: _Head, entry: LaneEntry, seen: Sighting) -> None:
+        is_full = len(head.entries) >= HEAD and not entry.lane.startswith(HELD)
+        if head.last is None or entry > head.last:
+            if is_full or not head.is_whole:
+                head.is_whole = False
+                return
+            head.last = entry
+        elif is_full and len(head.entries) >= 2 * HEAD:
+            head.is_whole, head.stale_since = False, -math.inf
+            return
+        else:
+            head.is_sorted = False
+        head.entries[entry.key] = entry, seen
+        self._lane_of[entry.key] = entry.lane
+
+    def _drop_if_empty(self, lane: str) -> None:
+        head = self._heads[lane]
+        if not head.entries and head.is_whole and head.stale_since is None:
+            del self._heads[lane]
+            self.ready.pop(lane, None)
+
+    def _drop(self, lane: str) -> _Head:
+        head = self._heads.pop(lane, None) or _Head()
+        for key in head.entries:
+            del self._lane_of[key]
+        return head
+
+    def _sighting(self, after: float) -> Sighting:
+        return Sighting(self._clock.monotonic(), self._clock.time(), after)

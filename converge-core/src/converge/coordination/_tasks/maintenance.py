@@ -1,0 +1,100 @@
+"""The changes of tasks that time causes, and the repairs after other processes."""
+
+from __future__ import annotations
+
+import logging
+import math
+from typing import TYPE_CHECKING
+
+from converge.coordination._tasks.timers import is_same_lease
+from converge.coordination._tasks.writer import Change, stored_ids
+from converge.coordination.errors import UnknownTask
+from converge.core._store.migrations import label_hinted_tasks
+from converge.core._store.task_layout import DUE
+from converge.core.errors import StoreError
+
+if TYPE_CHECKING:
+    from converge.coordination._tasks.cache import TaskCache
+    from converge.coordination._tasks.dependents import Dependents
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination._tasks.store import TaskStore
+    from converge.coordination._tasks.writer import TaskWriter
+    from converge.core.clock import AwakeClock
+
+__all__ = ["TaskMaintenance"]
+
+_REPAIR_EVERY_SEC = 1.0
+_log = logging.getLogger(__name__)
+
+
+class TaskMaintenance:
+    """Ends pauses, leases and deadlines. Any number of processes may do so, since each write is conditional."""
+
+    def __init__(
+        self, tasks: TaskStore, cache: TaskCache, writer: TaskWriter, dependents: Dependents, clock: AwakeClock
+    ) -> None:
+        self._tasks, self._cache, self._writer, self._dependents, self._clock = tasks, cache, writer, dependents, clock
+        self._repair_at = -math.inf
+        self._repaired = -1  # the generation of the cache at which the last round of repairs began
+
+    def sync(self) -> bool:
+        """Sync the cache, and make ready what is due. Return whether anything has changed."""
+        cache = self._cache
+        with cache.lock:
+            changed, now = cache.sync(), self._clock.monotonic()
+            try:
+                if now >= self._repair_at:
+                    self._repair_at = now + _REPAIR_EVERY_SEC
+                    if self._repair()[0]:
+                        changed |= cache.sync()
+                if rested := cache.timers.rested(now):
+                    self._apply([Change(each.id, _wake, (each,)) for each in rested])
+                    changed |= cache.sync()
+            except (StoreError, OSError) as error:  # a full disk must not keep agents from listing
+                cache.timers.next_pause_end = now + _REPAIR_EVERY_SEC
+                _log.warning("waiting tasks could not be made ready, and will be later: %s", error)
+            return changed
+
+    def expire(self, now: float) -> list[str]:
+        """End the leases and deadlines that are over at the monotonic time `now`. Return the ids of changed tasks."""
+        cache = self._cache
+        with cache.lock:
+            cache.sync()
+            due, overdue = cache.timers.expired(now), cache.timers.overdue(now)
+        found = {record.id: record for record, _ in self._tasks.read_each([*overdue.values()]) if record.is_open}
+        late = {
+            key: found[each] for key, each in overdue.items() if each in found and key == f"{DUE}{found[each].token}"
+        }
+        due += [record for record in late.values() if record.is_pending]
+        changed = self._apply([Change(each.id, _expire, (each,)) for each in {each.id: each for each in due}.values()])
+        missed = {key for key, record in late.items() if record.is_pending and record.id in changed}
+        self._tasks.remove_sides([key for key in overdue if key not in late or key in missed])
+        moved = self._dependents.settle(changed) + self._repair()[1]
+        return changed + [record.id for record in moved if record.has_failed]
+
+    def _repair(self) -> tuple[bool, list[TaskRecord]]:
+        """Finish what a crashed process or an older release left. Return whether it wrote, and the moved dependents."""
+        generation, is_new_round = self._cache.generation, not self._dependents.swept_to
+        if is_new_round and self._repaired == generation:
+            return False, []
+        if adopted := label_hinted_tasks(self._tasks.store):
+            _log.warning("a process of an older release has stored %d tasks; upgrade it", adopted)
+        moved = self._dependents.sweep()
+        if is_new_round:
+            self._repaired = generation
+        return bool(adopted or moved), moved
+
+    def _apply(self, changes: list[Change]) -> list[str]:
+        return stored_ids(each for each in self._writer.apply(changes) if not isinstance(each, UnknownTask))
+
+
+def _wake(record: TaskRecord, due: TaskRecord, _now: float) -> TaskRecord:
+    is_same = is_same_lease(record, due) and record.not_before == due.not_before
+    return record.relabelled(not_before=None) if is_same else record
+
+
+def _expire(record: TaskRecord, due: TaskRecord, now: float) -> TaskRecord:
+    """Expire a task's lease or deadline, unless the task has changed since it was `due`."""
+    if not is_same_lease(record, due):
+        return record
+    return record.miss_deadline(now) if record.is_pending else record.expire(now)

@@ -1,0 +1,92 @@
+"""Counting tasks."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from attrs import field, frozen
+
+from converge.coordination._tasks.store import PAGE, id_of
+from converge.core._store.task_layout import ENDED, HELD, READY, WAITING
+from converge.core.errors import CursorExpired
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from converge.coordination._tasks.store import TaskStore
+    from converge.core.store import LaneEntry
+
+__all__ = ["ProgressCounter", "TaskProgress"]
+
+_ENDINGS = tuple(ENDED + state for state in ("completed", "failed", "cancelled"))
+
+
+@frozen
+class TaskProgress:
+    """How many tasks are open now, and how many have ended since this manager was opened.
+
+    `claimed_by` and `done_by` count by agent id; `done` includes `failed` and `cancelled`.
+    """
+
+    pending: int
+    claimed: int
+    done: int
+    failed: int
+    cancelled: int
+    claimed_by: dict[str, int] = field(repr=False)
+    done_by: dict[str, int] = field(repr=False)
+
+
+class ProgressCounter:
+    """Counts when it is asked, so a process that never asks reads nothing for it. Thread-safe."""
+
+    def __init__(self, tasks: TaskStore) -> None:
+        self._tasks = tasks
+        self._lock = threading.Lock()
+        self._cursor: int | None = None
+        self._ended: Counter[str] = Counter()
+        self._done_by: Counter[str] = Counter()
+
+    def open(self) -> tuple[int, dict[str, int]]:
+        """Return the number of PENDING tasks, and of those that each agent holds. Reads no task."""
+        self._tasks.format.migrate()
+        lanes = self._tasks.lanes
+        pending = sum(lanes.counts(WAITING).values()) + sum(lanes.counts(READY).values())
+        return pending, {lane.removeprefix(HELD): count for lane, count in lanes.counts(HELD).items()}
+
+    def progress(self, since: int) -> TaskProgress:
+        """Return the counts, with the tasks that have ended after the version `since`."""
+        with self._lock:
+            pending, claimed_by = self.open()
+            self._follow(since if self._cursor is None else self._cursor)
+            return TaskProgress(
+                pending=pending,
+                claimed=sum(claimed_by.values()),
+                done=self._ended.total(),
+                failed=self._ended[ENDED + "failed"],
+                cancelled=self._ended[ENDED + "cancelled"],
+                claimed_by=claimed_by,
+                done_by=dict(self._done_by),
+            )
+
+    def _follow(self, cursor: int) -> None:
+        has_more = True
+        while has_more:
+            try:
+                newer, changes = self._tasks.lanes.changes(cursor, PAGE)
+                has_more = len(changes) == PAGE
+            except CursorExpired:
+                newer, has_more = self._tasks.cursor(), False
+                changes = [
+                    each for lane in _ENDINGS for each in self._tasks.entries(lane) if cursor < each.version <= newer
+                ]
+            self._count(changes)
+            cursor = self._cursor = newer
+
+    def _count(self, changes: Iterable[LaneEntry]) -> None:
+        ended = [entry for entry in changes if entry.lane in _ENDINGS]
+        records = self._tasks.read_each([*map(id_of, ended)])
+        self._done_by.update([record.assigned_to for record, _ in records if record.assigned_to is not None])
+        self._ended.update(entry.lane for entry in ended)

@@ -1,0 +1,175 @@
+"""Finding the tasks that an agent could claim."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import lru_cache
+from heapq import merge, nsmallest
+from itertools import groupby, islice
+from operator import attrgetter, itemgetter
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from attrs import field, frozen
+
+from converge.coordination._tasks.heads import HEAD
+from converge.core._store.task_layout import route_of
+from converge.core.plain import MAX_INT
+from converge.core.topic import Topic
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from converge.coordination._tasks.heads import LaneHeads
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination._tasks.store import TaskStore
+    from converge.core.store import LaneEntry
+
+__all__ = ["ANYTHING", "HOLD_SEC", "Filter", "ReadyTasks"]
+
+HOLD_SEC = 1.0
+"""How long a task that was offered to one worker is not offered to another."""
+
+_SPREAD = 16  # candidates for each task requested, so that agents can start at different places
+_LISTINGS_PER_ROUND = 4  # for each agent, before the places are given out again
+
+
+class _Route(NamedTuple):
+    pool_id: str | None
+    required_capabilities: frozenset[str]
+    topic: dict[str, Any] | None
+
+
+def _names(names: Collection[str] | None) -> frozenset[str] | None:
+    if isinstance(names, str):
+        raise TypeError(f'expected a list of names; write ["{names}"]')
+    return None if names is None else frozenset(names)
+
+
+@frozen
+class Filter:
+    """Selects an agent's tasks. None does not filter; an empty collection selects the tasks that require nothing."""
+
+    pools: frozenset[str] | None = field(default=None, converter=_names)
+    capabilities: frozenset[str] | None = field(default=None, converter=_names)
+    topics: Collection[Topic] | None = None
+
+    def takes(self, record: TaskRecord | _Route) -> bool:
+        """Return whether pool, capabilities and topic fit."""
+        if self.pools is not None and record.pool_id is not None and record.pool_id not in self.pools:
+            return False
+        if self.capabilities is not None and not self.capabilities.issuperset(record.required_capabilities):
+            return False
+        return self._takes_topic(record)
+
+    def _takes_topic(self, record: TaskRecord | _Route) -> bool:
+        if self.topics is None or record.topic is None:
+            return True
+        wanted = Topic.from_dict(record.topic)
+        return any(wanted.matches(topic) for topic in self.topics)
+
+    def matching(self, records: Iterable[TaskRecord]) -> Iterator[TaskRecord]:
+        """Yield those of `records` whose topic fits; their pools and capabilities are not checked."""
+        return filter(self._takes_topic, records)
+
+
+ANYTHING = Filter()
+"""Takes every task."""
+
+
+class ReadyTasks:
+    """Lists and hands out the entries of the ready lanes. Not thread-safe."""
+
+    def __init__(self, tasks: TaskStore, heads: LaneHeads) -> None:
+        self._tasks, self._heads = tasks, heads
+        self._places: dict[tuple[str, ...], dict[str, int]] = {}  # of the agents that list the same lanes
+        self._listings = 0
+
+    def required_by(self, lane: str) -> frozenset[str]:
+        """Return capabilities that every task of a ready lane requires."""
+        route = _named_route(lane)
+        return frozenset() if route is None else route.required_capabilities
+
+    def pending(self, wanted: Filter, agent_id: str, limit: int | None) -> list[TaskRecord]:
+        """Return the tasks that `wanted` takes, higher priority first, then the longest waiting.
+
+        With a limit, the agents of this process that list the same tasks start at different places among the first
+        ones of a priority, so that they do not race. One of them always starts at the oldest.
+        """
+        lanes = self._lanes(wanted)
+        if limit is None or limit > HEAD:
+            entries = [*islice(merge(*map(self._tasks.entries, lanes)), limit)]
+        else:
+            offset = self._place(lanes, agent_id) % _SPREAD * limit if lanes else 0
+            heads = self._heads.first(lanes, offset + limit).values()
+            entries = [*islice(merge(*(map(itemgetter(0), head) for head in heads)), min(offset + limit, HEAD))]
+            if len(entries) > limit:
+                entries = [*islice(_rotated(entries, offset), limit)]
+        return self._tasks.records(entries)
+
+    def arrived_after(self, place: int, wanted: Filter, limit: int | None) -> tuple[list[TaskRecord], int]:
+        """Return the tasks that became ready after the version `place`, oldest first, and the version of the last."""
+        limit = MAX_INT if limit is None else limit
+        found: list[LaneEntry] = []
+        for lane, head in self._heads.first(self._lanes(wanted), 1).items():
+            entries = map(itemgetter(0), head) if self._heads.is_whole(lane) else self._newer(lane, place, limit)
+            found += [entry for entry in entries if entry.version > place]
+        found = nsmallest(min(limit, len(found)), found, key=attrgetter("version"))
+        return self._tasks.records(found), found[-1].version if found else place
+
+    def take(self, wanted: Filter, limit: int) -> tuple[list[TaskRecord], bool]:
+        """Return the first tasks that no other worker has been offered, and whether there may be more."""
+        lanes = self._lanes(wanted)
+        if not lanes:
+            return [], False
+        if taken := self._tasks.lanes.take(lanes, limit, HOLD_SEC):
+            return [record for record, _ in self._tasks.decode(taken).values()], True
+        offered = {entry.lane for entry in self._tasks.lanes.read(lanes, 1)}
+        for lane in {*lanes} - offered:
+            self._heads.ready.pop(lane, None)
+        return [], bool(offered)
+
+    def _lanes(self, wanted: Filter) -> tuple[str, ...]:
+        return tuple(
+            lane
+            for lane in [*self._heads.ready]
+            if (route := _named_route(lane) or self._first_task(lane)) is not None and wanted.takes(route)
+        )
+
+    def _first_task(self, lane: str) -> TaskRecord | None:
+        """Return a task of a lane whose name does not tell its route."""
+        head = self._heads.first([lane], 1).get(lane, ())
+        return next((record for entry, _ in head for record in self._tasks.records([entry])), None)
+
+    def _newer(self, lane: str, place: int, limit: int) -> Iterator[LaneEntry]:
+        """Yield the first `limit` entries after the version `place` of each priority, and some others."""
+        after, page = None, min(max(limit, 32), HEAD)
+        count = 0  # of the newer entries of the present rank
+        while entries := self._tasks.lanes.read([lane], page, after=after):
+            yield from entries
+            if len(entries) < page:
+                return
+            rank, version, _, _ = entries[-1]
+            count = count if after is not None and after[0] == rank else 0
+            count += sum(each.rank == rank and each.version > place for each in entries)
+            after = rank, MAX_INT if count >= limit else max(version, place)
+
+    def _place(self, lanes: tuple[str, ...], agent_id: str) -> int:
+        places = self._places.setdefault(lanes, {})
+        place = places.setdefault(agent_id, len(places))
+        self._listings += 1
+        if self._listings > _LISTINGS_PER_ROUND * max(len(places), _SPREAD):  # an agent may have stopped listing
+            self._places, self._listings = {}, 0
+        return place
+
+
+@lru_cache(4096)
+def _named_route(lane: str) -> _Route | None:
+    route = route_of(lane)
+    return None if route is None else _Route(route[0], frozenset(route[1]), route[2])
+
+
+def _rotated(entries: list[LaneEntry], offset: int) -> Iterator[LaneEntry]:
+    for _, group in groupby(entries, key=attrgetter("rank")):
+        level = [*group]
+        start = offset % len(level)
+        yield from level[start:] + level[:start]

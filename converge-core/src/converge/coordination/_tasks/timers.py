@@ -1,0 +1,140 @@
+"""When leases, pauses and deadlines are over, although the clocks of hosts may differ."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from converge.coordination._tasks.heads import Sighting
+from converge.coordination._tasks.store import id_of
+from converge.core._store.task_layout import DEADLINES, DUE, LATER, TASK, held_lane
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from converge.coordination._tasks.heads import LaneHeads
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination._tasks.store import TaskStore
+    from converge.core.clock import AwakeClock
+    from converge.core.store import LaneEntry
+
+__all__ = ["TimedTask", "Timers", "is_same_lease"]
+
+_DEADLINE_GRACE_SEC = 300.0
+_OUTAGE_GRACE_SEC = 30.0
+_LONG_OVER_SEC = 2 * 86_400.0
+
+
+class TimedTask(NamedTuple):
+    """A task, and the monotonic time at which its lease or its pause is over, as far as this process can tell."""
+
+    record: TaskRecord
+    over_at: float
+
+
+class Timers:
+    """Times every lease, and the pauses and deadlines that come first by their writers' clocks. Not thread-safe."""
+
+    def __init__(self, tasks: TaskStore, heads: LaneHeads, clock: AwakeClock) -> None:
+        self._tasks, self._heads, self._clock = tasks, heads, clock
+        self._deadlines: dict[str, tuple[str, float]] = {}  # task id and monotonic time, by the key of the side record
+        self.back_at = -math.inf
+        """When the store last came back from an outage."""
+        self.next_pause_end = math.inf
+        """No pause ends before this monotonic time."""
+
+    def held_by(self, agent_id: str) -> list[TimedTask]:
+        """Return the tasks that an agent holds, the oldest claim first."""
+        lane = held_lane(agent_id)
+        entries = sorted(self._heads.first([lane]).get(lane, ()), key=lambda each: each[0].version)
+        held = [each for each in self._leases(entries) if each.record.assigned_to == agent_id]
+        return sorted(held, key=lambda each: each.record.claimed_at or 0.0)
+
+    def expired(self, now: float, lanes: list[str] | None = None) -> list[TaskRecord]:
+        """Return the tasks whose leases have run out, although their holders could have renewed them."""
+        heads = self._heads.first(self._heads.held() if lanes is None else lanes).values()
+        # The stamp of a write is a little older than its commit, hence the half.
+        suspects = [(entry, seen) for head in heads for entry, seen in head if seen.after + entry.rank / 2000 <= now]
+        return [
+            record
+            for record, over_at in self._leases(suspects)
+            if max(over_at, self.back_at + min(record.lease_sec / 2, _OUTAGE_GRACE_SEC)) <= now
+        ]
+
+    def rested(self, now: float) -> list[TaskRecord]:
+        """Return the tasks whose pause is over, in the order in which it ended."""
+        if now < self.next_pause_end:
+            return []
+        paused = self._current(self._heads.first([LATER]).get(LATER, ()))
+        timed = [TimedTask(each, self._pause_end(each, seen)) for each, seen in paused if each.not_before is not None]
+        timed.sort(key=lambda each: each.over_at)
+        self.next_pause_end = timed[0].over_at if timed else math.inf
+        return [record for record, over_at in timed if over_at <= now]
+
+    def has_rested(self, record: TaskRecord) -> bool:
+        """Return whether the pause of this task is over."""
+        head = self._heads.first([LATER]).get(LATER, ())
+        seen = next((seen for entry, seen in head if entry.key == TASK + record.id), None)
+        return self._pause_end(record, seen or self._just_seen()) <= self._clock.monotonic()
+
+    def overdue(self, now: float) -> dict[str, str]:
+        """Return the ids of the tasks whose deadline has passed, by the key of its side record."""
+        head = {entry.key: seen for entry, seen in self._heads.first([DEADLINES]).get(DEADLINES, ())}
+        self._deadlines = {key: known for key, known in self._deadlines.items() if key in head}
+        if unread := [key for key in head if key not in self._deadlines]:
+            for key, (value, _) in self._tasks.store.get_many(unread).items():
+                match value:
+                    case {"task": str(task_id), "until": int() | float() as until, "at": int() | float() as at, **rest}:
+                        over_at = self._over_at(until, at, rest.get("stamp"), head[key], _DEADLINE_GRACE_SEC)
+                        self._deadlines[key] = task_id, over_at
+        return {key: task_id for key, (task_id, over_at) in self._deadlines.items() if over_at <= now}
+
+    def is_due(self, record: TaskRecord) -> bool:
+        """Return whether the lease of an ASSIGNED task, or the deadline of a PENDING one, is over."""
+        now = self._clock.monotonic()
+        if not record.is_assigned:
+            return f"{DUE}{record.token}" in self.overdue(now)
+        expired = self.expired(now, [held_lane(record.assigned_to or "")])
+        return any(each.id == record.id and is_same_lease(each, record) for each in expired)
+
+    def _leases(self, entries: Iterable[tuple[LaneEntry, Sighting]]) -> list[TimedTask]:
+        return [
+            TimedTask(each, self._over_at(each.lease_expires_at, each.stored_at, each.stamp, seen, each.lease_sec / 2))
+            for each, seen in self._current(entries)
+            if each.lease_expires_at is not None
+        ]
+
+    def _current(self, entries: Iterable[tuple[LaneEntry, Sighting]]) -> list[tuple[TaskRecord, Sighting]]:
+        """Return the records of these entries. One that has been written again since is seen only now."""
+        by_id = {id_of(entry): (entry.version, seen) for entry, seen in entries}
+        found = self._tasks.read_at({task_id: version for task_id, (version, _) in by_id.items()})
+        return [
+            (found[task_id][0], seen if found[task_id][1] == version else self._just_seen(self._clock.monotonic()))
+            for task_id, (version, seen) in by_id.items()
+            if task_id in found
+        ]
+
+    def _just_seen(self, after: float = -math.inf) -> Sighting:
+        return Sighting(self._clock.monotonic(), self._clock.time(), after)
+
+    def _pause_end(self, record: TaskRecord, seen: Sighting) -> float:
+        return self._over_at(record.not_before or 0.0, record.stored_at, record.stamp, seen, 0.0)
+
+    def _over_at(self, until: float, written_at: float, stamp: Any, seen: Sighting, grace: float) -> float:  # noqa: ANN401  # as stored
+        """Return the monotonic time of `until`, a Unix time by the clock of the host that wrote it.
+
+        That clock may differ from ours by hours, so we use the duration and the time of the write. We know the latter
+        for writes on this host, and for writes between two of our reads. Only earlier ones need the wall clocks. For
+        those we wait at least `grace`, so that a live holder can renew, unless they expired days ago.
+        """
+        lasts, stamped_at = until - written_at, self._clock.stamped_at(stamp)
+        if stamped_at is not None:
+            return stamped_at + lasts
+        left = until - seen.unix
+        at_least = max(lasts - (seen.at - seen.after), grace if left > -_LONG_OVER_SEC else 0.0)
+        return seen.at + min(max(left, at_least), lasts)
+
+
+def is_same_lease(one: TaskRecord, other: TaskRecord) -> bool:
+    """Return whether nobody has claimed, renewed or given back the task between two of its records."""
+    return (one.state, one.attempt, one.lease_expires_at) == (other.state, other.attempt, other.lease_expires_at)

@@ -1,0 +1,115 @@
+"""How tasks are laid out in a store, as plain data. The task manager and the migration both write it.
+
+`task:<id>` is the source of truth. Its lane follows from its fields, and changes in the same write:
+
+| lane             | holds                                          | rank                         |
+|------------------|------------------------------------------------|------------------------------|
+| `ready/<route>`  | what can be claimed, by pool, needs and topic  | higher priority first        |
+| `waiting/later`  | tasks in a pause                               | its end, Unix ms             |
+| `waiting/needs`  | tasks with an open dependency                  |                              |
+| `waiting/award`  | tasks that wait for an award                   |                              |
+| `held/<agent>`   | claimed tasks                                  | the length of the lease, ms  |
+| `ended/<state>`  | the rest; `retried` is failed and requeued     | the end, Unix ms             |
+
+Side records are written before their task and never change. Their keys hold the task's `token`, so a task that is
+submitted again under the same id shares none with the earlier one.
+
+- `input:<token>` has the large parts of the request, which are then neither rewritten nor read with the record.
+- `task-due:<token>`, in the lane `deadlines`, stands for a deadline.
+- `task-needs:<token>:<n>`, in the lane `needs/<id>`, stands for a dependency until that has ended.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from functools import lru_cache
+from typing import Any, Final
+
+from converge.core._store.lanes import LANE
+from converge.core.plain import MAX_INT, repack
+
+PREFIX: Final = "task"
+TASK, INPUT, DUE, EDGE = "task:", "input:", "task-due:", "task-needs:"
+READY, WAITING, HELD, ENDED, NEEDS = "ready/", "waiting/", "held/", "ended/", "needs/"
+LATER, DEADLINES = WAITING + "later", "deadlines"
+MAX_INLINE_BYTES: Final = 2048
+
+_REQUEST = ("objective", "inputs", "outputs")
+_MAX_NAME_LENGTH = 400
+
+
+def label(task: dict[str, Any]) -> list[Any]:
+    """Return the lane and the rank of a task."""
+    state = task["state"]
+    if state == "assigned":
+        return [held_lane(task["assigned_to"]), milliseconds(_lease_sec(task))]
+    if state != "pending":
+        return [ENDED + ("retried" if task.get("retried") else state), milliseconds(_last_event_at(task))]
+    if task.get("blocked"):
+        return [WAITING + "needs", 0]
+    if task.get("not_before") is not None:
+        return [LATER, milliseconds(task["not_before"])]
+    if task.get("constraints", {}).get("award_only"):
+        return [WAITING + "award", 0]
+    topic = json.dumps(task["topic"], sort_keys=True) if task.get("topic") else "null"
+    return [_ready_lane(task.get("pool_id"), topic, *task.get("required_capabilities", ())), ~task.get("priority", 0)]
+
+
+def held_lane(agent_id: str) -> str:
+    """Return the lane of an agent's tasks. Very long ids may share one."""
+    return HELD + agent_id[:_MAX_NAME_LENGTH]
+
+
+def route_of(lane: str) -> list[Any] | None:
+    """Return the pool, required capabilities and topic of a ready lane; None if they did not fit into its name."""
+    return json.loads(lane[len(READY) :]) if lane.startswith(READY + "[") else None
+
+
+def split(task: dict[str, Any], token: str) -> dict[str, Any]:
+    """Return the side records of a new task by key, and change `task` to refer to them."""
+    sides: dict[str, Any] = {}
+    sizes = {name: len(repack(task[name])) for name in _REQUEST if name in task}
+    if large := [name for name, size in sizes.items() if size > MAX_INLINE_BYTES]:
+        sides[INPUT + token] = {name: task.pop(name) for name in large}
+        task["input_bytes"] = sum(sizes[name] for name in large)
+    if (deadline := task.get("constraints", {}).get("deadline")) is not None:
+        times = {"until": deadline, "at": _last_event_at(task), "stamp": task.get("stamp")}
+        sides[DUE + token] = {"task": task["id"], **times, LANE: [DEADLINES, milliseconds(deadline)]}
+    if task["state"] == "pending":
+        for number, needed in enumerate(dict.fromkeys(task.get("depends_on", ()))):
+            sides[f"{EDGE}{token}:{number}"] = {
+                "task": task["id"],
+                "at": task["submitted_at"],
+                LANE: [NEEDS + needed, 0],
+            }
+            task["blocked"] = True
+    if sides:
+        task["token"] = token
+    return sides
+
+
+def milliseconds(seconds: float) -> int:
+    """Return a time as a rank."""
+    return int(max(-MAX_INT, min(seconds * 1000, MAX_INT)))
+
+
+@lru_cache(1024)
+def _ready_lane(pool_id: str | None, topic: str, *required: str) -> str:
+    route = f"[{json.dumps(pool_id)},{json.dumps(sorted({*required}))},{topic}]"
+    return READY + (route if len(route) <= _MAX_NAME_LENGTH else hashlib.sha256(route.encode()).hexdigest())
+
+
+def _last_event_at(task: dict[str, Any]) -> float:
+    match task["history"]:
+        case [*_, [float() | int() as at, *_]]:
+            return at
+    return float(task["submitted_at"])
+
+
+def _lease_sec(task: dict[str, Any]) -> float:
+    """Return at most the length of the lease, so that others need not read the task before it can have expired."""
+    if task.get("claimed_at") is None:  # an award
+        return 0.0
+    rules = task.get("constraints", {})
+    return float(min(rules.get("claim_ttl_sec") or 300.0, rules.get("timeout_sec") or 300.0))
