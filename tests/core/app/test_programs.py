@@ -47,7 +47,7 @@ def _forget_imports() -> Iterator[None]:
         yield
     sys.path[:] = path
     for name in {*sys.modules} - modules:
-        if name.startswith(("shop", "empty")):
+        if name.startswith(("shop", "empty", "tasks")):
             del sys.modules[name]
 
 
@@ -160,6 +160,11 @@ def test_a_package_runs_all_that_was_registered_with_the_settings_of_the_project
         "voter": 1,
     }
     assert (config.folder, config.state, config.notes) == (project, project / ".converge/shop.tasks", [])
+
+
+def test_a_package_without_an_init_file_runs_all_that_was_registered(project):
+    (project / "shop/__init__.py").unlink()
+    assert {each.name for each in load_target("shop/tasks.py").agents} == {"add", "clerk", "reviewer", "pid", "voter"}
 
 
 def test_a_script_runs_a_wrapped_function_of_another_module_in_a_process(project):

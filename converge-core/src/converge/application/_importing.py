@@ -79,12 +79,16 @@ def _import_file(file: Path) -> ModuleType:
     if not file.stem.isidentifier():
         raise ConfigError(file.name, "other processes import it by its name; use letters, digits and underscores only")
     folder, name = module_of(file)
-    if (beside := str(file.absolute().parent)) != str(folder) and beside not in sys.path:
-        sys.path.append(beside)  # a script in a package may import its neighbours by their own names
+    root = Path.cwd() if (config := find_config(file.parent)) is None else config.parent
+    for other in map(str, (file.absolute().parent, root)):  # it may import its neighbours by either of their names
+        if other != str(folder) and other not in sys.path:
+            sys.path.append(other)
     module = import_from(folder, name, file.name)
     if module.__file__ is None or not file.samefile(module.__file__):
         raise ConfigError(file.name, f"there is another module of this name, {module.__file__}; rename the file")
-    return module
+    # In a package without __init__.py, its neighbours import it under a longer name, and register on that copy.
+    copies = (each for key, each in [*sys.modules.items()] if key.endswith(f".{name}"))
+    return next((each for each in copies if getattr(each, "__file__", None) == module.__file__), module)
 
 
 def _import_name(name: str) -> ModuleType:
