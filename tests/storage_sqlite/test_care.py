@@ -55,7 +55,7 @@ def test_a_sound_store_has_no_problems_also_while_it_is_written(store: SQLiteSto
     ("statement", "expected"),
     [
         ("UPDATE kv SET value = x'c0' WHERE key = CAST('b' AS BLOB)", StoreCorruption),
-        ("UPDATE kv SET version = 77 WHERE key = CAST('b' AS BLOB)", StoreCorruption),
+        ("UPDATE kv SET version = 77, labelled = 77 WHERE key = CAST('b' AS BLOB)", StoreCorruption),
         ("UPDATE kv SET key = 'b' WHERE key = CAST('b' AS BLOB)", StoreCorruption),
         ("UPDATE kv SET key = x'ff' WHERE key = CAST('b' AS BLOB)", StoreCorruption),
         ("UPDATE meta SET floor = 2", StoreFormatError),

@@ -58,8 +58,8 @@ def test_putting_a_corrupt_record_anew_repairs_it(path: Path) -> None:
     [
         "UPDATE kv SET value = NULL WHERE value IS NOT NULL",
         "UPDATE kv SET value = x'80' WHERE value IS NULL",
-        "UPDATE kv SET version = version + 100",
-        "UPDATE kv SET version = 'x' || version",
+        "UPDATE kv SET version = version + 100, labelled = version + 100",
+        "UPDATE kv SET version = 'x' || version, labelled = 'x' || version",
         "UPDATE kv SET value = 'text'",
     ],
 )

@@ -21,6 +21,7 @@ from converge.core.plain import MAX_DEPTH, Plain, pack, unpack
 from converge.core.store import DELETED, MAX_KEY_BYTES, Change, Store, VersionedStore, Write
 from converge.testing._children import Call, Children, call_with_timeout
 from converge.testing._replica import Replica
+from converge.testing.store._lane_model import compare_lanes
 from converge.testing.store._model import KEYS, VALUES, run_random_histories
 
 if TYPE_CHECKING:
@@ -695,6 +696,93 @@ class StoreContract(StoreFixtures):
 
     def test_random_histories_agree_with_a_dict(self, store: Store, reopen: Callable[[Store], Store] | None) -> None:
         run_random_histories(store, reopen, examples=self.random_histories, steps=30)
+
+    # The optional operations. The defaults of `VersionedStore` pass these tests.
+
+    def test_lanes_agree_with_a_model(self, feed: VersionedStore) -> None:
+        compare_lanes(feed, feed, seed=1, steps=max(40, 3 * self.random_histories))
+
+    def test_lanes_show_the_writes_of_another_object(self, feed: VersionedStore, together: list[Store]) -> None:
+        assert isinstance(together[2], VersionedStore)
+        compare_lanes(together[2], feed, seed=2, steps=25)
+
+    def test_threads_take_each_entry_of_a_lane_once(self, feed: VersionedStore) -> None:
+        feed.put_many({f"k{number}": {"_lane": ["lane", number % 3]} for number in range(40)})
+        lanes = feed.lanes("")
+        taken: list[str] = []
+
+        def take(_: int) -> None:
+            while len(taken) <= 40 and (found := lanes.take(["lane"], 3, 3600)):
+                taken.extend(found)
+
+        in_threads(take)
+        assert sorted(taken) == feed.list()
+
+    def test_a_hold_ends_by_itself(self, feed: VersionedStore) -> None:
+        feed.put("k", {"_lane": ["lane", 0]})
+        lanes, limit = feed.lanes(""), time.monotonic() + self.patience
+        assert [*lanes.take(["lane"], 1, 0.002)] == ["k"]
+        while not lanes.take(["lane"], 1, 0.002):
+            assert time.monotonic() < limit, "the entry is still held"
+
+    def test_delete_unchanged_removes_only_keys_with_the_given_version(self, feed: VersionedStore) -> None:
+        feed.put_many(dict.fromkeys(["same", "written", "gone", "again", "zero"]))
+        versions = {**feed.versions_of(feed.list()), "zero": 0, "absent": 0}
+        feed.delete_many(["gone", "again"])
+        feed.put_many({"written": None, "again": None})
+        cursor, _ = feed.changes()
+        with pytest.raises(ValueError, match="key"):
+            feed.delete_unchanged({**versions, "": 1})
+        assert feed.delete_unchanged({}) == []
+        assert feed.delete_unchanged(versions) == ["same"]
+        assert feed.delete_unchanged(versions) == []
+        assert feed.list() == ["again", "written", "zero"]
+        assert [change[:2] for change in feed.changes(cursor)[1]] == [("same", DELETED)]
+
+    def test_delete_unchanged_and_compare_and_set_have_one_winner(self, feed: VersionedStore) -> None:
+        if type(feed).delete_unchanged is VersionedStore.delete_unchanged:
+            return  # the default is not atomic
+        feed.put_many({f"k{number}": 0 for number in range(40)})
+        versions, barrier = feed.versions_of(feed.list()), threading.Barrier(4, timeout=self.patience)
+        deleted: list[str] = []
+        written: list[str] = []
+
+        def race(number: int) -> None:
+            for key, version in versions.items():
+                barrier.wait()
+                if number:
+                    deleted.extend(feed.delete_unchanged({key: version}))
+                elif feed.compare_and_set_many([Write(key, 1, version)]) != [None]:
+                    written.append(key)
+
+        in_threads(race)
+        assert sorted(deleted + written) == sorted(versions), "each key must have exactly one winner"
+        assert feed.list() == sorted(written)
+
+    @pytest.mark.parametrize("prefix", ["", "ma", "mail:", "mail:\u00e9:"])
+    def test_notices_under_a_prefix_tell_of_each_write_there(
+        self, feed: VersionedStore, opener: Callable[[], Store] | None, prefix: str
+    ) -> None:
+        notices, key = feed.notices_under(prefix), "mail:\u00e9:1"
+        if notices is None:
+            return  # callers poll
+        with closing(notices), ExitStack() as opened:
+            other = opened.enter_context(opener()) if opener is not None and self.is_shared() else feed
+            assert isinstance(other, VersionedStore)
+            writes: list[Callable[[], object]] = [
+                lambda: other.put(key, 1),
+                lambda: other.compare_and_set(key, 2, version_of(other, key)),
+                lambda: other.delete(key),
+                lambda: other.put_if_absent(key, 3),
+                lambda: other.delete_unchanged(other.versions_of([key])),
+                lambda: other.compare_and_set_many([Write("a", 1, 0), Write(key, 4, 0), Write("z", 1, 0)]),
+                lambda: other.delete_many(["a", key, "z"]),
+                lambda: other.put_many({"a": 1, key: 5, "z": 1}),
+            ]
+            for number, write in enumerate(writes):
+                notices.clear()
+                write()
+                assert select([notices], [], [], self.patience)[0], f"write {number} produced no notice"
 
     # With concurrent threads, the feed matches the store, and reads return only values that were written.
 

@@ -17,8 +17,9 @@ from converge.extensions.storage.sqlite._errors import (
     translated,
     translation,
 )
-from converge.extensions.storage.sqlite._opening import SCHEMA, sync_folder
-from converge.extensions.storage.sqlite._rows import decode, floor_of, newest_of
+from converge.extensions.storage.sqlite._opening import sync_folder
+from converge.extensions.storage.sqlite._rows import decode, floor_of, label_of, newest_of
+from converge.extensions.storage.sqlite._schema import has_sound_tables
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,9 +30,9 @@ __all__ = ["back_up", "problems"]
 
 _AT_ONCE = 500
 _REPORTED = 100
-_TABLES = "SELECT sql FROM sqlite_master WHERE sql IS NOT NULL"
 _ODD_KEYS = "SELECT key FROM kv WHERE key < x''"  # non-blob values sort before all blobs
 _ROWS = "SELECT key, version, crc, value FROM kv WHERE key > ? ORDER BY key LIMIT ?"
+_LABELLED_ROWS = "SELECT key, version, crc, value, lane, rank FROM kv WHERE key > ? ORDER BY key LIMIT ?"
 
 
 def problems(database: Database) -> Iterator[StoreError]:
@@ -47,13 +48,13 @@ def problems(database: Database) -> Iterator[StoreError]:
                 yield _structural(place, found)
     with database.apart() as connection:
         try:
-            tables = again_if_corrupt(lambda: connection.execute(_TABLES).fetchall())
-            if {sql for (sql,) in tables} != {*SCHEMA}:
+            is_sound = again_if_corrupt(lambda: has_sound_tables(connection))
+            if not is_sound:
                 yield _structural(place, "its tables are not those of a store")
             floor, newest = again_if_corrupt(lambda: (floor_of(connection), newest_of(connection)))
             if floor > newest:
                 yield _structural(place, f"it claims to have forgotten deletions up to {floor}, but ends at {newest}")
-            yield from _records(place, connection)
+            yield from _records(place, connection, _LABELLED_ROWS if is_sound and database.has_lanes() else _ROWS)
         except (apsw.NotADBError, apsw.CorruptError, UnicodeDecodeError) as error:
             yield _as_store_error(translation(error, database.path))
 
@@ -101,18 +102,20 @@ def _name(temporary: Path, target: Path) -> None:
         raise StoreFileError(str(target), "the file already exists; name another path", error.errno) from error
 
 
-def _records(place: str, connection: apsw.Connection) -> Iterator[StoreError]:
+def _records(place: str, connection: apsw.Connection, query: str) -> Iterator[StoreError]:
     for (key,) in again_if_corrupt(lambda: connection.execute(_ODD_KEYS).fetchall()):
         yield StoreCorruption(repr(key), place, "the key is not a byte string")
     last = b""
-    while rows := again_if_corrupt(lambda after=last: connection.execute(_ROWS, (after, _AT_ONCE)).fetchall()):  # type: ignore[misc]  # a default binds the loop's value
+    while rows := again_if_corrupt(lambda after=last: connection.execute(query, (after, _AT_ONCE)).fetchall()):  # type: ignore[misc]  # a default binds the loop's value
         for key, *row in rows:
             if not isinstance(key, bytes) or key <= last:
                 yield _structural(place, "its keys are out of order")
                 return  # the walk would never end
             last = key
             try:
-                decode(place, key.decode(), row)
+                value, _ = decode(place, key.decode(), row[:3])
+                if row[3:] and tuple(row[3:]) != label_of(value):
+                    yield StoreCorruption(key.decode(), place, "its indexed lane does not match its value")
             except UnicodeDecodeError:
                 yield StoreCorruption(repr(key), place, "the key is not UTF-8")
             except StoreCorruption as error:

@@ -15,6 +15,7 @@ import apsw
 from converge.core.errors import StoreError, StoreReplaced
 from converge.extensions.storage.sqlite._errors import FAILURES, again_if_corrupt, translated, translation
 from converge.extensions.storage.sqlite._files import OpenFiles, require_own_log
+from converge.extensions.storage.sqlite._holds import Holds
 from converge.extensions.storage.sqlite._opening import (
     connect,
     make_folder,
@@ -23,6 +24,7 @@ from converge.extensions.storage.sqlite._opening import (
     require_sound_wal,
 )
 from converge.extensions.storage.sqlite._rows import Writer, newest_of
+from converge.extensions.storage.sqlite._schema import SCHEMA_VERSION, schema_of, upgrade
 
 try:
     import fcntl
@@ -58,6 +60,7 @@ class Database:
         self._token = os.urandom(_TOKEN_BYTES)
         self._interrupted = False  # whether a write did not finish, for example because of a KeyboardInterrupt
         self._check_at = 0.0  # when all files are checked next, in monotonic seconds
+        self._is_read_upgraded = False  # apart from `_is_upgraded`: a snapshot may be older than the upgrade
         self._seen = 0  # a version that is known to be committed
         require_sound_wal(apsw.sqlite_lib_version())
         with translated(path):
@@ -71,6 +74,7 @@ class Database:
                 with self._file_lock:
                     require_own_log(self._real, self._lock_file)
                     opened.append(again_if_corrupt(lambda: prepare(self._real, path, durability)))
+                    self._is_upgraded = schema_of(opened[0], path) == SCHEMA_VERSION
                     self._files = OpenFiles(self._real, self._lock_file)
                 opened.extend(connect(self._real, reads_only=True) for _ in range(2))  # one by one, if the second fails
             except BaseException:
@@ -86,7 +90,7 @@ class Database:
         """Run `act` in a transaction and return its result. Commits on success, and rolls back on an error.
 
         `single` says that `act` writes with one statement at most, which is a transaction by itself. `act` may run
-        twice; the first run is then rolled back.
+        twice; the first run is then rolled back. An earlier schema is upgraded first, in a transaction of its own.
         """
         self._require_usable()
         with self._write_lock:
@@ -99,6 +103,8 @@ class Database:
                         self._writer.undo()
                     self._interrupted = True
                     self._forget_if_another_wrote()
+                    if not self._is_upgraded:
+                        again_if_corrupt(self._upgrade)
                     result = again_if_corrupt(lambda: self._transact(act, single=single))
                     self._interrupted = False
                     self._seen = self._writer.newest or self._seen
@@ -106,30 +112,54 @@ class Database:
             except FAILURES as error:
                 raise translation(error, self.path, key) from error
 
+    def hold(self, act: Callable[[apsw.Connection, Holds], _T]) -> _T:
+        """Run `act`, which reads the database and changes the holds, while nobody else writes either."""
+        self._require_usable()
+        with self._write_lock:
+            self._require_usable()
+            try:
+                with self._file_lock:
+                    if self._interrupted:
+                        self._writer.undo()
+                    # The writer's cache survives its own commits, and the claims that follow need the same pages.
+                    return again_if_corrupt(lambda: act(self._writer.connection, Holds(self._lock_file)))
+            except FAILURES as error:
+                raise translation(error, self.path) from error
+
+    def has_lanes(self, reader: apsw.Connection | None = None) -> bool:
+        """Return whether any process has upgraded the schema. Inside `read_at_once`, pass its `reader`."""
+        if reader is None:
+            return self._is_read_upgraded or self.query(self.has_lanes)
+        if not self._is_read_upgraded:
+            self._is_read_upgraded = schema_of(reader, self.path) == SCHEMA_VERSION
+        return self._is_read_upgraded
+
     def read(
         self, sql: str, parameters: tuple[apsw.SQLiteValue, ...], key: str | None = None
     ) -> list[tuple[apsw.SQLiteValue, ...]]:
         """Return all rows of one query."""
+        return self.query(lambda reader: reader.execute(sql, parameters).fetchall(), key)
+
+    def query(self, act: Callable[[apsw.Connection], _T], key: str | None = None) -> _T:
+        """Run `act`, which reads all rows of one query, and return its result."""
         self._require_usable()
         with self._read_lock:
             try:
-                return again_if_corrupt(lambda: self._reader.execute(sql, parameters).fetchall())
+                return again_if_corrupt(lambda: act(self._reader))
             except FAILURES as error:
                 raise translation(error, self.path, key) from error
 
     def read_at_once(self, act: Callable[[apsw.Connection], _T]) -> _T:
         """Run `act` in one read transaction, so that it sees a consistent snapshot, and return its result."""
 
-        def in_transaction() -> _T:
-            self._reader.execute("BEGIN")
+        def in_transaction(reader: apsw.Connection) -> _T:
+            reader.execute("BEGIN")
             try:
-                return act(self._reader)
+                return act(reader)
             finally:
-                self._reader.execute("ROLLBACK")
+                reader.execute("ROLLBACK")
 
-        self._require_usable()
-        with self._read_lock, translated(self.path):
-            return again_if_corrupt(in_transaction)
+        return self.query(in_transaction)
 
     @contextmanager
     def apart(self) -> Iterator[apsw.Connection]:
@@ -185,6 +215,10 @@ class Database:
                     connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)  # the log belongs to the old content
                 connection.close()
             self.drop_lock_file()
+
+    def _upgrade(self) -> None:
+        self._transact(lambda writer: upgrade(writer.connection, self.path), single=False)
+        self._is_upgraded = True
 
     def _transact(self, act: Callable[[Writer], _T], *, single: bool) -> _T:
         try:

@@ -9,14 +9,13 @@ import apsw
 
 from converge.core.errors import StoreError
 from converge.extensions.storage.sqlite._errors import StoreFormatError
-from converge.extensions.storage.sqlite._rows import TOUCH, floor_checksum
+from converge.extensions.storage.sqlite._rows import TOUCH
+from converge.extensions.storage.sqlite._schema import create, schema_of
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 __all__ = [
-    "SCHEMA",
-    "SCHEMA_VERSION",
     "connect",
     "make_folder",
     "open_lock_file",
@@ -25,18 +24,8 @@ __all__ = [
     "sync_folder",
 ]
 
-SCHEMA_VERSION = 3
 _BUSY_MS = 10_000
 _FIXED_WAL = (3, 51, 3)
-SCHEMA = (
-    "CREATE TABLE meta(schema INTEGER NOT NULL, floor INTEGER NOT NULL, crc INTEGER NOT NULL,"
-    " touched INTEGER NOT NULL)",
-    # With a rowid, new values lie together at the end of the table, and one that grows moves nothing in the tree of the
-    # keys. In a table WITHOUT ROWID each write touches, and often splits, a leaf of its own.
-    "CREATE TABLE kv(key BLOB UNIQUE NOT NULL, version INTEGER NOT NULL, crc INTEGER NOT NULL, value BLOB)",
-    "CREATE UNIQUE INDEX kv_version ON kv(version)",
-    "CREATE INDEX kv_deleted ON kv(version) WHERE value IS NULL",
-)
 
 
 def require_sound_wal(version: str) -> None:
@@ -73,13 +62,14 @@ def prepare(path: Path, shown: Path, durability: Literal["power", "process"]) ->
     connection = connect(path)
     try:
         tables = {row[0] for row in connection.execute("SELECT name FROM sqlite_master")}
-        if tables:
-            _require_ours(connection, tables, shown)
+        if tables and not {"kv", "meta"} <= tables:
+            raise StoreFormatError(str(shown), "this SQLite database is not a Converge store; name another path")
+        schema = schema_of(connection, shown) if tables else None
         if connection.pragma("journal_mode", "wal") != "wal":
             raise StoreFormatError(str(shown), "SQLite cannot use a write-ahead log here; use a local disk")
         connection.pragma("synchronous", "FULL" if durability == "power" else "NORMAL")
         connection.pragma("fullfsync", durability == "power")
-        _write_something(connection, new=not tables)
+        _write_something(connection, schema)
         if created:
             sync_folder(path.parent)
     except BaseException:
@@ -112,7 +102,7 @@ def _create(path: Path) -> bool:
     return True
 
 
-def _write_something(connection: apsw.Connection, *, new: bool) -> None:
+def _write_something(connection: apsw.Connection, schema: int | None) -> None:
     """Give a new database its schema, and write something to an old one.
 
     SQLite silently opens a file or log read-only if it is not writable, even briefly. Every later write on that
@@ -120,42 +110,14 @@ def _write_something(connection: apsw.Connection, *, new: bool) -> None:
     """
     connection.execute("BEGIN IMMEDIATE")
     try:
-        if new:
-            for statement in SCHEMA:
-                connection.execute(statement)
-            connection.execute("INSERT INTO meta VALUES (?, 0, ?, 0)", (SCHEMA_VERSION, floor_checksum(0)))
+        if schema is None:
+            create(connection)
         else:
-            _upgrade_schema(connection)
-            connection.execute(TOUCH)
+            connection.execute("UPDATE meta SET floor = floor" if schema in (1, 2) else TOUCH)
         connection.execute("COMMIT")
     finally:
         if connection.in_transaction:
             connection.execute("ROLLBACK")
-
-
-def _upgrade_schema(connection: apsw.Connection) -> None:
-    """Rebuild the tables of schema 1 or 2, in the caller's transaction. Their rows in `kv` are the same."""
-    schema, floor = connection.execute("SELECT schema, floor FROM meta").get
-    if schema < SCHEMA_VERSION:
-        connection.execute(
-            "DROP TABLE meta; DROP INDEX kv_version; DROP INDEX kv_deleted; ALTER TABLE kv RENAME TO old"
-        )
-        for statement in SCHEMA:
-            connection.execute(statement)
-        connection.execute("INSERT INTO kv SELECT key, version, crc, value FROM old ORDER BY version; DROP TABLE old")
-        connection.execute("INSERT INTO meta VALUES (?, ?, ?, 0)", (SCHEMA_VERSION, floor, floor_checksum(floor)))
-
-
-def _require_ours(connection: apsw.Connection, tables: set[apsw.SQLiteValue], shown: Path) -> None:
-    if not {"kv", "meta"} <= tables:
-        raise StoreFormatError(str(shown), "this SQLite database is not a Converge store; name another path")
-    found = list(connection.execute("SELECT * FROM meta"))
-    if len(found) != 1 or found[0][0] not in range(1, SCHEMA_VERSION + 1):
-        raise StoreFormatError(
-            str(shown),
-            f"this store has schema {found[0][0] if found else 'nothing'}, this version of converge-storage-sqlite "
-            f"reads schema {SCHEMA_VERSION}; use the version that wrote it, or name another path",
-        )
 
 
 def sync_folder(folder: Path) -> None:

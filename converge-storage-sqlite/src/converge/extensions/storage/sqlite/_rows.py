@@ -1,4 +1,5 @@
 """The rows of the database: their checksums, the versions they get, and the statements that write them."""
+# ruff: noqa: S608  # the statements are built from constants
 
 from __future__ import annotations
 
@@ -9,7 +10,7 @@ import apsw
 
 from converge.core.errors import StoreCorruption
 from converge.core.plain import Plain, unpack
-from converge.core.store import DELETED, Deleted
+from converge.core.store import DELETED, Deleted, lane_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -17,7 +18,22 @@ if TYPE_CHECKING:
     from apsw import SQLiteValue
 
 
-__all__ = ["TOUCH", "Writer", "checksum", "decode", "floor_checksum", "floor_of", "newest_of"]
+__all__ = ["TOUCH", "Writer", "checksum", "decode", "floor_checksum", "floor_of", "label_of", "newest_of", "span_of"]
+
+Label = tuple[bytes | None, int | None]
+_NO_LANE: Label = (None, None)
+
+
+def label_of(value: object) -> Label:
+    """Return the columns `lane` and `rank` of a value."""
+    found = lane_of(value)
+    return _NO_LANE if found is None else (found[0].encode(), found[1])
+
+
+def span_of(prefix: str) -> tuple[bytes, bytes]:
+    """Return the range of names that start with `prefix`. UTF-8 never contains 0xFF, so that byte ends the range."""
+    start = prefix.encode(errors="surrogatepass")  # no key has a lone surrogate, so such a prefix finds none
+    return start, start + b"\xff"
 
 
 def checksum(key: bytes, version: int, value: bytes | None) -> int:
@@ -51,13 +67,13 @@ def decode(place: str, key: str, row: Sequence[SQLiteValue]) -> tuple[Plain | De
 
 _PRUNE_AT_ONCE = 1_000
 TOUCH = "UPDATE meta SET touched = (touched + 1) % 1000000"  # SQLite skips a write that changes nothing
-_PUT_IF_ABSENT = """
-INSERT INTO kv(key, version, crc, value) VALUES (?1, ?2, ?3, ?4)
-ON CONFLICT(key) DO UPDATE SET version = ?2, crc = ?3, value = ?4 WHERE kv.value IS NULL
-"""
-_PUT = _PUT_IF_ABSENT.removesuffix(" WHERE kv.value IS NULL\n")
-_REPLACE = "UPDATE kv SET version = ?2, crc = ?3, value = ?4 WHERE key = ?1 AND version = ?5 AND value IS NOT NULL"
-_DELETE = "UPDATE kv SET version = ?2, crc = ?3, value = NULL WHERE key = ?1 AND value IS NOT NULL"
+_SET = "SET version = ?2, labelled = ?2, crc = ?3, value = ?4, lane = ?5, rank = ?6"
+_PUT = f"""
+INSERT INTO kv(key, version, labelled, crc, value, lane, rank) VALUES (?1, ?2, ?2, ?3, ?4, ?5, ?6)
+ON CONFLICT(key) DO UPDATE {_SET}"""
+_PUT_IF_ABSENT = f"{_PUT} WHERE kv.value IS NULL"
+_REPLACE = f"UPDATE kv {_SET} WHERE version = ?7 AND +key = ?1 AND value IS NOT NULL"
+_DELETE = f"UPDATE kv {_SET} WHERE key = ?1 AND value IS NOT NULL"
 _VERSION = "SELECT version FROM kv WHERE key = ? AND value IS NOT NULL"
 _OLDEST_DELETION = "SELECT min(version) FROM kv WHERE value IS NULL"
 _NEWEST_FORGOTTEN = "SELECT max(version) FROM kv WHERE value IS NULL AND version <= ?"
@@ -74,8 +90,8 @@ def newest_of(cursor: apsw.Connection | apsw.Cursor) -> int:
 
 def floor_of(connection: apsw.Connection) -> int:
     """Return the version up to which deletions may be forgotten."""
-    ((floor, crc),) = connection.execute("SELECT floor, crc FROM meta").fetchall()
-    if not isinstance(floor, int) or crc != floor_checksum(floor):
+    ((schema, floor, *columns),) = connection.execute("SELECT schema, floor, * FROM meta").fetchall()
+    if not isinstance(floor, int) or (schema not in (1, 2) and columns[2] != floor_checksum(floor)):
         raise apsw.CorruptError("the mark up to which deletions are forgotten does not match its checksum")
     return floor
 
@@ -96,38 +112,44 @@ class Writer:
         self._prune_after = min(_PRUNE_AT_ONCE, remembered)
         self._deletions = self._prune_after  # so the first deletion prunes what others left
 
-    def put(self, key: bytes, packed: bytes) -> int:
+    def put(self, key: bytes, packed: bytes, label: Label = _NO_LANE) -> int:
         """Write a packed value and return its version."""
         version = self._next()
-        self._cursor.execute(_PUT, (key, version, checksum(key, version, packed), packed))
+        self._cursor.execute(_PUT, (key, version, checksum(key, version, packed), packed, *label))
         self.newest = version
         return version
 
-    def put_all(self, items: Iterable[tuple[bytes, bytes]]) -> None:
+    def put_all(self, items: Iterable[tuple[bytes, bytes, Label]]) -> None:
         """Write packed values, one version each."""
         first = self._next()
         rows = [
-            (key, version, checksum(key, version, packed), packed) for version, (key, packed) in enumerate(items, first)
+            (key, version, checksum(key, version, packed), packed, *label)
+            for version, (key, packed, label) in enumerate(items, first)
         ]
         self._cursor.executemany(_PUT, rows)
         self.newest = first - 1 + len(rows)
 
-    def compare_and_set(self, key: bytes, packed: bytes, expected: int) -> int | None:
+    def compare_and_set(self, key: bytes, packed: bytes, expected: int, label: Label = _NO_LANE) -> int | None:
         """Write a packed value if `key` has version `expected` (0: absent). Return the new version, or None."""
         version = self._next()
-        row = (key, version, checksum(key, version, packed), packed)
+        row = (key, version, checksum(key, version, packed), packed, *label)
         if expected:
             self._cursor.execute(_REPLACE, (*row, expected))
         else:
             self._cursor.execute(_PUT_IF_ABSENT, row)
         return self._given(version)
 
-    def delete(self, key: bytes) -> None:
-        """Delete `key` if it exists."""
+    def delete(self, key: bytes, expected: int | None = None) -> bool:
+        """Delete `key` if it exists, and has the version `expected` if that is given. Return whether it did."""
         version = self._next()
-        self._cursor.execute(_DELETE, (key, version, checksum(key, version, None)))
-        if self._given(version) is not None:
-            self._deletions += 1
+        row = (key, version, checksum(key, version, None), None, *_NO_LANE)
+        if expected is None:
+            self._cursor.execute(_DELETE, row)
+        else:
+            self._cursor.execute(_REPLACE, (*row, expected))
+        is_deleted = self._given(version) is not None
+        self._deletions += is_deleted
+        return is_deleted
 
     def version_of(self, key: bytes) -> int:
         """Return the version of `key`, 0 when it is absent."""

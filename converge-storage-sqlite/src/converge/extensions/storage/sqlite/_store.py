@@ -13,7 +13,8 @@ from converge.core.plain import Plain, pack
 from converge.core.store import DELETED, Change, FileNotices, VersionedStore, Write, check_cursor, check_key
 from converge.extensions.storage.sqlite._checking import back_up, problems
 from converge.extensions.storage.sqlite._database import Database
-from converge.extensions.storage.sqlite._rows import decode, floor_of, newest_of
+from converge.extensions.storage.sqlite._lanes import SQLiteLanes
+from converge.extensions.storage.sqlite._rows import decode, floor_of, label_of, newest_of, span_of
 
 if TYPE_CHECKING:
     import builtins
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from apsw import Connection, SQLiteValue
 
     from converge.core.errors import StoreError
-    from converge.core.store import Notices
+    from converge.core.store import Lanes, Notices
     from converge.extensions.storage.sqlite._rows import Writer
 
 __all__ = ["SQLiteOptions", "SQLiteStore"]
@@ -75,9 +76,9 @@ class SQLiteStore(VersionedStore):
         return f"SQLiteStore({str(self._database.path)!r})"
 
     def put(self, key: str, value: Plain) -> None:
-        packed = pack(value)
+        packed, label = pack(value), label_of(value)
         raw = check_key(key).encode()
-        self._database.write(lambda writer: writer.put(raw, packed), key, single=True)
+        self._database.write(lambda writer: writer.put(raw, packed, label), key, single=True)
 
     def get(self, key: str) -> Plain:
         found = self.get_versioned(key)
@@ -87,13 +88,16 @@ class SQLiteStore(VersionedStore):
         self.delete_many([key])
 
     def list(self, prefix: str = "") -> builtins.list[str]:
-        rows = self._database.read(_KEYS, _span(prefix))
+        rows = self._database.read(_KEYS, span_of(prefix))
         return [self._text(key) for (key,) in rows]
 
     def put_if_absent(self, key: str, value: Plain) -> bool:
-        packed = pack(value)
+        packed, label = pack(value), label_of(value)
         raw = check_key(key).encode()
-        return self._database.write(lambda writer: writer.compare_and_set(raw, packed, 0), key, single=True) is not None
+        return (
+            self._database.write(lambda writer: writer.compare_and_set(raw, packed, 0, label), key, single=True)
+            is not None
+        )
 
     def get_versioned(self, key: str) -> tuple[Plain, int] | None:
         rows = self._database.read(_ROW, (check_key(key).encode(),), key)
@@ -127,11 +131,11 @@ class SQLiteStore(VersionedStore):
             yield from self._database.read(statement.format(", ?" * (len(some) - 1)), tuple(some))
 
     def compare_and_set(self, key: str, value: Plain, expected: int) -> int:
-        packed = pack(value)
+        packed, label = pack(value), label_of(value)
         raw = check_key(key).encode()
 
         def act(writer: Writer) -> tuple[int | None, int]:
-            version = writer.compare_and_set(raw, packed, expected)
+            version = writer.compare_and_set(raw, packed, expected, label)
             return version, 0 if version else writer.version_of(raw)
 
         version, actual = self._database.write(act, key, single=True)
@@ -140,11 +144,11 @@ class SQLiteStore(VersionedStore):
         return version
 
     def compare_and_set_many(self, writes: Iterable[Write]) -> builtins.list[int | None]:
-        encoded = [(check_key(key).encode(), pack(value), expected) for key, value, expected in writes]
+        encoded = [(check_key(key).encode(), pack(value), expected, label_of(value)) for key, value, expected in writes]
         return self._database.write(lambda writer: [writer.compare_and_set(*each) for each in encoded])
 
     def put_many(self, items: Mapping[str, Plain]) -> None:
-        encoded = [(check_key(key).encode(), pack(value)) for key, value in items.items()]
+        encoded = [(check_key(key).encode(), pack(value), label_of(value)) for key, value in items.items()]
         self._database.write(lambda writer: writer.put_all(encoded))
 
     def delete_many(self, keys: Iterable[str]) -> None:
@@ -156,6 +160,15 @@ class SQLiteStore(VersionedStore):
 
         self._database.write(act, single=len(encoded) == 1)
 
+    def delete_unchanged(self, versions: Mapping[str, int]) -> builtins.list[str]:
+        encoded = [(key, check_key(key).encode(), version) for key, version in versions.items()]
+        return self._database.write(
+            lambda writer: [key for key, raw, version in encoded if writer.delete(raw, version)]
+        )
+
+    def lanes(self, prefix: str) -> Lanes:
+        return SQLiteLanes(self._database, prefix)
+
     def changes(self, cursor: int | None = None, prefix: str = "") -> tuple[int, builtins.list[Change]]:
         if cursor is None:
             return self._database.newest_version(), []
@@ -163,7 +176,7 @@ class SQLiteStore(VersionedStore):
         def read(reader: Connection) -> tuple[int, builtins.list[tuple[SQLiteValue, ...]]]:
             newest = newest_of(reader)
             check_cursor(cursor, floor_of(reader), newest)
-            span = _span(prefix)
+            span = span_of(prefix)
             rows = reader.execute(_SINCE, (cursor, *span)) if cursor else reader.execute(_PRESENT, span)
             return newest, rows.fetchall()
 
@@ -209,9 +222,3 @@ class SQLiteStore(VersionedStore):
             return bytes.decode(raw)  # type: ignore[arg-type]  # a damaged file may hold any type; caught below
         except (TypeError, UnicodeDecodeError) as error:
             raise StoreCorruption(repr(raw), str(self._database.path), "this key is not UTF-8") from error
-
-
-def _span(prefix: str) -> tuple[bytes, bytes]:
-    """Return the range of keys that start with `prefix`. UTF-8 never contains 0xFF, so that byte ends the range."""
-    start = prefix.encode(errors="surrogatepass")  # no key has a lone surrogate, so such a prefix finds none
-    return start, start + b"\xff"
