@@ -209,14 +209,14 @@ class FunctionWorker(Worker):
             traceparent=get_current_traceparent(),
             budgets=budgets_of(task.id, task.constraints),
         )
+        if self._reference is not None:
+            try:
+                return await call_in_process(self._reference, task.inputs, call, self.context)
+            except NotImportable as error:
+                self._reference = None
+                text = "%s: its function runs in threads, which cannot be ended, as no process can import it: %s"
+                _log.warning(text, self.name, error)
         with calling(call):
             if function.is_async:
                 return function.to_result(await function.call(task.inputs))
-            if self._reference is not None:
-                try:
-                    return await call_in_process(self._reference, task.inputs, call, self.context)
-                except NotImportable as error:
-                    self._reference = None
-                    text = "%s: its function runs in threads, which cannot be ended, as no process can import it: %s"
-                    _log.warning(text, self.name, error)
             return function.to_result(await call_in_thread(f"converge-{self.name}", function.call, task.inputs))

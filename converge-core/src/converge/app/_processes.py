@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import sys
 from contextlib import suppress
-from functools import partial
 from io import TextIOWrapper
 from typing import TYPE_CHECKING, Any, cast
 
@@ -21,6 +20,7 @@ from converge.runtime._tools.reference import ToolReference, _origin, can_isolat
 if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.tools import ToolCall
+    from converge.runtime._tools.pool import ToolWorker
     from converge.runtime.context import AgentContext
 
 __all__ = ["NotImportable", "call_in_process", "reference_of"]
@@ -64,20 +64,32 @@ async def call_in_process(
     Raises `NotImportable`, `GiveUp` and `Retry` as the function did, and for any other error, or the death of the
     process, a `ToolFailed` that names it.
     """
+    level = _log.getEffectiveLevel()  # decides how much of a traceback is shown
+    pool = context.node.tool_pool()
+    worker = pool.reserve(_NO_LIMITS)
+    try:
+        number = worker.functions.get(reference)
+        if number is None:
+            number = worker.functions[reference] = await _import(worker, reference, call, context)
+        params = level, number, inputs
+        answer = await worker.call(_RUNNER, call, params, timeout=None, max_result_bytes=_MAX_RESULT_BYTES)
+    finally:
+        await pool.release(worker)
+    return _result_of(answer)
+
+
+async def _import(worker: ToolWorker, reference: ToolReference, call: ToolCall, context: AgentContext) -> int:
+    """Import a function in a process, and return its number there."""
     from converge.runtime._tools.pool import LOAD_TIMEOUT_SEC  # these processes import this module, too
 
-    level = _log.getEffectiveLevel()  # decides how much of a traceback is shown
-    params: dict[str, object] = {"function": list(astuple(reference)), "log_level": level}
-    async with context.node.tool_pool().worker(_NO_LIMITS) as worker:
-        run = partial(worker.call, _RUNNER, call, timeout=None, max_result_bytes=_MAX_RESULT_BYTES)
-        answer: object = ["imported"]
-        if reference not in worker.functions:
-            _begin_in(LOAD_TIMEOUT_SEC, call, context)
-            answer = await run(params=params)
-            _begin_in(0.0, call, context)
-        if answer == ["imported"]:
-            worker.functions.add(reference)
-            answer = await run(params=params | {"inputs": inputs})
+    params = _log.getEffectiveLevel(), astuple(reference), None
+    _begin_in(LOAD_TIMEOUT_SEC, call, context)
+    answer = await worker.call(_RUNNER, call, params, timeout=None, max_result_bytes=_MAX_RESULT_BYTES)
+    _begin_in(0.0, call, context)
+    return cast("int", _result_of(answer))
+
+
+def _result_of(answer: object) -> Plain:
     match answer:
         case ["done", result]:
             return cast("Plain", result)
@@ -108,21 +120,20 @@ class _Runner:
     name = "function"
 
     def __init__(self) -> None:
-        self._functions: dict[ToolReference, TypedFunction] = {}
+        self._functions: list[TypedFunction] = []
 
-    def run(self, params: dict[str, Any]) -> list[Plain]:
+    def run(self, params: list[Any]) -> list[Plain]:
         """Import or call a function, and return the reply for `call_in_process`."""
         if isinstance(sys.stdout, TextIOWrapper):  # what is printed must not be lost when the process is killed
             sys.stdout.reconfigure(line_buffering=True)
-        _log.setLevel(params["log_level"])
+        level, named, inputs = params
+        if _log.level != level:  # setting it visits every logger
+            _log.setLevel(level)
+        if inputs is None:
+            return self._import(ToolReference(*named))
+        function = self._functions[named]
         try:
-            function = self._function(ToolReference(*params["function"]))
-        except BaseException as error:  # noqa: BLE001  # whatever a module raises when it is imported
-            return ["not importable", describe(as_exception(error))]
-        if "inputs" not in params:
-            return ["imported"]
-        try:
-            return ["done", function.to_result(function.call(params["inputs"]))]
+            return ["done", function.to_result(function.call(inputs))]
         except GiveUp as error:
             return ["give up", str(error)]
         except Retry as error:
@@ -131,14 +142,14 @@ class _Runner:
             failure = as_exception(raised)
             return ["failed", reason_of(failure), details_of(failure)]
 
-    def _function(self, reference: ToolReference) -> TypedFunction:
-        function = self._functions.get(reference)
-        if function is None:
+    def _import(self, reference: ToolReference) -> list[Plain]:
+        try:
             found = reference.load()
             typed = getattr(found, "typed", None)  # of a function with @app.task
-            function = typed if isinstance(typed, TypedFunction) else TypedFunction(cast("Any", found))
-            self._functions[reference] = function
-        return function
+            self._functions.append(typed if isinstance(typed, TypedFunction) else TypedFunction(cast("Any", found)))
+        except BaseException as error:  # noqa: BLE001  # whatever a module raises when it is imported
+            return ["not importable", describe(as_exception(error))]
+        return ["done", len(self._functions) - 1]
 
 
 _runner = _Runner()

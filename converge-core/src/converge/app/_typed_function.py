@@ -37,6 +37,9 @@ class TypedFunction:
         self._parameters = {
             name: self._type(hints.get(name, Any), f"the parameter {name!r}") for name in self._signature.parameters
         }
+        parameters = self._signature.parameters.values()
+        self._positional = [each.name for each in parameters if each.kind is not each.KEYWORD_ONLY]
+        self._required = {each.name for each in parameters if each.default is each.empty}
         self._result = self._type(hints.get("return", Any), "the result")
 
     def _type(self, hint: Any, what: str) -> ValueType:  # noqa: ANN401  # a hint is not a class
@@ -47,10 +50,11 @@ class TypedFunction:
 
     def to_inputs(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> dict[str, Plain]:
         """Convert arguments to plain data, by name. Raises `TypeError` naming an invalid argument."""
-        try:
-            arguments = self._signature.bind(*args, **kwargs).arguments
-        except TypeError as error:
-            raise TypeError(f"{self.name}(): {error}") from None
+        arguments = dict(zip(self._positional, args, strict=False))
+        if kwargs:
+            arguments |= {name: kwargs[name] for name in self._parameters if name in kwargs}
+        if len(arguments) != len(args) + len(kwargs) or not arguments.keys() >= self._required:
+            self._check_binding(args, kwargs, TypeError)
         inputs: dict[str, Plain] = {}
         for name, value in arguments.items():
             try:
@@ -73,11 +77,16 @@ class TypedFunction:
                 arguments[name] = self._parameters[name].from_plain(data)
             except TypeError as error:
                 raise GiveUp(f"{self.name}(): the argument {name!r} does not fit: {error}") from None
-        try:
-            self._signature.bind(**arguments)
-        except TypeError as error:
-            raise GiveUp(f"{self.name}(): {error}") from None
+        if not arguments.keys() >= self._required:
+            self._check_binding((), arguments, GiveUp)
         return self.function(**arguments)
+
+    def _check_binding(self, args: tuple[object, ...], kwargs: Mapping[str, object], kind: type[Exception]) -> None:
+        """Raise Python's own explanation. Binding is too slow for the calls that are valid."""
+        try:
+            self._signature.bind(*args, **kwargs)
+        except TypeError as error:
+            raise kind(f"{self.name}(): {error}") from None
 
     def to_result(self, value: object) -> Plain:
         """Convert a return value to plain data. Raises `GiveUp` if it cannot be stored."""

@@ -56,6 +56,7 @@ class ValueType:
         import msgspec
 
         self._hint = Any if hint is object else hint
+        self._scalar = hint if hint in (*_JSON_TYPES, bytes) else None  # a value of just this type needs no conversion
         parts = [*_parts(msgspec.inspect.type_info(self._hint), set())]
         for part in parts:
             if (reason := _why_unusable(part)) is not None:
@@ -72,6 +73,9 @@ class ValueType:
         Where the hint does not say what a value is (`Any`, `dict`), it has to be plain data already: its type could not
         be restored.
         """
+        if type(value) is self._scalar:
+            check(value)
+            return cast("Plain", value)
         import msgspec
 
         data = value
@@ -92,6 +96,8 @@ class ValueType:
 
         JSON is accepted too: bytes may be base64.
         """
+        if type(data) is self._scalar:
+            return data
         import msgspec
 
         try:

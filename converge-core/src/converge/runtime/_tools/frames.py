@@ -1,6 +1,7 @@
 """The frames between a runtime and its workers: four bytes of length (big-endian), then plain data as msgpack.
 
-runtime → worker   [origin, module, path, is_class, fields of the call, params, maximum size of the result in bytes]
+runtime → worker   [tool, fields of the call, params, maximum size of the result in bytes], one at a time; `tool` is
+                   [origin, module, path, is_class] until it is loaded, then its number in the order of loading
 worker → runtime   ["loaded"] when the tool is imported and `run` begins (at its first call in this process only),
                    then ["done", packed value, clean] or ["failed", text, clean]; `clean`: the tool left no process
 """
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     import socket
 
 HEADER_BYTES: Final = 4
+READ_BYTES: Final = 65_536
 MAX_FRAME_BYTES: Final = 2**30
 """The maximum length of a frame. Results have a limit of their own, far below this one."""
 
@@ -32,16 +34,21 @@ def encode(value: object) -> bytes:
     return _LENGTH.pack(len(body)) + body
 
 
-def body_length(header: bytes, maximum: int = MAX_FRAME_BYTES) -> int:
-    """Return how many bytes follow a header. Raises `FrameError` when more than `maximum`."""
-    (length,) = _LENGTH.unpack(header)
+def take_frame(received: bytearray, maximum: int = MAX_FRAME_BYTES) -> list[Any] | None:
+    """Remove the first frame from `received` and decode it, or return None if it is incomplete.
+
+    Raises `FrameError` unless it is a non-empty list of at most `maximum` bytes.
+    """
+    if len(received) < HEADER_BYTES:
+        return None
+    (length,) = _LENGTH.unpack_from(received)
     if length > maximum:
         raise FrameError(f"a frame of {length} bytes; the maximum is {maximum}")
-    return int(length)
-
-
-def decode(body: bytes) -> list[Any]:
-    """Decode a frame body. Raises `FrameError` unless it is a non-empty list."""
+    end = HEADER_BYTES + length
+    if len(received) < end:
+        return None
+    body = bytes(memoryview(received)[HEADER_BYTES:end])
+    del received[:end]
     try:
         value = unpack(body)
     except ValueError as error:
@@ -52,19 +59,10 @@ def decode(body: bytes) -> list[Any]:
 
 
 def receive(channel: socket.socket) -> list[Any] | None:
-    """Read the next frame from a blocking socket, or return None at EOF."""
-    header = _exactly(channel, HEADER_BYTES)
-    if header is None:
-        return None
-    body = _exactly(channel, body_length(header))
-    return None if body is None else decode(body)
-
-
-def _exactly(channel: socket.socket, count: int) -> bytes | None:
-    data = bytearray()
-    while len(data) < count:
-        part = channel.recv(min(count - len(data), 1 << 20))
-        if not part:
-            return None
-        data += part
-    return bytes(data)
+    """Read a request from a blocking socket, or return None at EOF. No other may follow until it is answered."""
+    received = bytearray()
+    while part := channel.recv(READ_BYTES):
+        received += part
+        if (request := take_frame(received)) is not None:
+            return request
+    return None

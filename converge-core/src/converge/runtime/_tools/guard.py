@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from converge.core._user_code import as_exception, describe
 from converge.core.plain import pack
 from converge.core.tools import FunctionTool, ToolCall, calling
-from converge.plugins._reaper import adopt_orphans, child_processes, die_with_parent, end_orphans
+from converge.plugins._reaper import adopt_orphans, die_with_parent, end_orphans
 from converge.runtime._tools.frames import encode, receive
 from converge.runtime._tools.limits import ToolLimits
 from converge.runtime._tools.reference import ToolReference
@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 
 _MAX_MESSAGE = 65_536
 _MAX_ERROR = 10_000
+_ALL_CHILDREN = 0x40000000  # __WALL of waitpid(2): also those that send no SIGCHLD
+_NO_SPAN = nullcontext()
 
 
 def main(control: int) -> None:
@@ -162,21 +164,24 @@ def _run_calls(channel: socket.socket, limits: ToolLimits, guard: int) -> NoRetu
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD):
         signal.signal(number, signal.SIG_DFL)
     limits.apply()
-    tools: dict[ToolReference, Tool] = {}
+    tools: list[Tool] = []
     while (request := receive(channel)) is not None:
         channel.sendall(_answer(channel, request, limits, tools))
     os._exit(0)
 
 
-def _answer(channel: socket.socket, request: list[Any], limits: ToolLimits, tools: dict[ToolReference, Tool]) -> bytes:
-    reference, call, params, max_bytes = ToolReference(*request[:4]), ToolCall(*request[4]), request[5], request[6]
+def _answer(channel: socket.socket, request: list[Any], limits: ToolLimits, tools: list[Tool]) -> bytes:
+    named, fields, params, max_bytes = request
+    call = ToolCall(*fields)
     try:
         limits.begin_call()
-        tool = tools.get(reference)
-        if tool is None:
-            tool = tools[reference] = reference.resolve()
+        if isinstance(named, int):
+            tool = tools[named]
+        else:
+            tool = ToolReference(*named).resolve()
             if isinstance(tool, FunctionTool):
                 _ = tool.parameters  # built at first use, which must not count towards the timeout
+            tools.append(tool)
             channel.sendall(encode(["loaded"]))
         with calling(call), _span_of(call):
             value = tool.run(params)
@@ -205,7 +210,7 @@ def _failure(text: str) -> bytes:
 def _span_of(call: ToolCall) -> AbstractContextManager[None]:
     """Return a block inside the trace of the call, which was started in the runtime's process."""
     if call.traceparent is None:
-        return nullcontext()
+        return _NO_SPAN
     from converge.observability.tracing import continuing  # only needed with tracing
 
     return continuing(call.traceparent)
@@ -213,13 +218,12 @@ def _span_of(call: ToolCall) -> AbstractContextManager[None]:
 
 def _is_clean() -> bool:
     """Return whether the tool has left no process; those that have ended by now are reaped."""
-    for _ in child_processes():
-        try:
-            while os.waitpid(-1, os.WNOHANG)[0]:
-                pass
-        except ChildProcessError:
-            break
-    return not child_processes()
+    try:
+        while os.waitpid(-1, os.WNOHANG | _ALL_CHILDREN)[0]:
+            pass
+    except ChildProcessError:  # a subreaper without children has no descendants
+        return True
+    return False
 
 
 async def _awaited(value: Any) -> object:  # noqa: ANN401  # any awaitable

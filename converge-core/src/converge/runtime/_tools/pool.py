@@ -9,21 +9,20 @@ import os
 import socket
 import subprocess
 import sys
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
-from attrs import asdict, astuple
+from attrs import asdict, astuple, fields_dict
 
 from converge.core.errors import ToolFailed
 from converge.core.plain import unpack
+from converge.core.tools import ToolCall
 from converge.runtime._main_guard import check_main_guard
-from converge.runtime._tools.frames import HEADER_BYTES, FrameError, body_length, decode, encode
+from converge.runtime._tools.frames import READ_BYTES, FrameError, encode, take_frame
 from converge.runtime._tools.limits import MAX_RESULT_BYTES, ToolLimits
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from converge.core.tools import ToolCall
     from converge.runtime._tools.reference import ToolReference
 
 __all__ = ["DEFAULT_WORKERS", "IDLE_SEC", "LOAD_TIMEOUT_SEC", "ToolPool", "ToolWorker"]
@@ -36,6 +35,7 @@ LOAD_TIMEOUT_SEC = 60.0
 """How long importing a tool may take in its process; the timeout of the call begins after that."""
 
 _DEFAULT_LIMITS = ToolLimits()
+_call_fields = attrgetter(*fields_dict(ToolCall))
 _END_TIMEOUT_SEC = 2.0
 _MAX_OVERHEAD = 65_536  # bytes of an answer besides the result: the text of an error and the frame
 _BOOT = (
@@ -80,8 +80,12 @@ class ToolPool:
         `TimeoutError` is raised. Raises `ToolFailed` if the tool raises or its process dies, and `TypeError` for
         parameters that are not plain data. Cancellation kills the tool.
         """
-        async with self._slots, self.worker(limits) as worker:
-            return await worker.call(reference, call, params, max_result_bytes=max_result_bytes, timeout=timeout)
+        async with self._slots:
+            worker = self.reserve(limits)
+            try:
+                return await worker.call(reference, call, params, max_result_bytes=max_result_bytes, timeout=timeout)
+            finally:
+                await self.release(worker)
 
     async def close(self) -> None:
         """Kill running tools and end all processes. The pool can be used again."""
@@ -97,25 +101,24 @@ class ToolPool:
         if guard is not None:
             await guard.close()
 
-    @asynccontextmanager
-    async def worker(self, limits: ToolLimits) -> AsyncIterator[ToolWorker]:
-        """Reserve a process for sequential calls within the block. The caller must limit concurrency itself."""
-        worker = next((worker for worker in reversed(self._idle) if worker.limits == limits), None)
-        if worker is not None:
-            self._idle.remove(worker)
+    def reserve(self, limits: ToolLimits) -> ToolWorker:
+        """Reserve a process for sequential calls, until `release`. The caller must limit concurrency itself."""
+        for worker in reversed(self._idle):
+            if worker.limits is limits or worker.limits == limits:
+                self._idle.remove(worker)
+                return worker
+        return self._fork(limits)
+
+    async def release(self, worker: ToolWorker) -> None:
+        """Keep a reserved process for later calls or, if it is not reusable, kill it and wait for that."""
+        if worker.reusable and self._guard is not None:
+            worker.idle_since = worker.loop.time()
+            self._idle.append(worker)
+            if len(self._idle) > self._size:  # possible when workers have different limits
+                self._end(self._idle.pop(0))
+            self._sweep_later()
         else:
-            worker = self._fork(limits)
-        try:
-            yield worker
-        finally:
-            if worker.reusable and self._guard is not None:
-                worker.idle_since = asyncio.get_running_loop().time()
-                self._idle.append(worker)
-                if len(self._idle) > self._size:  # possible when workers have different limits
-                    self._end(self._idle.pop(0))
-                self._sweep_later()
-            else:
-                await asyncio.shield(self._end(worker))
+            await asyncio.shield(self._end(worker))
 
     def _fork(self, limits: ToolLimits) -> ToolWorker:
         for attempt in range(2):
@@ -211,9 +214,13 @@ class ToolWorker:
         self._channel, self._lifeline = channel, lifeline
         channel.setblocking(False)
         lifeline.setblocking(False)
-        self._loaded: set[ToolReference] = set()
-        self.functions: set[ToolReference] = set()
-        """The task functions imported in the worker, as recorded by the caller."""
+        self.loop = asyncio.get_running_loop()
+        self._received = bytearray()
+        self._readable: asyncio.Future[None] | None = None
+        self._is_watched = False  # also between calls: registering the socket for each would cost more than the call
+        self._loaded: dict[ToolReference, int] = {}
+        self.functions: dict[ToolReference, int] = {}
+        """The task functions imported in the worker and their numbers there, as recorded by the caller."""
         self.limits = limits
         self.idle_since = 0.0
         self.reusable = True  # until a call ends abnormally
@@ -226,12 +233,18 @@ class ToolWorker:
         Raises `TimeoutError` after `timeout` seconds since its `run` began. After a timeout, a failure of the process
         or a cancellation the process is not `reusable`, and has to be ended.
         """
-        self.reusable, loop = False, asyncio.get_running_loop()
-        request = encode([*astuple(reference), list(astuple(call)), params, max_result_bytes])
+        self.reusable = False
+        number = self._loaded.get(reference)
+        request = encode(
+            [astuple(reference) if number is None else number, _call_fields(call), params, max_result_bytes]
+        )
         try:
-            await loop.sock_sendall(self._channel, request)
-            answer = await self._load(reference, max_result_bytes)
-            if answer is None:
+            await self.loop.sock_sendall(self._channel, request)
+            if number is None and (failure := await self._load(reference, max_result_bytes)):
+                answer = failure
+            elif timeout is None:
+                answer = await self._answer(max_result_bytes)
+            else:
                 async with asyncio.timeout(timeout):
                     answer = await self._answer(max_result_bytes)
         except (ConnectionError, EOFError, FrameError) as error:
@@ -241,6 +254,7 @@ class ToolWorker:
     async def end(self) -> None:
         """Kill the process with everything it has started, and wait for that."""
         self.reusable = False
+        self._stop_watching()
         self._channel.close()
         with suppress(OSError):
             self._lifeline.shutdown(socket.SHUT_WR)
@@ -255,8 +269,6 @@ class ToolWorker:
 
     async def _load(self, reference: ToolReference, max_result_bytes: int) -> list[Any] | None:
         """Wait until the tool is imported and runs; returns the answer when that has failed, else None."""
-        if reference in self._loaded:
-            return None
         try:
             async with asyncio.timeout(LOAD_TIMEOUT_SEC):
                 answer = await self._answer(max_result_bytes)
@@ -264,7 +276,7 @@ class ToolWorker:
             raise ToolFailed(f"importing {reference.module} timed out after {LOAD_TIMEOUT_SEC:.0f} s") from None
         if answer[0] != "loaded":
             return answer
-        self._loaded.add(reference)
+        self._loaded[reference] = len(self._loaded)
         return None
 
     def _result(self, answer: list[Any]) -> object:
@@ -278,17 +290,34 @@ class ToolWorker:
         raise ToolFailed("its process sent an invalid answer and was killed")
 
     async def _answer(self, max_result_bytes: int) -> list[Any]:
-        header = await self._exactly(HEADER_BYTES)
-        return decode(await self._exactly(body_length(header, max_result_bytes + _MAX_OVERHEAD)))
+        while (answer := take_frame(self._received, max_result_bytes + _MAX_OVERHEAD)) is None:
+            if not self._is_watched:
+                self.loop.add_reader(self._channel.fileno(), self._read)
+                self._is_watched = True
+            self._readable = self.loop.create_future()
+            await self._readable
+        return answer
 
-    async def _exactly(self, count: int) -> bytes:
-        loop, data = asyncio.get_running_loop(), bytearray()
-        while len(data) < count:
-            part = await loop.sock_recv(self._channel, min(count - len(data), 1 << 18))
-            if not part:
-                raise EOFError
-            data += part
-        return bytes(data)
+    def _read(self) -> None:
+        if self._readable is None or self._readable.done():  # what nobody waits for stays in the socket
+            self._stop_watching()
+            return
+        try:
+            part = self._channel.recv(READ_BYTES)
+        except BlockingIOError:
+            return
+        except OSError:
+            part = b""
+        if part:
+            self._received += part
+            self._readable.set_result(None)
+        else:
+            self._readable.set_exception(EOFError())
+
+    def _stop_watching(self) -> None:
+        if self._is_watched:
+            self._is_watched = False
+            self.loop.remove_reader(self._channel.fileno())
 
     async def _why_it_ended(self, error: Exception) -> str:
         if isinstance(error, FrameError):
