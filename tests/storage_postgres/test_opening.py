@@ -13,7 +13,7 @@ from local_postgres import LocalPostgres
 
 from converge.application._store_names import named_store
 from converge.core.errors import ConvergeError, StoreError
-from converge.extensions.storage.postgres import PostgresStore, _schema
+from converge.extensions.storage.postgres import PostgresStore, _schema, _server
 from converge.extensions.storage.postgres._address import parse
 from converge.plugins import default_manager
 from tests.storage_postgres.conftest import execute
@@ -105,9 +105,15 @@ def test_a_store_is_migrated_once_and_then_refused_by_older_versions(url: str, m
     with PostgresStore(url) as store:
         store.put("k", 1)
     with monkeypatch.context() as newer, ThreadPoolExecutor(4) as hosts:
-        newer.setattr(_schema, "MIGRATIONS", [*_schema.MIGRATIONS, "CREATE TABLE {schema}.more ()"])
-        for store in hosts.map(PostgresStore, [url] * 4):
-            with store:
-                assert store.get("k") == 1
-    with pytest.raises(StoreError, match=r"format 2.*upgrade converge-storage-postgres"):
+        migrations = [*_schema.MIGRATIONS, "CREATE TABLE {schema}.more ()"]
+        for module in (_schema, _server):
+            newer.setattr(module, "MIGRATIONS", migrations)
+
+        def write(key: str) -> object:
+            with PostgresStore(url) as store:
+                store.put(key, 2)
+                return store.get("k")
+
+        assert [*hosts.map(write, "abcd")] == [1] * 4
+    with pytest.raises(StoreError, match=r"format 3.*upgrade converge-storage-postgres"):
         PostgresStore(url)

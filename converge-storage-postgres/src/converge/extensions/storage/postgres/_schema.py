@@ -2,21 +2,41 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from psycopg import sql
 
 from converge.core.errors import StoreError
+from converge.core.plain import unpack
+from converge.core.store import lane_of
 
 if TYPE_CHECKING:
-    from psycopg import Connection
+    from converge.extensions.storage.postgres._address import Address
+    from converge.extensions.storage.postgres._connection import Connection
 
-__all__ = ["ANY_VERSION", "MIGRATIONS", "migrate", "statement"]
+__all__ = [
+    "ANY_VERSION",
+    "FAMILY_BYTES",
+    "LANES_FORMAT",
+    "MIGRATIONS",
+    "format_of",
+    "key_range",
+    "migrate",
+    "statement",
+]
+
+LANES_FORMAT = 2
+
+FAMILY_BYTES = 4
+"""Keys that share this many first bytes, such as "task" or "mail", have a change feed and notices of their own."""
 
 ANY_VERSION = -1
 """The expected version of an unconditional write."""
 
 _LOCK_CLASS = int.from_bytes(b"cvrg")  # keeps our advisory locks apart from those of other applications
+_LANE_FIELD = b"\xa5_lane"  # as msgpack
 
 _FORMAT_1 = """
 CREATE TABLE {schema}.entries (
@@ -121,42 +141,243 @@ BEGIN
 END $$;
 """
 
-MIGRATIONS = [_FORMAT_1]
+# The routines are told their schema, as `place`: ALTER SCHEMA RENAME would not change a name in their text.
+_FORMAT_2 = """
+SELECT pg_advisory_xact_lock({lock_class}, '{schema}.entries'::regclass::oid::integer);  -- first, as writers do
+ALTER TABLE {schema}.entries ADD lane bytea, ADD rank bigint, SET (vacuum_index_cleanup = on);
+CREATE INDEX entries_lane ON {schema}.entries (lane, rank, version) WHERE lane IS NOT NULL;
+-- Each spells the version in its own way. So a statement chooses its index, and stale statistics cannot.
+CREATE INDEX entries_family ON {schema}.entries (substr(key, 1, 4), (version + 0));
+CREATE INDEX entries_deleted ON {schema}.entries ((-version)) WHERE value IS NULL;
+DROP INDEX {schema}.entries_version_idx;
+
+-- What `take` has handed out. A write ends the hold, because it changes the version.
+CREATE UNLOGGED TABLE {schema}.holds (version bigint PRIMARY KEY, until timestamptz NOT NULL);
+CREATE INDEX ON {schema}.holds (until);
+
+CREATE FUNCTION {schema}.take(place text, prefix bytea, lanes bytea[], wanted bigint, hold_us bigint)
+RETURNS TABLE (taken_key bytea, taken_value bytea, taken_version bigint) LANGUAGE plpgsql AS $$
+DECLARE
+    ignored text := set_config('search_path', place || ', pg_temp', true)
+        || set_config('synchronous_commit', 'off', true);
+    moment timestamptz;
+BEGIN
+    PERFORM pg_advisory_xact_lock({lock_class}, 'holds'::regclass::oid::integer);  -- not the lock of the writers
+    moment := clock_timestamp();
+    DELETE FROM holds WHERE until <= moment;
+    RETURN QUERY WITH taken AS (
+        SELECT head.* FROM unnest(lanes) AS name, LATERAL (
+            SELECT key, value, rank, version FROM entries
+            WHERE lane = name AND position(prefix IN key) = 1
+                AND (SELECT until FROM holds WHERE holds.version = entries.version) IS NULL
+            ORDER BY rank, version LIMIT wanted
+        ) AS head ORDER BY rank, version LIMIT wanted
+    ), held AS (
+        INSERT INTO holds SELECT version, moment + hold_us * interval '1 microsecond' FROM taken
+    )
+    SELECT key, value, version FROM taken ORDER BY rank, version;
+END $$;
+
+-- An empty value deletes its key, and an empty lane is none. A result is NULL where nothing was written.
+-- `ends` divides the arrays into runs in which no key occurs twice.
+CREATE FUNCTION {schema}.apply_batch(
+    keys bytea[], vals bytea[], expected bigint[], lanes bytea[], ranks bigint[], ends bigint[],
+    remembered bigint, session_id bigint, write_number bigint
+) RETURNS bigint[] LANGUAGE plpgsql
+SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+DECLARE
+    table_id CONSTANT oid := 'entries'::regclass;
+    results bigint[];
+    is_continuous boolean;
+    newest bigint;
+    before bigint;
+    low integer := 1;
+    high integer;
+BEGIN
+    -- Held until the commit, so that versions are in commit order.
+    PERFORM pg_advisory_xact_lock({lock_class}, table_id::integer);
+    SELECT greatest(floor, (SELECT max(version) FROM entries)),
+           (SELECT versions FROM receipts WHERE session = session_id AND number >= write_number),
+           EXISTS (SELECT FROM continuity WHERE started_at = pg_postmaster_start_time() AND entries = table_id)
+        INTO STRICT newest, results, is_continuous FROM meta;
+    IF results IS NOT NULL THEN
+        RETURN results;
+    END IF;
+
+    IF NOT is_continuous THEN
+        -- Readers may have seen versions that are lost now. Skip past all of them, and let all cursors expire.
+        newest := greatest(newest + 1000000000, (extract(epoch FROM now()) * 1000000)::bigint);
+        UPDATE meta SET floor = newest;
+        DELETE FROM continuity;
+        INSERT INTO continuity VALUES (pg_postmaster_start_time(), table_id);
+    ELSIF current_setting('synchronous_standby_names') = '' THEN
+        SET LOCAL synchronous_commit = off;  -- the next writer need not wait for our flush
+    END IF;
+
+    before := newest;
+    FOREACH high IN ARRAY ends LOOP
+        WITH items AS (
+            SELECT n, key, nullif(value, '') AS value, nullif(lane, '') AS lane, rank, address,
+                CASE WHEN is_accepted
+                    THEN newest + count(*) FILTER (WHERE is_accepted) OVER (ORDER BY n ROWS UNBOUNDED PRECEDING)
+                END AS version
+            FROM unnest(keys[low:high], vals[low:high], expected[low:high], lanes[low:high], ranks[low:high])
+                WITH ORDINALITY AS item (key, value, wanted, lane, rank, n)
+            LEFT JOIN LATERAL (
+                SELECT ctid AS address, CASE WHEN value IS NOT NULL THEN version END AS present
+                FROM entries WHERE key = item.key LIMIT 1
+            ) AS stored ON true,
+            LATERAL (
+                SELECT wanted IN ({any_version}, coalesce(present, 0)) AND (value <> '' OR present IS NOT NULL)
+            ) AS verdict (is_accepted)
+        ), updated AS (
+            UPDATE entries SET version = items.version, value = items.value, lane = items.lane, rank = items.rank
+            FROM items WHERE entries.ctid = address AND items.version IS NOT NULL
+        ), inserted AS (
+            INSERT INTO entries
+            SELECT key, version, value, lane, rank FROM items WHERE address IS NULL AND version IS NOT NULL
+        )
+        SELECT results || array_agg(version ORDER BY n), coalesce(max(version), newest) INTO results, newest FROM items;
+        low := high + 1;
+    END LOOP;
+
+    UPDATE receipts SET number = write_number, versions = results, written_at = now() WHERE session = session_id;
+    IF NOT FOUND THEN
+        INSERT INTO receipts VALUES (session_id, write_number, results, now());
+    END IF;
+
+    IF newest / 1000 > before / 1000 THEN
+        DELETE FROM receipts WHERE written_at < now() - interval '1 day';
+        WITH gone AS (DELETE FROM entries WHERE value IS NULL AND -version > remembered - newest RETURNING version)
+        UPDATE meta SET floor = (SELECT max(version) FROM gone) WHERE floor < (SELECT max(version) FROM gone);
+    END IF;
+    RETURN results;
+END $$;
+
+CREATE PROCEDURE {schema}.write_batch(
+    place text, keys bytea[], vals bytea[], expected bigint[], lanes bytea[], ranks bigint[], ends bigint[],
+    payload text, remembered bigint, lock_ms bigint, session_id bigint, write_number bigint, INOUT results bigint[]
+) LANGUAGE plpgsql AS $$
+DECLARE
+    durability CONSTANT text := replace(current_setting('synchronous_commit'), 'off', 'on');
+    is_isolated CONSTANT boolean := current_setting('transaction_isolation') <> 'read committed';
+    ignored text;  -- an assignment is much cheaper than PERFORM
+BEGIN
+    IF is_isolated THEN
+        COMMIT;
+        SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+    END IF;
+    ignored := set_config('search_path', place || ', pg_temp', true) || set_config('lock_timeout', lock_ms::text, true)
+        || set_config('synchronous_commit', durability, true);
+    results := apply_batch(keys, vals, expected, lanes, ranks, ends, remembered, session_id, write_number);
+    IF 0 < ANY (results) THEN
+        PERFORM pg_notify(btrim(place, '"'), payload);
+    END IF;
+    -- With a synchronous replica there is only the last commit. Nobody sees the write until the replica has it, and
+    -- only the holder of the lock can be left waiting for a replica that is down.
+    IF current_setting('synchronous_commit') = 'off' THEN
+        COMMIT AND CHAIN;
+        ignored := set_config('search_path', place || ', pg_temp', true)
+            || set_config('synchronous_commit', durability, true);
+    END IF;
+    -- A row lock is logged, so this commit waits until all before it is on the disk. Writers share that flush.
+    PERFORM FROM receipts WHERE session = session_id FOR KEY SHARE;
+END $$;
+
+-- For the processes that opened the store in format 1 and still run. They cannot name the lane of a value.
+CREATE OR REPLACE FUNCTION {schema}.apply(
+    keys bytea[], vals bytea[], expected bigint[], remembered bigint, session_id bigint, write_number bigint
+) RETURNS bigint[] LANGUAGE plpgsql SET search_path = {schema}, pg_temp AS $$
+BEGIN
+    IF EXISTS (SELECT FROM unnest(vals) AS value WHERE position({lane_field} IN value) > 0) THEN
+        RAISE 'this store has format 2, and this process cannot write its lanes; upgrade converge-storage-postgres';
+    END IF;
+    RETURN apply_batch(
+        keys, vals, expected, NULL, NULL, ARRAY(SELECT generate_series(1, cardinality(keys))),
+        remembered, session_id, write_number
+    );
+END $$;
+"""
+
+_BEGIN_MIGRATION = """
+SET LOCAL idle_in_transaction_session_timeout = '30s';  -- a host that dies in the middle must not keep its locks
+SELECT set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on'), true);
+SELECT pg_advisory_xact_lock({lock_class}, 0)
+"""
+_FIND_LABELLED = """
+DECLARE labelled CURSOR FOR SELECT key, value FROM {schema}.entries WHERE position({lane_field} IN value) > 0
+"""
+
+MIGRATIONS = [_FORMAT_1, _FORMAT_2]
 """Entry n takes a store from format n to n + 1. An entry that was released never changes."""
 
 
+@lru_cache(256)
 def statement(text: str, schema: str) -> bytes:
     """`text` with the name of the schema and our constants filled in."""
-    names = {"schema": sql.Identifier(schema), "lock_class": _LOCK_CLASS, "any_version": ANY_VERSION}
-    return sql.SQL(text).format(**names).as_bytes()
+    names = {"lock_class": _LOCK_CLASS, "any_version": ANY_VERSION, "lane_field": _bytea(_LANE_FIELD)}
+    return sql.SQL(text).format(schema=sql.Identifier(schema), schema_name=schema, **names).as_bytes()
 
 
-def migrate(connection: Connection, schema: str, place: str) -> None:
-    """Create the store, or bring it to the current format, in one transaction. A current one is only read."""
-    if _format(connection, schema, place) == len(MIGRATIONS):
-        return
-    # Taken before the transaction, which must see what the previous holder has created. After an error, the caller
-    # closes the connection, which releases it.
-    connection.execute("SELECT pg_advisory_lock(%s, 0)", [_LOCK_CLASS])
-    with connection.transaction():
-        if not connection.execute("SELECT FROM pg_namespace WHERE nspname = %s", [schema]).rowcount:
-            connection.execute(statement("CREATE SCHEMA {schema}", schema))  # IF NOT EXISTS needs the privilege too
-        for migration in MIGRATIONS[_format(connection, schema, place) :]:
-            connection.execute(statement(migration, schema))
-            connection.execute(statement("UPDATE {schema}.meta SET format = format + 1", schema))
-    connection.execute("SELECT pg_advisory_unlock(%s, 0)", [_LOCK_CLASS])
+def key_range(prefix: str) -> tuple[bytes, bytes]:
+    """The bounds of the keys or lanes that start with `prefix`; UTF-8 never has the byte 0xFF."""
+    start = prefix.encode(errors="surrogatepass")
+    return start, start + b"\xff"
 
 
-def _format(connection: Connection, schema: str, place: str) -> int:
-    tables = {name for (name,) in connection.execute("SELECT tablename FROM pg_tables WHERE schemaname = %s", [schema])}
+def migrate(connection: Connection, address: Address, target: int) -> int:
+    """Bring the store to the format `target` or leave it at a later one, in one transaction. Return its format."""
+    if (found := format_of(connection, address)) >= target:
+        return found
+    schema = address.schema
+    connection.begin()
+    connection.script(statement(_BEGIN_MIGRATION, schema))
+    if not connection.script(statement("SELECT 1 FROM pg_namespace WHERE nspname = {schema_name}", schema)):
+        connection.script(statement("CREATE SCHEMA {schema}", schema))  # IF NOT EXISTS needs the privilege too
+    found = format_of(connection, address)
+    timeout_sec, connection.timeout_sec = connection.timeout_sec, None  # indexing a large table takes long
+    for number in range(found + 1, target + 1):
+        connection.script(statement(MIGRATIONS[number - 1], schema))
+        connection.script(statement("UPDATE {schema}.meta SET format = format + 1", schema))
+        if number == LANES_FORMAT:
+            _fill_lanes(connection, schema)
+    connection.timeout_sec = timeout_sec
+    connection.script(b"COMMIT")
+    return max(found, target)
+
+
+def format_of(connection: Connection, address: Address) -> int:
+    """Return the format of the store, 0 if there is none. Raises `StoreError` for one that we cannot use."""
+    schema = address.schema
+    tables = connection.script(statement("SELECT tablename FROM pg_tables WHERE schemaname = {schema_name}", schema))
     if not tables:
         return 0
-    if not {"entries", "meta"} <= tables:
-        raise StoreError(f"{place}: the schema {schema} has tables of another application; choose an empty schema")
-    ((found,),) = connection.execute(statement("SELECT format FROM {schema}.meta", schema))
+    if not {("entries",), ("meta",)} <= {*tables}:
+        raise StoreError(f"{address}: the schema {schema} has tables of another application; choose an empty schema")
+    ((found,),) = connection.script(statement("SELECT format FROM {schema}.meta", schema))
     if found > len(MIGRATIONS):
         raise StoreError(
-            f"{place}: this store has format {found}, and this version reads up to {len(MIGRATIONS)}; "
+            f"{address}: this store has format {found}, and this version reads up to {len(MIGRATIONS)}; "
             "upgrade converge-storage-postgres"
         )
     return int(found)
+
+
+def _fill_lanes(connection: Connection, schema: str) -> None:
+    """Index the values that already name a lane, as after an older release has copied a newer store."""
+    connection.script(statement(_FIND_LABELLED, schema))
+    update = sql.SQL("UPDATE {}.entries SET lane = {}, rank = {} WHERE key = {};")
+    while rows := connection.script(b"FETCH 200 FROM labelled"):
+        updates = []
+        for key, packed in rows:
+            with suppress(ValueError):  # reading or checking a damaged value reports it
+                if label := lane_of(unpack(packed)):
+                    updates.append(
+                        update.format(sql.Identifier(schema), _bytea(label[0].encode()), label[1], _bytea(key))
+                    )
+        connection.script(sql.Composed(updates).as_bytes())
+    connection.script(b"CLOSE labelled")
+
+
+def _bytea(data: bytes) -> sql.Composed:
+    return sql.SQL("decode({}, 'hex')").format(data.hex())

@@ -10,9 +10,13 @@ from attrs import field, frozen, validators
 
 from converge.core.errors import StoreCorruption, VersionConflict
 from converge.core.plain import MAX_INT, Plain, pack, unpack
-from converge.core.store import DELETED, Change, VersionedStore, Write, check_cursor, check_key
+from converge.core.store import DELETED, Change, VersionedStore, Write, check_key, lane_of
 from converge.extensions.storage.postgres._address import parse
-from converge.extensions.storage.postgres._schema import ANY_VERSION, statement
+from converge.extensions.storage.postgres._connection import bigint_array, bytea_array
+from converge.extensions.storage.postgres._feed import newest_version, read_feed
+from converge.extensions.storage.postgres._lanes import PostgresLanes
+from converge.extensions.storage.postgres._listener import payload
+from converge.extensions.storage.postgres._schema import ANY_VERSION, key_range
 from converge.extensions.storage.postgres._server import Server
 from converge.plugins import Secret
 
@@ -22,29 +26,18 @@ if TYPE_CHECKING:
     from typing import Any
 
     from converge.core.errors import StoreError
-    from converge.core.store import Notices
+    from converge.core.store import Lanes, Notices
 
 __all__ = ["PostgresOptions", "PostgresStore"]
 
 _TIMEOUT_SEC, _MAX_TIMEOUT_SEC = 15.0, 3600.0  # far less than the day for which the server keeps receipts
 _KEYS_AT_ONCE = 2_000
-# The bounds of the feed and its rows come from one statement, and so from one snapshot.
-_FEED = "SELECT floor, greatest(floor, (SELECT max(version) FROM {schema}.entries)) AS newest FROM {schema}.meta"
-_STATEMENTS = {
-    "get": "SELECT key, value, version FROM {schema}.entries WHERE key = ANY(%b) AND value IS NOT NULL",
-    "versions": "SELECT key, version FROM {schema}.entries WHERE key = ANY(%b) AND value IS NOT NULL",
-    "list": "SELECT key FROM {schema}.entries WHERE key >= %b AND key < %b AND value IS NOT NULL ORDER BY key",
-    "bounds": _FEED,
-    "present": f"""SELECT floor, newest, key, value, version FROM ({_FEED}) AS feed
-        LEFT JOIN {{schema}}.entries ON key >= %b AND key < %b AND value IS NOT NULL""",  # noqa: S608  # constants
-    # The prefix is no range here, so that the planner takes the index of versions.
-    "since": f"""SELECT floor, newest, key, value, version FROM ({_FEED}) AS feed
-        LEFT JOIN {{schema}}.entries
-        ON version > %b::bigint AND floor <= %b::bigint AND position(%b IN key) = 1""",  # noqa: S608  # constants
-    "write": "CALL {schema}.write(%b, %b, %b::bigint[], %b, %b, %b, NULL)",
-    "size": "SELECT pg_total_relation_size('{schema}.entries')",
-    "vacuum": "VACUUM {schema}.entries",
-}
+_GET = "SELECT key, value, version FROM {schema}.entries WHERE key = ANY($1) AND value IS NOT NULL"
+_VERSIONS = "SELECT key, version FROM {schema}.entries WHERE key = ANY($1) AND value IS NOT NULL"
+_LIST = "SELECT key FROM {schema}.entries WHERE key >= $1 AND key < $2 AND value IS NOT NULL ORDER BY key"
+_WRITE = "CALL {schema}.write_batch('{schema}', $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, NULL)"
+_SIZE = "SELECT pg_total_relation_size('{schema}.entries')"
+_Item = tuple[bytes, bytes, int, bytes, int]  # key, value, expected version, lane, rank
 
 
 @frozen
@@ -55,8 +48,12 @@ class PostgresOptions:
     password: Secret | None = None
     schema: str | None = None
     timeout_sec: float = field(default=_TIMEOUT_SEC, validator=[validators.gt(0), validators.le(_MAX_TIMEOUT_SEC)])
+    listen_url: str | Secret | None = field(default=None, repr=False, kw_only=True)
+    create: bool = field(default=True, kw_only=True)
 
     def __attrs_post_init__(self) -> None:
+        if self.listen_url is not None:
+            parse(_revealed(self.listen_url), None, self.schema)
         parse(_revealed(self.url), None, self.schema)
 
 
@@ -66,6 +63,9 @@ class PostgresStore(VersionedStore):
     `url` is a libpq URL or connection string. What it leaves out comes from libpq's environment variables and files,
     such as PGPASSWORD and ~/.pgpass. A server on another machine must have a valid certificate, unless `sslmode` says
     otherwise. `schema` is "converge" by default, and can also be given as `?schema=NAME` in the URL.
+
+    Behind a pooler such as PgBouncer there are no notices, unless `listen_url` names the same database directly. With
+    `create=False`, a missing store reads as empty until the first write creates it.
 
     Any number of threads, processes and machines may use it at once. Each call is one round trip. A write that returned
     is on the server's disk. A `changes` cursor is valid for `remembered_writes` writes, or until the server restarts.
@@ -88,12 +88,16 @@ class PostgresStore(VersionedStore):
         password: str | Secret | None = None,
         schema: str | None = None,
         timeout_sec: float = _TIMEOUT_SEC,
+        *,
+        listen_url: str | Secret | None = None,
+        create: bool = True,
     ) -> None:
         if not 0 < timeout_sec <= _MAX_TIMEOUT_SEC:
             raise ValueError(f"timeout_sec must be above 0 and at most {_MAX_TIMEOUT_SEC:g}, not {timeout_sec!r}")
-        self._address = parse(_revealed(url), None if password is None else _revealed(password), schema)
-        self._sql = {name: statement(text, self._address.schema) for name, text in _STATEMENTS.items()}
-        self._server = Server(self._address, timeout_sec)
+        password = None if password is None else _revealed(password)
+        self._address = parse(_revealed(url), password, schema)
+        listen_at = None if listen_url is None else parse(_revealed(listen_url), password, self._address.schema)
+        self._server = Server(self._address, listen_at, timeout_sec, create=create)
         self._close = weakref.finalize(self, self._server.close)
 
     def __repr__(self) -> str:
@@ -109,42 +113,40 @@ class PostgresStore(VersionedStore):
         return self.get_many([key]).get(key)
 
     def get_many(self, keys: Iterable[str]) -> dict[str, tuple[Plain, int]]:
-        return {key.decode(): (self._value(key, packed), version) for key, packed, version in self._rows("get", keys)}
+        return {key.decode(): (self._value(key, packed), version) for key, packed, version in self._rows(_GET, keys)}
 
     def versions_of(self, keys: Iterable[str]) -> dict[str, int]:
-        return {key.decode(): version for key, version in self._rows("versions", keys)}
+        return {key.decode(): version for key, version in self._rows(_VERSIONS, keys)}
 
     def list(self, prefix: str = "") -> builtins.list[str]:
-        return [key.decode() for (key,) in self._server.execute(self._sql["list"], _range(prefix))]
+        return [key.decode() for (key,) in self._server.read(_LIST, key_range(prefix))]
 
     def changes(self, cursor: int | None = None, prefix: str = "") -> tuple[int, builtins.list[Change]]:
         if cursor is None:
-            return self._server.execute(self._sql["bounds"])[0][1], []
-        start, end = _range(prefix)
-        if check_cursor(cursor, 0, MAX_INT):
-            rows = self._server.execute(self._sql["since"], (cursor, cursor, start))
-        else:
-            rows = self._server.execute(self._sql["present"], (start, end))
-        floor, newest = rows[0][:2]
-        check_cursor(cursor, floor, newest)
-        found = [
+            return newest_version(self._server), []
+        newest, rows = read_feed(self._server, "value", cursor, key_range(prefix)[0])
+        return newest, [
             Change(key.decode(), DELETED if packed is None else self._value(key, packed), version)
-            for _, _, key, packed, version in rows
-            if key is not None
+            for version, key, packed in rows
         ]
-        return newest, sorted(found, key=lambda change: change.version)
+
+    def lanes(self, prefix: str) -> Lanes:
+        return PostgresLanes(self._server, prefix, self._value)
 
     @property
     def reconnects(self) -> int:
         return self._server.reconnects
 
-    def notices(self) -> Notices:
-        return self._server.notices()
+    def notices(self) -> Notices | None:
+        return self._server.notices(b"")
+
+    def notices_under(self, prefix: str) -> Notices | None:
+        return self._server.notices(key_range(prefix)[0])
 
     def _rows(self, query: str, keys: Iterable[str]) -> Iterator[tuple[Any, ...]]:
         encoded = [check_key(key).encode() for key in keys]
         for start in range(0, len(encoded), _KEYS_AT_ONCE):
-            yield from self._server.execute(self._sql[query], [encoded[start : start + _KEYS_AT_ONCE]])
+            yield from self._server.read(query, [bytea_array(encoded[start : start + _KEYS_AT_ONCE])])
 
     def _value(self, key: bytes, packed: bytes) -> Plain:
         try:
@@ -156,13 +158,13 @@ class PostgresStore(VersionedStore):
     # -- writing
 
     def put(self, key: str, value: Plain) -> None:
-        self._write([(key, pack(value), ANY_VERSION)])
+        self._write([_put(key, value, ANY_VERSION)])
 
     def put_many(self, items: Mapping[str, Plain]) -> None:
-        self._write([(key, pack(value), ANY_VERSION) for key, value in items.items()])
+        self._write([_put(key, value, ANY_VERSION) for key, value in items.items()])
 
     def put_if_absent(self, key: str, value: Plain) -> bool:
-        return self._write([(key, pack(value), 0)]) != [None]
+        return self._write([_put(key, value, 0)]) != [None]
 
     def compare_and_set(self, key: str, value: Plain, expected: int) -> int:
         (version,) = self.compare_and_set_many([Write(key, value, expected)])
@@ -171,29 +173,32 @@ class PostgresStore(VersionedStore):
         return version
 
     def compare_and_set_many(self, writes: Iterable[Write]) -> builtins.list[int | None]:
-        return self._write(  # no key has the version MAX_INT
-            [(key, pack(value), expected if 0 <= expected < MAX_INT else MAX_INT) for key, value, expected in writes]
-        )
+        return self._write([_put(key, value, _condition(expected)) for key, value, expected in writes])
 
     def delete(self, key: str) -> None:
         self.delete_many([key])
 
     def delete_many(self, keys: Iterable[str]) -> None:
-        self._write([(key, b"", ANY_VERSION) for key in keys])
+        self._write([_delete(key, ANY_VERSION) for key in keys])
 
-    def _write(self, writes: Sequence[tuple[str, bytes, int]]) -> builtins.list[int | None]:
+    def delete_unchanged(self, versions: Mapping[str, int]) -> builtins.list[str]:
+        results = self._write([_delete(key, _condition(version)) for key, version in versions.items()])
+        return [key for key, result in zip(versions, results, strict=True) if result is not None]
+
+    def _write(self, writes: Sequence[_Item]) -> builtins.list[int | None]:
         if not writes:
             self._server.require_usable()
             return []
-        keys, values, expected = zip(*writes, strict=True)
-        arguments = [check_key(key).encode() for key in keys], [*values], [*expected], self.remembered_writes
-        ((versions,),) = self._server.execute(self._sql["write"], arguments, writes=True)
+        keys, values, expected, lanes, ranks = zip(*writes, strict=True)
+        items = bytea_array(keys), bytea_array(values), bigint_array(expected), bytea_array(lanes), bigint_array(ranks)
+        arguments = *items, bigint_array(_run_ends(keys)), payload(keys), self.remembered_writes
+        ((versions,),) = self._server.write(_WRITE, arguments)
         return [*versions]
 
     # -- maintenance
 
     def check(self) -> Iterator[StoreError]:
-        for key, packed, _ in self._rows("get", self.list()):
+        for key, packed, _ in self._rows(_GET, self.list()):
             try:
                 self._value(key, packed)
             except StoreCorruption as error:
@@ -201,9 +206,11 @@ class PostgresStore(VersionedStore):
 
     def compact(self) -> int:
         """Run VACUUM, which blocks nobody; the bytes returned. Most of the space is kept for later writes."""
-        ((before,),) = self._server.execute(self._sql["size"])
-        self._server.maintain(self._sql["vacuum"])
-        ((after,),) = self._server.execute(self._sql["size"])
+        if not self._server.has_format(1):
+            return 0
+        ((before,),) = self._server.read(_SIZE)
+        self._server.maintain("VACUUM {schema}.entries")
+        ((after,),) = self._server.read(_SIZE)
         return max(0, int(before - after))
 
     def close(self) -> None:
@@ -214,7 +221,27 @@ def _revealed(text: str | Secret) -> str:
     return text.reveal() if isinstance(text, Secret) else text
 
 
-def _range(prefix: str) -> tuple[bytes, bytes]:
-    """The bounds of the keys that start with `prefix`; UTF-8 never has the byte 0xFF."""
-    start = prefix.encode(errors="surrogatepass")
-    return start, start + b"\xff"
+def _put(key: str, value: Plain, expected: int) -> _Item:
+    packed = pack(value)
+    lane, rank = lane_of(value) or ("", 0)
+    return check_key(key).encode(), packed, expected, lane.encode(), rank
+
+
+def _delete(key: str, expected: int) -> _Item:
+    return check_key(key).encode(), b"", expected, b"", 0
+
+
+def _condition(expected: int) -> int:
+    return expected if 0 <= expected < MAX_INT else MAX_INT  # no key has the version MAX_INT
+
+
+def _run_ends(keys: Sequence[bytes]) -> list[int]:
+    """Divide `keys` into runs without repeats, because one statement can write a row only once."""
+    ends: list[int] = []
+    seen: set[bytes] = set()
+    for place, key in enumerate(keys):
+        if key in seen:
+            ends.append(place)
+            seen.clear()
+        seen.add(key)
+    return [*ends, len(keys)]

@@ -1,0 +1,63 @@
+"""What an error of the driver means, how it is worded, and when to try again."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import re
+from typing import TYPE_CHECKING
+
+import psycopg
+from psycopg import errors
+
+from converge.core.clock import backoff
+from converge.core.errors import StoreError, StoreUnavailable
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from converge.extensions.storage.postgres._address import Address
+
+__all__ = ["MAX_PAUSE_SEC", "is_outage", "retry_pauses", "store_error", "was_rolled_back"]
+
+_FIRST_PAUSE_SEC, MAX_PAUSE_SEC = 0.02, 1.0
+_HINTS = {
+    "not support SSL": "A remote server must use TLS; on a network that you trust, add ?sslmode=disable to the url",
+    "certificate": "Name the authority that signed the server's certificate: add ?sslrootcert=ca.pem to the url",
+    "password": 'Set PGPASSWORD, or name another variable in [store]: password = { env = "NAME" }',
+    "permission denied for database": "Let the user own the schema, or GRANT CREATE ON DATABASE to it",
+    "lock timeout": "Another write or a migration holds the lock; check whether a synchronous replica is down",
+    "must be owner": "The tables need a migration; write to the store once as their owner",
+}
+_ATTEMPT = re.compile(r"^- host: '?(.*?)'?, port: '?(.*?)'?, hostaddr: (?:None|'.*?'): (.*)", re.MULTILINE)
+
+
+def store_error(address: Address, error: psycopg.Error) -> StoreError:
+    """Return the error to raise, with a reason for each host that was tried."""
+    reason = error.diag.message_primary or str(error).partition("\n")[0]
+    if attempts := _ATTEMPT.findall(str(error)):
+        reason = "; ".join(f"{host}:{port}: {why}" for host, port, why in attempts)
+    hints = [hint for words, hint in _HINTS.items() if words in reason]
+    kind = StoreUnavailable if is_outage(error) else StoreError
+    return kind(f"{address}: {'. '.join([' '.join(reason.split()), *hints[-1:]])}")
+
+
+def retry_pauses() -> Iterator[float]:
+    """Exponential backoff with jitter, so that all hosts do not reconnect at the same instant."""
+    for failures in itertools.count(1):
+        pause = backoff(failures, MAX_PAUSE_SEC, first=_FIRST_PAUSE_SEC)
+        yield random.uniform(pause / 2, pause)  # noqa: S311  # not a secret
+
+
+def is_outage(error: psycopg.Error) -> bool:
+    """Whether a new connection may succeed. Class 08 is a connection error, 57 an intervention such as a shutdown."""
+    if error.sqlstate is None:
+        return isinstance(error, psycopg.OperationalError)
+    return error.sqlstate[:2] in ("08", "57") or isinstance(
+        error, errors.LockNotAvailable | errors.ReadOnlySqlTransaction
+    )
+
+
+def was_rolled_back(error: psycopg.Error) -> bool:
+    """Whether the server reports that a write failed before its first commit: in the call, or in `apply_batch`."""
+    return isinstance(error, psycopg.ProgrammingError) or "apply_batch(" in (error.diag.context or "")

@@ -1,0 +1,97 @@
+"""The thread that listens for writes, and signals those who wait for their keys."""
+
+from __future__ import annotations
+
+import logging
+import selectors
+import socket
+import threading
+from contextlib import closing
+from typing import TYPE_CHECKING
+
+import psycopg
+
+from converge.core.store import Notifier
+from converge.extensions.storage.postgres._connection import Connection
+from converge.extensions.storage.postgres._failures import MAX_PAUSE_SEC, retry_pauses, store_error
+from converge.extensions.storage.postgres._schema import FAMILY_BYTES, statement
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from converge.core.store import Notices
+    from converge.extensions.storage.postgres._address import Address
+
+__all__ = ["Listener", "payload"]
+
+_MAX_FAMILIES = 100  # a payload has at most 8,000 bytes
+_log = logging.getLogger(__name__)
+
+
+def payload(keys: Iterable[bytes]) -> bytes:
+    """Return the notification for a write of `keys`. An empty one stands for any key."""
+    families = {key[:FAMILY_BYTES] for key in keys}
+    return b"".join(map(_tag, families)) if len(families) <= _MAX_FAMILIES else b""
+
+
+class Listener:
+    """Listens at `address` from the first call of `notices` until `close`. Thread-safe."""
+
+    def __init__(self, address: Address, timeout_sec: float) -> None:
+        self._address, self._timeout_sec = address, timeout_sec
+        self._lock = threading.Lock()
+        self._notifiers: dict[bytes, Notifier] = {}
+        self._stop: socket.socket | None = None
+        self._has_tried, self._closed = threading.Event(), threading.Event()
+
+    def notices(self, prefix: bytes) -> Notices:
+        """Return signals of the writes from now on, for the family of `prefix`."""
+        with self._lock:
+            notifier = self._notifiers.setdefault(_tag(prefix[:FAMILY_BYTES]), Notifier())
+            if self._stop is None and not self._closed.is_set():
+                self._stop, stop = socket.socketpair()
+                threading.Thread(target=self._run, args=(stop,), name="converge-postgres", daemon=True).start()
+        self._has_tried.wait(MAX_PAUSE_SEC)  # if it takes longer, it signals once it has connected
+        return notifier.notices()
+
+    def close(self) -> None:
+        """Stop listening."""
+        with self._lock:
+            self._closed.set()
+            if self._stop is not None:
+                self._stop.close()
+
+    def _run(self, stop: socket.socket) -> None:
+        pauses = retry_pauses()
+        with stop:
+            while not self._closed.is_set():
+                try:
+                    with closing(Connection(self._address.parameters, self._timeout_sec)) as connection:
+                        connection.script(statement("LISTEN {schema}", self._address.schema))
+                        pauses = retry_pauses()
+                        self._listen(connection, stop)
+                except (psycopg.Error, OSError) as error:
+                    level = logging.INFO if self._has_tried.is_set() else logging.WARNING  # the URL may be wrong
+                    reason = store_error(self._address, error) if isinstance(error, psycopg.Error) else error
+                    _log.log(level, "not listening for writes, trying again: %s", reason)
+                    self._has_tried.set()
+                    self._closed.wait(next(pauses))
+
+    def _listen(self, connection: Connection, stop: socket.socket) -> None:
+        self._signal(b"")  # for the writes while nobody listened
+        self._has_tried.set()
+        with selectors.DefaultSelector() as selector:
+            selector.register(stop, selectors.EVENT_READ)
+            selector.register(connection.fileno(), selectors.EVENT_READ)
+            while selector.select() and not self._closed.is_set():
+                for tags in {*connection.notifications()}:
+                    self._signal(tags)
+
+    def _signal(self, tags: bytes) -> None:
+        for tag, notifier in self._notifiers.copy().items():
+            if not tags or tag in tags:
+                notifier.notify()
+
+
+def _tag(family: bytes) -> bytes:
+    return b"," + family.hex().encode()
