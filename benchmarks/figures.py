@@ -111,9 +111,9 @@ def report(figures: Iterable[Figure], width: int = 60) -> list[Figure]:
     return shown
 
 
-def summary(benchmark: str, figures: Iterable[Figure]) -> int:
-    """Print the ratios as a line of JSON; the exit code, 1 when a bar is missed."""
+def summary(benchmark: str, figures: Iterable[Figure], **details: object) -> int:
+    """Print the ratios and `details` as a line of JSON; the exit code, 1 when a bar is missed."""
     figures = list(figures)
     ratios = {figure.name: round(figure.ratio, 2) for figure in figures}
-    print(json.dumps({"benchmark": benchmark, "python": sys.version.partition(" ")[0], "ratios": ratios}))
+    print(json.dumps({"benchmark": benchmark, "python": sys.version.partition(" ")[0], "ratios": ratios, **details}))
     return int(not all(figure.met for figure in figures))

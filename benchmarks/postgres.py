@@ -1,11 +1,8 @@
-"""What work costs on PostgreSQL: beside procrastinate, plain psycopg and SQLite, and as it grows.
+"""What PostgreSQL costs: beside plain psycopg and SQLite, 5 ms away, and with more agents and hosts.
 
-Run: `python benchmarks/postgres.py [--only calls|latency|audit|growth] [--rounds N]`. Needs procrastinate, which
-`make bench` installs. The server is a throwaway one with default settings, in the temporary folder, which has to be on
-a real disk. It shares this machine with its clients, and a "host" is a process. Exit code 1 when a bar is missed.
-
-procrastinate is called through its job manager, as we are through the task manager: defer, fetch and finish, with no
-worker around them. In batches it defers 100 jobs at once; it has no call that fetches or finishes several.
+Run: `python benchmarks/postgres.py [--only calls|latency|audit|growth] [--rounds N]`. The server is a throwaway one
+with default settings, in the temporary folder, which has to be on a real disk. It shares this machine with its clients,
+and a "host" is a process. Exit code 1 when a bar is missed.
 """
 
 from __future__ import annotations
@@ -23,11 +20,11 @@ import tempfile
 import time
 from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import psycopg
 from figures import Figure, compare_numbered, header, micros, report, summary
-from tasks import INPUTS, Tasks, compare_timed
+from tasks import INPUTS
 
 from converge.app import Worker
 from converge.coordination.task_manager import TaskManager
@@ -36,6 +33,7 @@ from converge.core.message import Message
 from converge.core.plain import pack
 from converge.core.task import Task
 from converge.extensions.storage.postgres import PostgresStore
+from converge.extensions.storage.postgres._listener import payload
 from converge.network.transport.store import StoreMailboxes, StoreTransport
 from converge.runtime.loop import AgentRuntime
 from converge.runtime.node import Node
@@ -48,75 +46,49 @@ from local_postgres import LocalPostgres  # noqa: E402  # found through the line
 from tests.storage_postgres.proxy import Proxy  # noqa: E402  # as above
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
     from multiprocessing.connection import Connection
 
-    from converge.core.decisions import Decision
 
 DELAY_SEC = 0.005  # added to each round trip
+WRITE = """
+CALL converge.write_batch(
+    'converge', %b, %b, %b::bigint[], %b, %b::bigint[], %b::bigint[], %b, 50000, 15000, 1, %b, NULL
+)
+"""
 SCHEMAS = (f"?schema=bench_{number}" for number in itertools.count())
 
 
 def calls(server: LocalPostgres, rounds: int) -> Iterator[Figure]:
-    import procrastinate  # here, because the hosts do not need it
+    with PostgresStore(server.url) as store, psycopg.connect(server.url, autocommit=True) as plain:
+        store.put("first", 0)  # creates the schema
+        plain.execute("CREATE TABLE plain (key bytea PRIMARY KEY, value bytea); SET enable_seqscan = off")
+        plain.execute("SET jit = off")
+        value, notice = pack(INPUTS), payload([b"plain:"]).decode()
 
-    peer: Any = procrastinate.App(connector=procrastinate.PsycopgConnector(conninfo=server.url))
-    job, jobs = peer.task(name="sum")(lambda **_: None), peer.job_manager
+        def put(number: int) -> None:
+            store.put(f"ours:{number}", INPUTS)
 
-    async def cycles(count: int, together: int) -> None:
-        for _ in range(count // together):
-            await job.batch_defer_async(*[INPUTS] * together)
-            for _ in range(together):
-                await jobs.finish_job(await jobs.fetch_job(None, worker), procrastinate.jobs.Status.SUCCEEDED, False)
+        def same(number: int) -> None:
+            plain.execute(
+                WRITE, ([b"plain:%d" % number], [value], [-1], [b""], [0], [1], notice, number), binary=True
+            ).fetchall()
 
-    async def prepare() -> object:
-        await peer.open_async()
-        await peer.schema_manager.apply_schema_async()
-        return await jobs.register_worker()
+        def insert(number: int) -> None:
+            plain.execute("INSERT INTO plain VALUES (%b, %b)", (b"%d" % number, value))
 
-    with PostgresStore(server.url) as store, asyncio.Runner() as loop:
-        ours, worker = Tasks(store), loop.run(prepare())
-        name = "µs a task, {} / procrastinate".format
-        yield compare_timed(name("one by one"), 2, rounds, 100, ours.one_by_one, lambda n: loop.run(cycles(n, 1)))
-        yield compare_timed(name("in batches"), 10, rounds, 300, ours.in_batches, lambda n: loop.run(cycles(n, 100)))
-        loop.run(peer.close_async())
-
-        with psycopg.connect(server.url, autocommit=True) as plain:
-            plain.execute("CREATE TABLE plain (key bytea PRIMARY KEY, value bytea); SET enable_seqscan = off")
-            plain.execute("SET jit = off")
-            write, value = "CALL converge.write(%b, %b, %b::bigint[], 50000, 1, %b, NULL)", pack(INPUTS)
-
-            def put(number: int) -> None:
-                store.put(f"ours:{number}", INPUTS)
-
-            def same(number: int) -> None:
-                plain.execute(write, ([b"plain:%d" % number], [value], [-1], number), binary=True).fetchall()
-
-            def insert(number: int) -> None:
-                plain.execute("INSERT INTO plain VALUES (%b, %b)", (b"%d" % number, value))
-
-            yield compare_numbered(
-                "µs a put / the same statement in psycopg", 1.2, rounds, 200, put, same, at_most=True
-            )
-            yield compare_numbered("µs a put / a bare INSERT", None, rounds, 200, put, insert, at_most=True)
+        yield compare_numbered("µs a put / the same statement in psycopg", 1.2, rounds, 200, put, same, at_most=True)
+        yield compare_numbered("µs a put / a bare INSERT", None, rounds, 200, put, insert, at_most=True)
 
 
-class Timing(Worker):
-    """Reports when `decide` first saw each task."""
-
+class NoOpWorker(Worker):
     concurrency = 16
 
     def __init__(self) -> None:
         super().__init__(Identity.generate())
-        self.seen: dict[str, float] = {}
 
-    def decide(self, messages: list[Message], tasks: list[Task]) -> Sequence[Decision]:
-        for task in tasks:
-            self.seen.setdefault(task.id, time.monotonic())
-        return super().decide(messages, tasks)
-
-    async def work(self, task: Task) -> float:
-        return self.seen[task.id]
+    async def work(self, task: Task) -> None:
+        pass
 
 
 def host(url: str, count: int, pipe: Connection) -> None:
@@ -124,7 +96,7 @@ def host(url: str, count: int, pipe: Connection) -> None:
 
     async def serve() -> None:
         async with Node() as node, AsyncExitStack() as stack:
-            tasks, mailboxes, agents = TaskManager(store), StoreMailboxes(store), [Timing() for _ in range(count)]
+            tasks, mailboxes, agents = TaskManager(store), StoreMailboxes(store), [NoOpWorker() for _ in range(count)]
             for agent in agents:
                 transport = StoreTransport(agent.id, store, mailboxes=mailboxes)
                 await stack.enter_async_context(AgentRuntime(agent, transport, task_manager=tasks, node=node))
@@ -180,16 +152,9 @@ async def send_to(store: PostgresStore, agent_ids: list[str], count: int) -> flo
 
 
 def latency(server: LocalPostgres, rounds: int) -> Iterator[Figure]:
-    url, taken = server.url + next(SCHEMAS), list[float]()
+    url = server.url + next(SCHEMAS)
     with PostgresStore(url) as store:
         tasks = TaskManager(store)
-        with hosts(url, 1, 1):
-            for _ in range(10 * rounds):
-                time.sleep(0.02)
-                begin = time.monotonic()
-                seen: Any = tasks.wait(tasks.submit(Task())).result
-                taken.append((seen - begin) * 1000)
-        yield Figure("ms from submit to decide on another host", 0, 0, statistics.median(taken), 10, at_most=True)
         with Proxy(server.port, DELAY_SEC) as proxy, hosts(proxy.through(url), 1, 4) as (_, stalls):
             work_off(tasks, 1000)
         yield Figure("ms that an event loop stalls at most, 5 ms away", 0, 0, max(stalls) * 1000, 50, at_most=True)
@@ -219,18 +184,16 @@ def audit(server: LocalPostgres, rounds: int) -> Iterator[Figure]:
 
 
 def growth(server: LocalPostgres, rounds: int) -> Iterator[Figure]:
-    for count, agents, waiting in ((1, 1, 0), (1, 10, 0), (1, 100, 0), (2, 1, 0), (4, 1, 0), (1, 1, 100_000)):
-        url, case = server.url + next(SCHEMAS), f"{count} hosts of {agents} agents, {waiting:,} other tasks"
+    for count, agents in ((1, 1), (1, 10), (1, 100), (2, 1), (4, 1)):
+        url, case = server.url + next(SCHEMAS), f"{count} hosts of {agents} agents"
         with PostgresStore(url) as store:
             tasks, turns = TaskManager(store), range(max(1, rounds // 2))
-            for _ in range(waiting // 1000):
-                tasks.submit_many(Task(required_capabilities=["other"]) for _ in range(1000))
-            tasks.sync()
             with hosts(url, count, agents) as (ids, _):
-                task = statistics.median(work_off(tasks, 1000) for _ in turns)
+                if count == 1:  # growth.py measures tasks on several processes
+                    task = statistics.median(work_off(tasks, 1000) for _ in turns)
+                    yield Figure(f"µs a task, {case}", task, 0, 0, None)
                 message = statistics.median(asyncio.run(send_to(store, ids, 500)) for _ in turns)
-        yield Figure(f"µs a task, {case}", task, 0, 0, None)
-        yield Figure(f"µs a message, {case}", message, 0, 0, None)
+                yield Figure(f"µs a message, {case}", message, 0, 0, None)
 
 
 def main() -> int:

@@ -35,7 +35,7 @@ from figures import Figure, compare_numbered, each, header, report, summary
 from converge.extensions.storage.file import FileStore
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
-from converge.extensions.storage.sqlite._opening import SCHEMA
+from converge.extensions.storage.sqlite._schema import SCHEMA
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -44,8 +44,8 @@ if TYPE_CHECKING:
 
 KEYS = 1_000
 PUT = """
-INSERT INTO kv(key, version, crc, value) VALUES (?1, ?2, ?3, ?4)
-ON CONFLICT(key) DO UPDATE SET version = ?2, crc = ?3, value = ?4
+INSERT INTO kv(key, version, labelled, crc, value) VALUES (?1, ?2, ?2, ?3, ?4)
+ON CONFLICT(key) DO UPDATE SET version = ?2, labelled = ?2, crc = ?3, value = ?4
 """
 GET = "SELECT version, crc, value FROM kv WHERE key = ?"
 

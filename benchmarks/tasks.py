@@ -1,27 +1,20 @@
-"""What tasks cost: against a bare claim loop on SQLite, against huey, and as they grow in number.
+"""What calls of `TaskManager` cost: against a bare claim loop on SQLite, and as tasks grow in number.
 
-Run: `python benchmarks/tasks.py [--dir FOLDER] [--rounds N] [--only WORD] [--large N]`. Needs huey, which
-`make bench` installs. FOLDER (default: the current one) has to be on a real disk; everything is made in a folder of its
-own there and removed. Sides of a comparison run in turn, round by round; figures are medians over the rounds, in
-microseconds a task. Exit code 1 when a bar is missed.
+Run: `python benchmarks/tasks.py [--dir FOLDER] [--rounds N] [--only WORD] [--large N]`. FOLDER (default: the current
+one) has to be on a real disk; everything is made in a folder of its own there and removed. Sides of a comparison run in
+turn, round by round; figures are medians over the rounds, in microseconds a task. Exit code 1 when a bar is missed.
 
 - One task after the other, submitted, claimed and reported: three durable commits. The bare side does the same with
-  INSERT, UPDATE … RETURNING and UPDATE at the same `synchronous`, without identities, leases, epochs or history; huey
-  with enqueue, dequeue and execution, which stores the result, at the same `synchronous`.
-- In batches of 100, and 100 agents of one event loop that share commits because they wait at the same time.
-- One, two and four processes that claim and report from one store (for information).
+  INSERT, UPDATE … RETURNING and UPDATE at the same `synchronous`, without identities, leases, epochs or history.
 - Listing for an agent, and list + claim + report, with many tasks in the store; finished ones; opening.
 """
 
 from __future__ import annotations
 
 import argparse
-import asyncio
 import json
-import os
 import shutil
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -31,7 +24,7 @@ from typing import TYPE_CHECKING
 import apsw
 from figures import Figure, compare, header, report, summary
 
-from converge.coordination.task_manager import TaskBatcher, TaskManager
+from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.file import FileStore
 from converge.extensions.storage.memory import MemoryStore
@@ -74,7 +67,7 @@ def compare_timed(
     return compare(name, bar, rounds, lambda: timed(count, ours), lambda: timed(count, theirs))
 
 
-# The three sides
+# The two sides
 
 
 class Tasks:
@@ -93,31 +86,6 @@ class Tasks:
             task_id = self.manager.submit(self.make())
             assert self.manager.claim(AGENT, task_id)
             self.manager.report(AGENT, task_id, {"sum": 3})
-
-    def in_batches(self, count: int) -> None:
-        for _ in range(count // 100):
-            ids = self.manager.submit_many([self.make() for _ in range(100)])
-            assert all(self.manager.claim_many(AGENT, ids))
-            assert not self.manager.report_many(AGENT, {task_id: {"sum": 3} for task_id in ids})
-
-    def by_hundred_agents(self, count: int) -> None:
-        async def work(batcher: TaskBatcher, number: int) -> None:
-            agent = f"{number:064}"
-            for turn in range(count // 100):
-                task_id = await batcher.submit(
-                    Task(id=f"{self.number}-{number}-{turn}", objective="sum", inputs=INPUTS)
-                )
-                assert await batcher.claim(agent, task_id)
-                await batcher.report(agent, task_id, {"sum": 3})
-
-        async def all_of_them() -> None:
-            batcher = TaskBatcher(self.manager)
-            async with asyncio.TaskGroup() as group:
-                for number in range(100):
-                    group.create_task(work(batcher, number))
-
-        self.number += 1
-        asyncio.run(all_of_them())
 
 
 def bare_loop(path: Path, durability: str) -> Callable[[int], None]:
@@ -138,90 +106,21 @@ def bare_loop(path: Path, durability: str) -> Callable[[int], None]:
     return cycle
 
 
-def huey_loop(path: Path, durability: str) -> Callable[[int], None]:
-    from huey import SqliteHuey  # here, because the processes that work tasks off do not need it
-
-    huey = SqliteHuey(filename=str(path), fsync=True if durability == "power" else None)
-    if durability != "power":
-        huey.storage.conn.execute("pragma synchronous=1")
-
-    @huey.task()  # type: ignore[untyped-decorator]  # huey ships no types
-    def job(inputs: dict[str, str]) -> dict[str, int]:
-        return {"sum": 3}
-
-    def cycle(count: int) -> None:
-        for _ in range(count):
-            job(INPUTS)
-            huey.execute(huey.dequeue())
-
-    return cycle
-
-
 # Cases
 
 
 def cycles(folder: Path, rounds: int) -> Iterator[Figure]:
     for durability in ("power", "process"):
-        with opened(durability, folder / f"{durability}.db") as store:
+        with SQLiteStore(folder / f"{durability}.db", durability) as store:
             ours = Tasks(store)
-            bare, huey = (
-                bare_loop(folder / f"bare-{durability}", durability),
-                huey_loop(folder / f"huey-{durability}", durability),
-            )
+            bare = bare_loop(folder / f"bare-{durability}", durability)
             yield compare_timed(f"one by one / bare SQLite, {durability}", 0.6, rounds, 200, ours.one_by_one, bare)
-            yield compare_timed(f"one by one / huey, {durability}", 1.0, rounds, 200, ours.one_by_one, huey)
-            bar = 10.0 if durability == "power" else None
-            yield compare_timed(f"batches of 100 / huey, {durability}", bar, rounds, 500, ours.in_batches, huey)
-            yield compare_timed(
-                f"100 agents at once / huey, {durability}", bar, rounds, 1000, ours.by_hundred_agents, huey
-            )
     others: dict[str, VersionedStore] = {"memory": MemoryStore(), "file": FileStore(folder / "files")}
     for name, other in others.items():
         ours = Tasks(other)
         yield Figure(
             f"one by one, {name}", statistics.median(timed(100, ours.one_by_one) for _ in range(5)), 0, 0, None
         )
-
-
-def processes(folder: Path, rounds: int) -> Iterator[Figure]:
-    count = 600
-    for kind in ("power", "process", "file"):
-        for number in (1, 2, 4):
-            taken = []
-            for turn in range(max(1, rounds // 3)):
-                path = folder / f"many-{kind}-{number}-{turn}"
-                with opened(kind, path) as store:
-                    Tasks(store).manager.submit_many([Task(id=f"t{each}", inputs=INPUTS) for each in range(count)])
-                command = [sys.executable, __file__, "--worker", kind, str(path)]
-                workers = [subprocess.Popen(command, stdin=-1, stdout=-1, text=True) for _ in range(number)]
-                for worker in workers:
-                    assert worker.stdout is not None
-                    worker.stdout.readline()
-                begin = time.perf_counter()
-                done = sum(int(worker.communicate("go\n", timeout=120)[0]) for worker in workers)
-                taken.append((time.perf_counter() - begin) / count * 1e6)
-                assert done == count
-            yield Figure(f"list, claim, report by {number} processes, {kind}", statistics.median(taken), 0, 0, None)
-
-
-def opened(kind: str, path: Path) -> VersionedStore:
-    return FileStore(path) if kind == "file" else SQLiteStore(path, kind)  # type: ignore[arg-type]  # power or process
-
-
-def work_off(kind: str, path: str) -> None:
-    """What one of several processes does."""
-    agent, done = f"{os.getpid():064}", 0
-    with opened(kind, Path(path)) as store:
-        manager = TaskManager(store)
-        manager.list_pending_tasks()
-        print("ready", flush=True)
-        sys.stdin.readline()
-        while found := manager.list_pending_tasks_for_agent(agent, limit=10):
-            for task in found:
-                if manager.claim(agent, task.id):
-                    manager.report(agent, task.id, {"sum": 3})
-                    done += 1
-    print(done)
 
 
 def growth(folder: Path, rounds: int, large: int) -> Iterator[Figure]:
@@ -314,15 +213,10 @@ def main() -> int:
     parser.add_argument(
         "--large", type=int, default=1_000_000, help="tasks in the largest listing; 2 kB of memory each"
     )
-    parser.add_argument("--worker", nargs=2, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
-    if arguments.worker:
-        work_off(*arguments.worker)
-        return 0
     folder = Path(tempfile.mkdtemp(prefix="converge-tasks-", dir=arguments.dir))
     cases: dict[str, Callable[[], Iterator[Figure]]] = {
         "cycles": lambda: cycles(folder, arguments.rounds),
-        "processes": lambda: processes(folder, arguments.rounds),
         "growth": lambda: growth(folder, arguments.rounds, arguments.large),
     }
     figures: list[Figure] = []
