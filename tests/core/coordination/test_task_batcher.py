@@ -57,6 +57,10 @@ class Slow(MemoryStore):
         return super().compare_and_set_many(writes)
 
     def compare_and_set(self, key: str, value: Plain, expected_version: int) -> int:
+        if key.startswith("task:") and not expected_version:
+            self.began.set()
+            assert self.go.wait(10)
+            self.commits.append(1)
         self._check_room([value])
         return super().compare_and_set(key, value, expected_version)
 

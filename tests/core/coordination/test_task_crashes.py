@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from converge.coordination.task_manager import TaskManager
+from converge.core._store.format import migrate
+from converge.core._store.lanes import FeedLanes
 from converge.core.errors import CursorExpired
 from converge.core.store import Change, VersionedStore, Write
 from converge.core.task import Task, TaskState
@@ -116,7 +118,6 @@ def listed(manager: TaskManager) -> set[str]:
 def test_what_raised_changed_nothing_and_what_was_accepted_is_seen_afterwards(
     kind: type[Failing], resource: str, known: int, least: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("converge.coordination._tasks.store._HINTS_PER_COMMIT", 1)
     monkeypatch.setattr("converge.coordination._tasks.store._KNOWN", known)
     failures = allowed = 0
     while True:
@@ -155,14 +156,14 @@ def records_without_failing(store: Failing) -> dict[str, Plain]:
 
 def test_a_batch_on_a_store_without_commits_can_be_submitted_again() -> None:
     for allowed in range(8):
-        store = WithoutCommits()
-        store.writes_left = allowed + 1  # and the format number
+        migrate(store := WithoutCommits())
+        store.writes_left = allowed
         with pytest.raises(OSError, match="No space left"):
-            TaskManager(store).submit_many([Task(id=name) for name in "abcd"])
+            TaskManager(store).submit_many([Task(id=name, objective="large" * 1000) for name in "abcd"])
         store.writes_left = 1_000
         fresh = TaskManager(store)
         assert len(fresh.list_pending_tasks()) == allowed // 2
-        fresh.submit_many([Task(id=name) for name in "abcd"])
+        fresh.submit_many([Task(id=name, objective="large" * 1000) for name in "abcd"])
         assert {task.id for task in fresh.list_pending_tasks()} == set("abcd")
         assert {task.id for task in TaskManager(store).list_pending_tasks()} == set("abcd")
 
@@ -186,10 +187,13 @@ def test_a_look_that_failed_at_any_read_is_made_good_by_the_next() -> None:
 
 
 class Interrupting(MemoryStore):
-    """Calls `between` once, right after the first listing of hints has been read or before it is."""
+    """Calls `between` once, right after the first listing of keys has been read or before it is."""
 
     between: Callable[[], object] | None = None
     before = False
+
+    def lanes(self, prefix):
+        return FeedLanes(self, prefix)  # one for each manager, as in separate processes
 
     def list(self, prefix: str = "") -> builtins.list[str]:
         between, self.between = self.between, None
@@ -236,7 +240,8 @@ def test_a_manager_that_was_away_too_long_lists_again_and_misses_no_end() -> Non
     for number in range(4):
         worker.cancel_task(f"t{number}")
     worker.submit(Task(id="new"))
-    worker.close()
+    store.put_many(dict.fromkeys("xyz", 0))
+    store.delete_many("xyz")
     with pytest.raises(CursorExpired):
         store.changes(cursor)
     assert [task.id for task in away.list_pending_tasks()] == ["t4", "new"]
@@ -247,17 +252,14 @@ def test_a_manager_that_was_away_too_long_lists_again_and_misses_no_end() -> Non
     assert away.progress().done == 5
 
 
-def test_hints_that_could_not_be_removed_are_removed_by_the_next_opening() -> None:
+def test_side_records_that_could_not_be_removed_are_removed_by_the_next_opening() -> None:
     store = Failing()
     manager = TaskManager(store)
-    manager.submit_many([Task(id="t"), Task(id="u")])
-    manager.cancel_task("t")
-    store.writes_left = 0
-    manager.close()
-    assert manager.counters["hints_left"] == 1
+    manager.submit_many([Task(id="t"), Task(id="u", depends_on=["t"])])
+    manager.claim("a", "t")
+    store.writes_left = 2
+    manager.report("a", "t", 1)
+    assert manager.counters["hints_left"] == len(store.list("task-needs:")) == 1
     store.writes_left = 10
-    fresh = TaskManager(store)
-    assert [task.id for task in fresh.list_pending_tasks()] == ["u"]
-    assert store.list("open:") == ["open:t", "open:u"]
-    fresh.close()
-    assert store.list("open:") == ["open:u"]
+    assert [task.id for task in TaskManager(store).list_pending_tasks()] == ["u"]
+    assert store.list("task-needs:") == []

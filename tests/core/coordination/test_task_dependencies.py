@@ -86,7 +86,7 @@ def test_a_dependency_that_somebody_failed_and_died_is_noticed_by_the_next_one(
 ) -> None:
     manager.submit_many([Task(id="a"), Task(id="b", depends_on=["a"]), Task(id="c", depends_on=["b"])])
     with monkeypatch.context() as patched:
-        patched.setattr(manager._writer, "fail_dependents", lambda: (_ for _ in ()).throw(OSError("died")))
+        patched.setattr(manager._dependents, "settle", lambda _: (_ for _ in ()).throw(OSError("died")))
         manager.cancel_task("a")
     assert manager.counters["dependents_left"] == 1
     assert state(manager, "b") == ("pending", None)

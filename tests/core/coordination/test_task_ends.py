@@ -15,7 +15,7 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
     from pathlib import Path
 
     from tests.core.coordination.conftest import ManualClock
@@ -195,16 +195,16 @@ def test_requeueing_twice_makes_one_new_task(manager: TaskManager, open_manager:
     assert [task.id for task in manager.list_pending_tasks()] == ["t~2"]
 
 
-def test_a_hint_that_cannot_be_removed_hides_neither_new_nor_dead_tasks(
+def test_a_retry_that_cannot_be_marked_hides_neither_new_nor_dead_tasks(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     class Stuck(MemoryStore):
         full = False
 
-        def delete_many(self, keys: Iterable[str]) -> None:
-            if self.full:
+        def compare_and_set(self, key, value, expected):
+            if self.full and expected:
                 raise OSError(28, "No space left on device")
-            super().delete_many(keys)
+            return super().compare_and_set(key, value, expected)
 
     store = Stuck()
     manager = TaskManager(store)
@@ -214,11 +214,13 @@ def test_a_hint_that_cannot_be_removed_hides_neither_new_nor_dead_tasks(
     store.full = True
     assert manager.requeue("a") == "a~2"
     assert dead(manager) == ["b"]
-    assert manager.counters["hints_left"] == 2
-    assert "could not remove 1 hints" in caplog.text
+    assert manager.counters["hints_left"] == 1
+    assert "could not mark task a as retried" in caplog.text
     store.full = False
     assert dead(manager) == ["b"]
-    assert store.list("dead:") == ["dead:b"]
+    assert manager.cancel_task(manager.requeue("a"))
+    assert manager.forget("a~2")
+    assert dead(manager) == ["b"]
 
 
 def test_a_requeued_task_depends_on_what_its_dependencies_were_requeued_as(manager: TaskManager) -> None:

@@ -240,6 +240,7 @@ class TaskDisorder(RuleBasedStateMachine):
     def a_new_process_sees_all_that_is_open_and_whoever_claims_a_listed_task_gets_it(self) -> None:
         left, self.store.left = self.store.left, 0
         fresh = TaskManager(self.store, clock=self.clocks[0])
+        fresh.sync()  # which fails the dependents that a dead process has left
         records = self.records()
         open_ids = {task_id for task_id, record in records.items() if record["state"] not in FINAL}
         assert fresh.open_among(set(records)) == open_ids
@@ -278,7 +279,7 @@ def test_no_crash_and_no_clock_breaks_what_is_promised_in_many_histories() -> No
     check(4_000, 80)
 
 
-def without_hint(store: TaskStore, moves: list[tuple[TaskRecord, int]]) -> list[int | None]:
+def without_lane(store: TaskStore, moves: list[tuple[TaskRecord, int]]) -> list[int | None]:
     writes = [Write("task:" + record.id, record.to_plain(), version) for record, version in moves]
     return store.store.compare_and_set_many(writes)
 
@@ -287,7 +288,7 @@ MUTANTS: dict[str, tuple[type, str, object]] = {
     "the attempt is not compared": (TaskRecord, "_check_claimant", lambda record, agent_id, attempt: None),
     "an end is not final": (TaskRecord, "is_open", True),
     "attempts are not bounded": (TaskRecord, "is_exhausted", False),
-    "a task gets no hint": (TaskStore, "write_many", without_hint),
+    "a task gets no lane": (TaskStore, "write_many", without_lane),
 }
 
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import gc
 from typing import TYPE_CHECKING
+from unittest.mock import patch
 
 import pytest
 
+from converge.coordination._tasks.record import TaskRecord
 from converge.coordination.errors import ClaimLost, ForeignRecord, InvalidTransition, TaskConflict, UnknownTask
 from converge.coordination.task_manager import (
     CancelMove,
@@ -414,9 +416,7 @@ def test_nothing_is_remembered_of_tasks_that_have_ended(manager: TaskManager) ->
     manager.submit_many(Task(id=f"u{n}") for n in range(10))
     gc.collect()
     assert manager._cache.mirror.ids() == []
-    assert len(manager._tasks.open_ids()) <= 10 + 100
-    manager.close()
-    assert len(manager._tasks.open_ids()) == 10
+    assert len(manager._tasks._known) == 10
 
 
 def test_listeners_hear_of_changes_and_their_failures_stay_theirs(
@@ -466,20 +466,32 @@ def test_a_listener_may_use_the_manager(manager: TaskManager) -> None:
 
 
 def test_a_foreign_record_spoils_nothing_but_itself(
-    manager: TaskManager, open_store: Callable[[], VersionedStore], open_manager: Callable[[], TaskManager]
+    caplog: pytest.LogCaptureFixture,
+    clock,
+    manager: TaskManager,
+    open_store: Callable[[], VersionedStore],
+    open_manager: Callable[[], TaskManager],
 ) -> None:
     manager.submit(Task(id="t"))
     assert ids(manager.list_pending_tasks()) == ["t"]
     store = open_store()
     good = store.get("task:t")
     assert isinstance(good, dict)
-    odd: list[Plain] = [7, {"id": "x"}, {**good, "required_capabilities": [["c"]]}, {**good, "new_field": 1}, good]
+    odd: list[Plain] = [
+        7,
+        {"id": "x", "_lane": good["_lane"]},
+        {**good, "required_capabilities": [["c"]]},
+        {**good, "new_field": 1},
+        good,
+    ]
     for number, value in enumerate(odd):
         store.put_many({f"open:odd{number}": 0, f"task:odd{number}": value})
     manager.submit(Task(id="u"))
+    clock.advance(1)
     for one in (manager, open_manager()):
         assert ids(one.list_pending_tasks()) == ["t", "u"]
-        assert one.counters["foreign_records"] == len(odd)
+        assert one.counters["foreign_records"] == len(odd) - 1  # 7 is in no lane
+        assert "'task:odd0' cannot be migrated" in caplog.text
         for number in range(len(odd)):
             with pytest.raises(ForeignRecord, match="use the version that wrote it"):
                 one.claim("a", f"odd{number}")
@@ -502,5 +514,6 @@ def test_opening_costs_the_open_tasks_and_not_the_history(open_store: Callable[[
         manager.cancel_task(f"t{n}")
     manager.close()
     fresh = TaskManager(store)
-    assert len(fresh._tasks.open_ids()) == 10
-    assert len(fresh.list_pending_tasks()) == 10
+    with patch.object(TaskRecord, "from_plain", wraps=TaskRecord.from_plain) as decode:
+        assert len(fresh.list_pending_tasks()) == 10
+    assert decode.call_count == 10

@@ -10,9 +10,12 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
-from converge.coordination._tasks.cache import ClaimBook, TaskIndex, TaskMirror
+from converge.coordination._tasks.claims import ClaimBook
+from converge.coordination._tasks.heads import LaneHeads
+from converge.coordination._tasks.mirror import TaskMirror
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.store import TaskStore
+from converge.coordination._tasks.timers import Timers
 from converge.coordination.errors import ClaimLost, InvalidTransition
 from converge.coordination.task_manager import Claim, TaskManager
 from converge.core.task import Task, TaskState
@@ -339,22 +342,22 @@ def agent_alone(record: TaskRecord, agent_id: str, attempt: int | None) -> None:
         raise ClaimLost("no", record.id)
 
 
-def without_the_last(tasks: TaskStore) -> list[str]:
-    return [hint.removeprefix("open:") for hint in tasks.store.list("open:")][:-1]
+def without_the_last(tasks, lane):
+    return tasks.lanes.read([lane], 1_000)[:-1]
 
 
 MUTANTS = {
     "the attempt is not compared": (TaskRecord, "_check_claimant", agent_alone),
-    "a live lease counts as expired": (TaskIndex, "is_due", lambda index, record, now: True),
+    "a live lease counts as expired": (Timers, "is_due", lambda timers, record: True),
     "attempts are not bounded": (TaskRecord, "max_attempts", 1_000),
     "an end is not final": (TaskRecord, "is_open", True),
-    "a hint is lost": (TaskStore, "open_ids", without_the_last),
+    "an entry is lost": (TaskStore, "entries", without_the_last),
     "a claim is forgotten": (
         ClaimBook,
         "remember",
-        lambda book, record, monotonic: Claim(record.id, "a", record.attempt, 0.0),
+        lambda book, record, *_: Claim(record.id, "a", record.attempt, 0.0),
     ),
-    "the index keeps what it had": (TaskIndex, "forget", lambda index, task_id: None),
+    "the heads keep what they had": (LaneHeads, "apply", lambda heads, changes: set()),
     "the mirror is not updated": (TaskMirror, "update", lambda mirror, record, version: None),
 }
 

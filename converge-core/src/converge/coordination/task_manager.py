@@ -77,6 +77,7 @@ __all__ = [
 
 _POLL_SEC, _MAX_POLL_SEC = 0.005, 0.1  # how often a waiting caller reads its task: at first, and after a few seconds
 _FORGOTTEN_AT_ONCE = 100
+_FOLLOWED_SEC = 2.0
 _OLDEST_READ = 100  # of each lane
 _NO_LOCK = nullcontext()
 _log = logging.getLogger(__name__)
@@ -102,13 +103,14 @@ class TaskManager:
         self._cache = TaskCache(self._tasks, self._clock)
         self._planner = MovePlanner(self._tasks, self._cache, self._clock)
         self._writer = TaskWriter(self._tasks, self._cache, self._clock)
-        self._dependents = Dependents(self._tasks, self._writer, self._clock)
+        self._dependents = Dependents(self._tasks, self._cache, self._writer, self._clock)
         self._maintenance = TaskMaintenance(self._tasks, self._cache, self._writer, self._dependents, self._clock)
         self._progress = ProgressCounter(self._tasks)
         self._claiming = threading.RLock()
         self._lock = threading.Lock()  # of counters and listeners
         self._listeners: dict[object, Callable[[], None]] = {}
         self._polled = 0  # the generation of the cache at the last `poll`
+        self._followed_until = -math.inf  # until then, a runtime is expected to poll soon after each write
 
     @property
     def store(self) -> Store:
@@ -155,7 +157,10 @@ class TaskManager:
     def get_task(self, task_id: str) -> Task | None:
         """Return the task from the store, or None when it does not exist."""
         found = self._tasks.read(task_id)
-        return None if found is None else self._tasks.one_whole(found[0]).to_task()
+        try:
+            return None if found is None else self._tasks.one_whole(found[0]).to_task()
+        except UnknownTask:
+            return None
 
     def get_tasks(self, task_ids: Iterable[str]) -> list[Task]:
         """Return the existing tasks among `task_ids`, in the given order, with one store call."""
@@ -218,7 +223,9 @@ class TaskManager:
         if limit is not None and limit < 0:
             raise ValueError(f"a limit must be 0 or more, not {limit}")
         with self._synced() as cache:
-            found, place = cache.ready.arrived_after(after, Filter(pool_ids, capabilities, topics), limit)
+            found, place = cache.ready.arrived_after(
+                after, cache.cursor or 0, Filter(pool_ids, capabilities, topics), limit
+            )
         return self._as_tasks(found), place
 
     def list_held_tasks(self, agent_id: str) -> list[Task]:
@@ -346,6 +353,8 @@ class TaskManager:
         raised here.
         """
         moves = [*moves]
+        if len({move.task_id for move in moves if not isinstance(move, SubmitMove)}) == len(moves) > 0:
+            return self._carry_out(moves)
         results: list[MoveResult] = [None] * len(moves)
         waiting = [*range(len(moves))]
         while waiting:
@@ -559,7 +568,8 @@ class TaskManager:
         on the latest copies of its dependencies. Calling this twice, or in two processes, creates one copy.
         `by` becomes its `submitted_by`. Raises `InvalidTransition` when the task has not failed.
         """
-        record, _ = self._tasks.read_existing(task_id)
+        self._tasks.format.migrate()
+        record, version = self._tasks.read_existing(task_id)
         if not record.has_failed:
             raise InvalidTransition(
                 f"task {task_id} is {record.state}; only a failed or cancelled one can be retried", task_id
@@ -570,7 +580,10 @@ class TaskManager:
         existing = self._tasks.versions(copy.depends_on)
         copy.depends_on = [self._latest_copy(name) for name in copy.depends_on if name in existing]
         self.submit(copy)
-        self._writer.apply([Change(task_id, _mark_retried)])  # if this fails, the copy shows it while it is kept
+        (marked,) = self._writer.apply([Change(task_id, _mark_retried, (version,))])
+        if isinstance(marked, Exception) and not isinstance(marked, UnknownTask):  # the copy shows it while it is kept
+            self._count("hints_left")
+            _log.warning("could not mark task %s as retried: %s", task_id, marked)
         return copy.id
 
     def _latest_copy(self, task_id: str) -> str:
@@ -659,6 +672,7 @@ class TaskManager:
         host. That time counts neither for leases nor for timeouts, so that after waking up claims can be renewed.
         """
         self._clock.tick()
+        self._followed_until = self._clock.monotonic() + _FOLLOWED_SEC
 
     def due_in(self) -> float | None:
         """Return the seconds until `poll` may find a change without any write, or None if nothing is scheduled."""
@@ -739,6 +753,7 @@ class TaskManager:
     def _finish(self, results: Iterable[Changed | Exception]) -> None:
         """Move the dependents of ended tasks and call the listeners, after changes that are stored."""
         has_changed = False
+        may_defer = self._polled > 0 and self._clock.monotonic() < self._followed_until
         ended: dict[str, None] = {}  # and those that new tasks depend on, which may have ended before
         for result in results:
             if isinstance(result, Changed) and result.stored:
@@ -747,8 +762,10 @@ class TaskManager:
                     ended[record.id] = None
                 elif record.depends_on and not record.attempt:
                     ended |= dict.fromkeys(record.depends_on)
+                    may_defer = False
         try:
-            self._dependents.settle(ended)
+            if ended and not (may_defer and self._dependents.defer(ended)):
+                self._dependents.settle(ended)
         except Exception:  # noqa: BLE001  # the changes are stored, so the caller must not see an error
             self._count("dependents_left")
             _log.exception("could not move the tasks that depend on an ended one; release_expired_claims will")
@@ -776,6 +793,17 @@ class TaskManager:
                 self.sync()
             records, has_more = self._cache.ready.take(wanted, limit)
         return self._as_tasks(records), has_more
+
+    def _ended_tasks(self, task_ids: Iterable[str]) -> dict[str, Task | None]:
+        """Return those that have ended, without their large inputs, and None for unknown ones. One store call."""
+        task_ids = [*task_ids]
+        found = self._tasks.read_many(task_ids)
+        ended = {task_id: record.to_task() for task_id, (record, _) in found.items() if not record.is_open}
+        return {task_id: ended.get(task_id) for task_id in task_ids if task_id in ended or task_id not in found}
+
+    def _own_records(self, agent_id: str) -> list[TaskRecord]:
+        """Return the records of `claims_of`, without their large inputs. Never blocks."""
+        return self._cache.claims.records_of(agent_id)
 
     def _held(self, agent_id: str) -> list[TimedTask]:
         with self._synced() as cache:
@@ -823,8 +851,8 @@ def _wanted(pool_ids: Collection[str] | None, capabilities: Collection[str] | No
     return ANYTHING if pool_ids is None and capabilities is None else Filter(pool_ids, capabilities)
 
 
-def _mark_retried(record: TaskRecord, _now: float) -> TaskRecord:
-    return record.relabelled(retried=True) if record.is_dead and not record.retried else record
+def _mark_retried(record: TaskRecord, version: int, _now: float) -> TaskRecord:
+    return record.relabelled(retried=version) if record.is_dead and not record.retried else record
 
 
 keep_old_names(__name__)

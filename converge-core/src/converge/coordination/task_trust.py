@@ -13,22 +13,25 @@ from typing import TYPE_CHECKING
 from attrs import frozen
 
 from converge.coordination._tasks.record import MAX_HISTORY, TaskRecord
+from converge.coordination._tasks.store import PAGE
 from converge.core._store.records import update
+from converge.core._store.task_layout import PREFIX
 from converge.core.errors import CursorExpired
-from converge.core.store import DELETED, Store, VersionedStore, versioned
+from converge.core.store import Store, VersionedStore, versioned
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from converge.coordination.pool_manager import PoolManager
     from converge.core.plain import Plain
-    from converge.core.store import Change
     from converge.policy.trust import TrustModel
 
 __all__ = ["TaskOutcome", "TaskTrust", "outcomes_of"]
 
 _TASK, _FEED = "task:", "trust-feed:"
 _REMEMBER_EVERY = 100
+_MAX_CHANGES = 100_000
+_READ_AT_ONCE = 50
 _FAIR_LEASE_SEC = 5.0  # a shorter lease may expire although its holder works
 _log = logging.getLogger(__name__)
 
@@ -121,6 +124,7 @@ class TaskTrust:
     ) -> None:
         self.counters: Counter[str] = Counter()
         self._store = versioned(store)
+        self._lanes = self._store.lanes(PREFIX)
         self._remembers = isinstance(store, VersionedStore)  # the versions of an adapter start again with each process
         self._model, self._pools, self._key = model, pools, _FEED + name
         self._lock = threading.Lock()
@@ -137,13 +141,8 @@ class TaskTrust:
                 self._cursor = self._stored_cursor()
             if self._cursor and not self._store.may_have_changed(self._cursor):
                 return 0
-            try:
-                cursor, changes = self._store.changes(self._cursor, _TASK)
-            except CursorExpired:
-                cursor, changes = self._store.changes(0, _TASK)
-                changes = [change for change in changes if change.version > self._cursor]  # the others are counted
-                self._since = _REMEMBER_EVERY  # so that the next start does not read them all again
-            counted = sum(self._count(record) for record in _records(changes))
+            cursor, keys = self._changed(self._cursor)
+            counted = sum(self._count(record) for record in _records(self._store, keys))
             self._cursor = cursor
             self._since += counted
             if self._since >= _REMEMBER_EVERY:
@@ -158,6 +157,19 @@ class TaskTrust:
         """Store the position in the feed. Without it, the next start reads some records again."""
         with self._lock:
             self._store_cursor()
+
+    def _changed(self, cursor: int) -> tuple[int, list[str]]:
+        """Return the new cursor, and the keys of the tasks that have changed since. Values may be large."""
+        try:
+            if cursor:
+                newer, entries = self._lanes.changes(cursor, _MAX_CHANGES)
+                if len(entries) < _MAX_CHANGES:
+                    return newer, [entry.key for entry in entries if entry.key.startswith(_TASK)]
+        except CursorExpired:
+            self._since = _REMEMBER_EVERY  # so that the next start does not read them all again
+        newer, keys = self._store.changes()[0], self._store.list(_TASK)
+        pages = (self._store.versions_of(keys[start : start + PAGE]) for start in range(0, len(keys), PAGE))
+        return newer, [key for page in pages for key, version in page.items() if version > cursor]
 
     def _count(self, record: TaskRecord) -> int:
         outcomes = outcomes_of(record)
@@ -209,11 +221,10 @@ class TaskTrust:
         self._since = 0
 
 
-def _records(changes: list[Change]) -> Iterator[TaskRecord]:
-    for change in changes:
-        if change.value is DELETED:
-            continue
-        try:
-            yield TaskRecord.from_plain(change.value)
-        except ValueError as error:
-            _log.warning("cannot count trust from %r: %s", change.key, error)
+def _records(store: VersionedStore, keys: list[str]) -> Iterator[TaskRecord]:
+    for start in range(0, len(keys), _READ_AT_ONCE):
+        for key, (value, _) in store.get_many(keys[start : start + _READ_AT_ONCE]).items():
+            try:
+                yield TaskRecord.from_plain(value)
+            except ValueError as error:
+                _log.warning("cannot count trust from %r: %s", key, error)

@@ -154,7 +154,7 @@ def pack(value: object, where: str = "$") -> bytes:
         check(value, where)  # its error has the path
         raise
     if marks := _suspicious_bytes(packed):  # most often those of a float, which may have any byte
-        needs_walk = marks.strip(_EXTENSIONS) or _has_extensions(packed)
+        needs_walk = (marks.strip(_EXTENSIONS) and _may_have_bytes(marks, packed)) or _has_extensions(packed)
         if needs_walk and not _has_plain_types(value, packed):
             check(value, where)
     return packed
@@ -173,8 +173,12 @@ def unpack(data: bytes) -> Any:  # noqa: ANN401  # the shape is the writer's
         raise
     except Exception as error:  # noqa: BLE001  # msgpack has error classes that are not ValueErrors
         raise ValueError(f"not msgpack: {type(error).__name__}: {error}") from None
+    marks = _suspicious_bytes(data)
+    if not marks or (_are_of_types(marks) and _can_repack(value)):
+        return value
     try:
-        check_packed(value, data)
+        if not _has_plain_types(value, data):
+            check(value)
     except TypeError as error:
         raise ValueError(str(error)) from None
     return value
@@ -223,6 +227,31 @@ def _suspicious_bytes(packed: bytes) -> bytes:
     if 0xCF in packed and _LARGE.search(packed):
         return b"\xcf"
     return marks.translate(None, _CONTAINERS) if marks.strip(_CONTAINERS) else b""  # strip is much cheaper
+
+
+def _are_of_types(marks: bytes) -> bool:
+    """Return whether these suspicious bytes rule out deep nesting and large integers."""
+    return len(marks) <= MAX_DEPTH and marks != b"\xcf"
+
+
+def _can_repack(value: object) -> bool:
+    """Return whether a decoded value has neither extensions nor bytes as keys."""
+    try:
+        repack(value)
+    except TypeError:
+        return False
+    return True
+
+
+def _may_have_bytes(marks: bytes, packed: bytes) -> bool:
+    """Return False if the suspicious bytes are no more than floats or extensions, as in a record with Unix times."""
+    if b"\xcb\x41" not in packed or b"\xc4\x00" in packed or not _are_of_types(marks):
+        return True
+    try:
+        msgpack.unpackb(packed, max_bin_len=0)
+    except ValueError:
+        return True
+    return False
 
 
 def _has_extensions(packed: bytes) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import uuid
 from enum import Enum
 from typing import TYPE_CHECKING, cast
@@ -40,6 +41,12 @@ class TaskState(Enum):
 
 _KEYED = uuid.UUID("6f0d5c5e-6b0e-5a59-9a43-6d2f2c6c1f7a")  # the name space of ids that come from a key
 _FINAL = frozenset({TaskState.COMPLETED, TaskState.FAILED, TaskState.CANCELLED})
+
+
+def _random_id() -> str:
+    """Return `str(uuid.uuid4())` in half the time."""
+    text = os.urandom(16).hex()
+    return f"{text[:8]}-{text[8:12]}-4{text[13:16]}-{'89ab'[int(text[16], 16) & 3]}{text[17:20]}-{text[20:]}"
 
 
 def _names(capabilities: Iterable[Capability | str]) -> list[str]:
@@ -99,7 +106,7 @@ class Task:
         if derived is not None and given not in (None, derived):
             raise ValueError(f"the idempotency key {self.idempotency_key!r} gives the id {derived}, not {given!r}")
         if given is None:
-            self.id = derived or str(uuid.uuid4())
+            self.id = derived or _random_id()
 
     def budgets(self) -> dict[str, Plain]:
         """Return the budgets that this task spends from, by the id of the task that owns each.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import time
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypedDict
@@ -18,7 +20,8 @@ from converge.coordination.retention import Retention
 from converge.core._store.format import FORMAT, format_of, lower_format, migrate
 from converge.core._store.migrations import RETIRED, converted
 from converge.core._store.records import decoded
-from converge.core._store.updates import UNREADABLE, copy_aside, known_fields, scan
+from converge.core._store.task_layout import INPUT, SUBMITTING_SEC, TASK
+from converge.core._store.updates import UNREADABLE, copy_aside, known_fields, read_some, scan
 from converge.core.errors import ForeignRecord, StoreCorruption
 from converge.core.store import VersionedStore, lane_of, versioned
 from converge.network._discovery.descriptor import Registration
@@ -153,6 +156,19 @@ def repair_records(store: Store) -> Iterator[ForeignRecord]:
             copy_aside(store, error.key)
             store.delete(error.key)
             yield error
+    _remove_unused_inputs(versioned(store))
+
+
+def _remove_unused_inputs(store: VersionedStore) -> None:
+    """Delete the large inputs of submissions that were killed and stored no task."""
+    unused = {*store.list(INPUT)}
+    for prefix in (TASK, f"unreadable:{TASK}") if unused else ():
+        unused -= {f"{INPUT}{task.get('token')}" for _, task in scan(store, prefix) if isinstance(task, dict)}
+    for key in sorted(unused):
+        match read_some(store, [key]):
+            case [(_, {"task": str(task_id), "at": float(at)}, _)] if at < time.time() - SUBMITTING_SEC:
+                store.delete(key)
+                logging.getLogger(__name__).warning("deleted inputs that task %s does not use: %r", task_id, key)
 
 
 def inherit_format(destination: Store, source: Store) -> None:

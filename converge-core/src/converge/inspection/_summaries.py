@@ -10,6 +10,8 @@ from converge.core._task_text import call_text
 from converge.core.plain import copied
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from converge.coordination._tasks.record import TaskEvent, TaskRecord
     from converge.core.plain import Plain
     from converge.core.task import Task
@@ -32,10 +34,17 @@ class PoolSummary:
 class TaskSummary:
     """A read-only snapshot of a task. Only a `StoreView` creates one."""
 
-    __slots__ = ("_record",)
+    __slots__ = ("_load", "_record")
 
-    def __init__(self, record: TaskRecord, /) -> None:
+    def __init__(self, record: TaskRecord, load: Callable[[list[TaskRecord]], list[TaskRecord]] = list, /) -> None:
         self._record = record
+        self._load = load  # adds large inputs and results
+
+    def _whole(self) -> TaskRecord:
+        return self._load([self._record])[0]
+
+    def _request(self) -> TaskRecord:
+        return self._whole() if self._record.input_bytes else self._record
 
     def __repr__(self) -> str:
         return f"<TaskSummary {self.id!r}, {self.state}>"
@@ -93,17 +102,18 @@ class TaskSummary:
     @property
     def objective(self) -> Plain:
         """A copy of its objective: for a function, the name."""
-        return copied(self._record.objective)
+        return copied(self._request().objective)
 
     @property
     def inputs(self) -> dict[str, Plain]:
         """A copy of its inputs."""
-        return {name: copied(value) for name, value in self._record.inputs.items()}
+        return {name: copied(value) for name, value in self._request().inputs.items()}
 
     @property
     def title(self) -> str:
         """One short line, such as `add(a=2, b=3)`. Control characters are not escaped."""
-        return call_text(self._record.objective, self._record.inputs, self._record.required_capabilities)
+        record = self._request()
+        return call_text(record.objective, record.inputs, record.required_capabilities)
 
     def events(self) -> list[TaskEvent]:
         """Return its history, oldest first."""
@@ -111,4 +121,4 @@ class TaskSummary:
 
     def to_task(self) -> Task:
         """Return a copy of the whole task, with its constraints and its result or error."""
-        return self._record.to_task()
+        return self._whole().to_task()

@@ -19,9 +19,10 @@ from converge.coordination._tasks.store import TaskStore, id_of
 from converge.coordination.contract_net import Contract
 from converge.core._store.format import FORMAT, format_of
 from converge.core._store.records import Follower
-from converge.core._store.task_layout import ENDED
+from converge.core._store.task_layout import ENDED, MAX_INLINE_BYTES, TASK
 from converge.core.clock import AwakeClock, Clock, SystemClock
 from converge.core.errors import CursorExpired
+from converge.core.plain import repack
 from converge.core.store import DELETED, MAX_KEY_BYTES, versioned
 from converge.core.text import shorten_ids
 from converge.inspection._summaries import PoolSummary, TaskSummary
@@ -49,6 +50,8 @@ _STATUS: dict[str, Status] = {"assigned": "running", "pending": "waiting", "comp
 _MAX_ID_BYTES = MAX_KEY_BYTES - len("task:")
 _MAX_BEHIND = 20_000
 _MAX_LOOKED_UP = 50_000
+_READ_AT_ONCE = 100
+_LARGE: Plain = ["…"]  # stands for a result that is read again when it is shown
 _T = TypeVar("_T")
 _log = logging.getLogger(__name__)
 
@@ -101,18 +104,24 @@ class StoreView:
     def task(self, task_id: str) -> TaskSummary | None:
         """Return the task with exactly this id, however old, or None if there is none."""
         record = self._record(task_id)
-        return None if record is None else TaskSummary(record)
+        return None if record is None else TaskSummary(self._whole([record])[0])
 
     def tasks(
         self, status: Status | None = None, *, pool: str | None = None, limit: int | None = None
     ) -> list[TaskSummary]:
-        """Return the open and the recent tasks, optionally of one status and pool, most recently changed first."""
-        return [*map(TaskSummary, self._records(status, pool, limit))]
+        """Return the open and the recent tasks, optionally of one status and pool, most recently changed first.
+
+        Without a `limit`, inputs and results above 2 kB are read each time they are used, so keep the store open.
+        """
+        records = self._records(status, pool, limit)
+        if limit is None:
+            return [TaskSummary(record, self._whole) for record in records]
+        return [*map(TaskSummary, self._whole(records))]
 
     def tasks_by_id(self, task_ids: Collection[str]) -> list[TaskSummary]:
-        """Return the existing tasks among `task_ids`, with at most one store call."""
+        """Return the existing tasks among `task_ids`, read in batches."""
         self._look_up(task_ids)
-        return [*filter(None, map(self.task, task_ids))]
+        return [*map(TaskSummary, self._whole([*filter(None, map(self._record, task_ids))]))]
 
     def find(self, start: str, *, limit: int) -> list[TaskSummary]:
         """Return the first tasks whose ids begin with `start`, however old."""
@@ -142,7 +151,7 @@ class StoreView:
 
     def why(self, task: TaskSummary) -> Reason:
         """Explain the task's current state."""
-        record = task._record
+        record = task._whole()
         if not self._prefetched.issuperset(record.depends_on):
             self._prefetch([record])
         return why(record, self._facts)
@@ -257,7 +266,7 @@ class StoreView:
             asking={each.agent_id: each for each in waiting},
             topics=cache(self._topics),
             contract=lambda task_id: self._contracts_now.get(task_id),  # read only when needed
-            held=cache(lambda: self._records("running")),
+            held=cache(lambda: self._whole(self._records("running"))),
         )
 
     @cached_property
@@ -330,19 +339,30 @@ class StoreView:
         return found + [task_id for tasks in ended.values() for _, task_id in heapq.nlargest(self._history, tasks)]
 
     def _read(self, task_ids: Iterable[str]) -> dict[str, TaskRecord]:
+        """Return the records without their large inputs and results."""
         return {
-            task.id: task for task in self._tasks.whole(each for each, _ in self._tasks.read_many(task_ids).values())
+            task.id: task.relabelled(result=_LARGE) if len(repack(task.result)) > MAX_INLINE_BYTES else task
+            for task, _ in self._tasks.read_each([*task_ids], _READ_AT_ONCE)
         }
 
+    def _whole(self, tasks: list[TaskRecord]) -> list[TaskRecord]:
+        """Add what `_read` left out, as far as the store still has it."""
+        large = {task.id: task.relabelled(result=None) for task in tasks if task.result is _LARGE}
+        large |= {task.id: task for task, _ in self._tasks.read_each([*large])}
+        tasks = [large.get(task.id, task) for task in tasks]
+        whole = {task.id: task for task in self._tasks.whole(tasks)}
+        return [whole.get(task.id, task) for task in tasks]
+
     def _follow(self, cursor: int) -> None:
-        self._cursor, changes = self._tasks.changes(cursor)
-        changes |= {task.id: task for task in self._tasks.whole(filter(None, changes.values()))}
-        for task_id, task in changes.items():
+        cursor, changes = self._tasks.lanes.changes(cursor, len(self._listed) + _MAX_BEHIND)
+        task_ids = [id_of(entry) for entry in changes if entry.key.startswith(TASK)]
+        found = self._read(task_ids)
+        for task_id in task_ids:
             self._looked_up.pop(task_id, None)
-            if task is None:
+            if task_id not in found:
                 self._listed.pop(task_id, None)
-            else:
-                self._listed[task_id] = task
+        self._listed |= found
+        self._cursor = cursor
         if len(self._looked_up) > _MAX_LOOKED_UP:
             self._looked_up.clear()
         if len(self._listed) > self._trim_at:

@@ -16,10 +16,11 @@ from converge.coordination._tasks.claims import ClaimBook
 from converge.coordination._tasks.heads import LaneHeads
 from converge.coordination._tasks.mirror import TaskMirror
 from converge.coordination._tasks.ready import ReadyTasks
-from converge.coordination._tasks.store import id_of
+from converge.coordination._tasks.sightings import Sightings
 from converge.coordination._tasks.timers import Timers
-from converge.core._store.task_layout import DEADLINES, ENDED, HELD, LATER, READY, TASK
+from converge.core._store.task_layout import ENDED, HELD, LATER, NEEDS, READY, TASK
 from converge.core.errors import CursorExpired, StoreUnavailable
+from converge.core.plain import MAX_INT
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._tasks.store import TaskStore
     from converge.core.clock import AwakeClock
+    from converge.core.store import LaneEntry
 
 __all__ = ["TaskCache", "TaskChanges"]
 
@@ -59,15 +61,19 @@ class TaskCache:
         self._tasks, self._clock = tasks, clock
         self.lock = threading.RLock()
         self.claims, self.mirror = ClaimBook(), TaskMirror()
-        self.heads = LaneHeads(tasks.lanes, clock)
-        self.ready, self.timers = ReadyTasks(tasks, self.heads), Timers(tasks, self.heads, clock)
+        self._sightings = Sightings(clock)
+        self.heads = LaneHeads(tasks.lanes, self._sightings)
+        self.ready, self.timers = ReadyTasks(tasks, self.heads), Timers(tasks, self.heads, self._sightings, clock)
         self.cursor: int | None = None
         self.first_cursor = 0
         self.generation = 0  # grows with each sync that found a change
-        self.unconfirmed: dict[str, TaskRecord] = {}
-        """Claims whose write has an unknown outcome, by task."""
+        self.edges_seen = 0  # grows whenever a dependency may have been added
+        self.unlabelled_seen = 0  # grows whenever an older release may have written a task
+        self._unconfirmed: dict[str, TaskRecord] = {}  # claims whose write has an unknown outcome, by task
+        self._read_to = 0  # like `cursor`, but set before the changes are applied
+        self._overtaken: set[str] = set()  # tasks whose claim the feed may have passed before it was noted
+        self._was_behind = False
         self._watched: dict[str, int] = {}  # the versions of the open tasks that `open_among` was asked about
-        self._looked_at = -math.inf  # the monotonic time up to which all changes are known
         self._reconnects = 0  # of the store
         self._concerned: deque[frozenset[str] | str] = deque(maxlen=_CHANGES_REMEMBERED)  # see `TaskChanges`
         self._latest_concerned = 0  # how many entries there have been
@@ -75,11 +81,13 @@ class TaskCache:
     def sync(self) -> bool:
         """Apply the store's new changes, and return whether there were any. Safe to call again after an error."""
         with self.lock:
+            if self._overtaken:
+                self._refresh_overtaken()
             if self._tasks.last_read.is_recent:
                 return False
             now, began_at, store = self._clock.monotonic(), time.perf_counter(), self._tasks.store
             if self.cursor is not None and not store.may_have_changed(self.cursor):
-                self._looked_at = now
+                self._sightings.add(self.cursor, now)
                 return False
             try:
                 changed = self._follow()
@@ -88,7 +96,8 @@ class TaskCache:
                 raise
             if self._reconnects != (reconnects := store.reconnects):
                 self._reconnects, self.timers.back_at = reconnects, self._clock.monotonic()
-            self._looked_at, self._tasks.last_read.began_at = now, began_at
+            self._sightings.add(self._read_to, now)
+            self._tasks.last_read.began_at = began_at
             self.generation += changed
             return changed
 
@@ -115,57 +124,91 @@ class TaskCache:
         """Update claims and submitted objects after this manager has stored a record."""
         self._note(record, version)
         if record.is_assigned and not record.is_awarded:
-            self.claims.remember(record, self._clock.monotonic())
+            self.claims.remember(record, self._clock.monotonic(), version)
+            if self._read_to > version:
+                self._overtaken.add(record.id)
+
+    def note_unconfirmed(self, record: TaskRecord) -> None:
+        """Watch for a claim whose write has an unknown outcome. It may appear at any later time."""
+        self._unconfirmed[record.id] = record
+        self._overtaken.add(record.id)
 
     def confirm(self, record: TaskRecord) -> None:
         """Adopt the claim in a stored record if it is our own write whose outcome was unknown."""
-        written = self.unconfirmed.get(record.id)
+        written = self._unconfirmed.get(record.id)
         if written is not None and (record.attempt >= written.attempt or not record.is_open):
-            self.unconfirmed.pop(record.id, None)
+            self._unconfirmed.pop(record.id, None)
             if record == written:
                 self.claims.remember(record, self._clock.monotonic())
 
     def _follow(self) -> bool:
-        if self.cursor is None:
+        if self.cursor is None or self.heads.is_cluttered:
             self._tasks.format.migrate()
-            return self._reload()
+            return self._reload(self._tasks.cursor())
         limit = _CHANGES_READ + len(self.mirror) + len(self._watched)
+        if self._was_behind and (cursor := self._tasks.cursor()) - self.cursor >= limit:
+            return self._reload(cursor)
         try:
             cursor, changes = self._tasks.lanes.changes(self.cursor, limit)
         except CursorExpired:
-            return self._reload()
-        if len(changes) == limit:
-            return self._reload()
-        of_tasks = {id_of(entry): entry for entry in changes if entry.key.startswith(TASK)}
-        self._refresh({task_id: entry.version for task_id, entry in of_tasks.items()})
-        for task_id in self._watched.keys() & of_tasks:
-            if not (lane := of_tasks[task_id].lane) or lane.startswith(ENDED):
-                del self._watched[task_id]
-        self._concern(self.heads.apply(changes, self._looked_at))
+            self._tasks.forget_versions()
+            return self._reload(self._tasks.cursor())
+        self._was_behind = len(changes) == limit
+        if self._was_behind:
+            return self._reload(self._tasks.cursor())
+        self._read_to = cursor
+        if changes:
+            self._apply(changes)
         self.cursor = cursor
         return bool(changes)
 
-    def _reload(self) -> bool:
-        """Skip to the end of the feed. The cursor is taken first, so what is written meanwhile comes with the feed."""
-        cursor = self._tasks.cursor()
-        own = sorted({*self.mirror.ids(), *self.claims.task_ids(), *self.unconfirmed})
+    def _apply(self, changes: list[LaneEntry]) -> None:
+        versions: dict[str, int] = {}
+        for _, version, key, lane in changes:
+            if key.startswith(TASK):
+                versions[task_id := key.removeprefix(TASK)] = version
+                if not lane:
+                    self.unlabelled_seen += 1
+                if task_id in self._watched and (not lane or lane.startswith(ENDED)):
+                    del self._watched[task_id]
+            elif lane.startswith(NEEDS):
+                self.edges_seen += 1
+        self._refresh(versions)
+        self._concern(self.heads.apply(changes))
+
+    def _reload(self, cursor: int) -> bool:
+        """Skip to `cursor`, the end of the feed. What is written meanwhile comes with the feed."""
+        self._read_to = cursor
+        self.edges_seen += 1
+        self.unlabelled_seen += 1
+        own = sorted({*self.mirror.ids(), *self.claims.task_ids(), *self._unconfirmed})
         versions = self._tasks.versions([*own, *self._watched])
-        self._refresh({task_id: versions.get(task_id, cursor + 1) for task_id in own})
+        self._refresh({task_id: versions.get(task_id, MAX_INT) for task_id in own})
         self._watched = dict(self._watched.items() & versions.items())
-        self._concern(self.heads.reload(self._looked_at))
+        self._concern(self.heads.reload())
         if self.cursor is None:
-            self.heads.first([*self.heads.held(), LATER, DEADLINES])  # their times of grace begin now
             self.first_cursor = cursor
         self.cursor = cursor
         return True
+
+    def _refresh_overtaken(self) -> None:
+        task_ids, concerned = sorted(self._overtaken.copy()), self._latest_concerned
+        versions = self._tasks.versions(task_ids)
+        self._refresh({task_id: versions.get(task_id, MAX_INT) for task_id in task_ids})
+        self._overtaken.difference_update(task_ids)
+        self.generation += self._latest_concerned != concerned
 
     def _refresh(self, versions: Mapping[str, int]) -> None:
         """Update the claims and submitted objects among these changed tasks."""
         wanted = {
             task_id: version
             for task_id, version in versions.items()
-            if task_id in self.claims or task_id in self.unconfirmed or self.mirror.is_behind(task_id, version)
+            if self.claims.is_behind(task_id, version)
+            or task_id in self._unconfirmed
+            or self.mirror.is_behind(task_id, version)
         }
+        if not wanted:
+            return
         holders = {task_id: self.claims.holders_of(task_id) for task_id in wanted}
         found = self._tasks.read_at(wanted)
         for task_id, before in holders.items():
@@ -173,13 +216,14 @@ class TaskCache:
                 self._note(*found[task_id])
             else:
                 self.claims.forget(task_id)
+                self._unconfirmed.pop(task_id, None)
             if before != (after := self.claims.holders_of(task_id)):
                 self._concern(HELD + agent_id for agent_id in (*before, *after))
 
     def _note(self, record: TaskRecord, version: int) -> None:
         self.mirror.update(record, version)
         self.claims.see(record)
-        if self.unconfirmed:
+        if self._unconfirmed:
             self.confirm(record)
 
     def _concern(self, lanes: Iterable[str]) -> None:

@@ -21,15 +21,16 @@ class ClaimBook:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._claims: dict[str, dict[str, Claim]] = {}
-        self._held: dict[str, dict[str, Claim]] = {}  # by agent and task, without those known to be lost
+        self._held: dict[str, dict[str, TaskRecord]] = {}  # by agent and task, without those known to be lost
         self._begun: dict[str, tuple[int, float]] = {}  # the latest attempt at each task, and when it began
+        self._written: dict[str, int] = {}  # the version of the latest claim or renewal of each task
 
     def get(self, agent_id: str, task_id: str) -> Claim | None:
         """Return the latest claim of the agent on the task."""
         with self._lock:
             return self._claims.get(task_id, {}).get(agent_id)
 
-    def remember(self, record: TaskRecord, monotonic: float) -> Claim:
+    def remember(self, record: TaskRecord, monotonic: float, version: int = 0) -> Claim:
         """Record and return the claim of an ASSIGNED record. A later known claim is not replaced."""
         claim = record.to_claim()
         with self._lock:
@@ -37,7 +38,8 @@ class ClaimBook:
             known = of_task.get(claim.agent_id)
             if known is None or (known.attempt, known.expires_at) < (claim.attempt, claim.expires_at):
                 of_task[claim.agent_id] = claim
-                self._held.setdefault(claim.agent_id, {})[claim.task_id] = claim
+                self._written[record.id] = version
+                self._held.setdefault(claim.agent_id, {})[claim.task_id] = record
                 if self._begun.get(record.id, (0, 0.0))[0] < claim.attempt:
                     self._begun[record.id] = claim.attempt, monotonic
         return claim
@@ -57,35 +59,41 @@ class ClaimBook:
     def of_agent(self, agent_id: str) -> list[Claim]:
         """Return the claims that the agent still holds, as far as this manager has seen; the oldest first."""
         with self._lock:
+            return [self._claims[task_id][agent_id] for task_id in self._held.get(agent_id, ())]
+
+    def records_of(self, agent_id: str) -> list[TaskRecord]:
+        """Like `of_agent`, but return the records as of their last claim or renewal."""
+        with self._lock:
             return [*self._held.get(agent_id, {}).values()]
 
     def see(self, record: TaskRecord) -> None:
         """Update the claims on a task from a record that was stored or read."""
+        if record.id not in self._claims:
+            return
+        if not record.is_open:
+            self.forget(record.id)
+            return
         with self._lock:
-            of_task = self._claims.get(record.id)
-            if of_task is None:
-                return
-            for claim in of_task.values():
-                if not record.is_open or (record.attempt >= claim.attempt and not _is_of(record, claim)):
+            for claim in self._claims.get(record.id, {}).values():
+                if record.attempt >= claim.attempt and not _is_of(record, claim):
                     self._remove_held(claim)
-            if not record.is_open:
-                del self._claims[record.id]
-                del self._begun[record.id]
 
     def forget(self, task_id: str) -> None:
-        """Drop the claims on a task that was deleted."""
+        """Drop the claims on a task that has ended or was deleted."""
         with self._lock:
             for claim in self._claims.pop(task_id, {}).values():
                 self._remove_held(claim)
             self._begun.pop(task_id, None)
+            self._written.pop(task_id, None)
 
     def holders_of(self, task_id: str) -> list[str]:
         """Return the agents that hold the task by a claim made here, as far as this manager has seen."""
         with self._lock:
             return [agent_id for agent_id in self._claims.get(task_id, ()) if task_id in self._held.get(agent_id, ())]
 
-    def __contains__(self, task_id: str) -> bool:
-        return task_id in self._claims
+    def is_behind(self, task_id: str, version: int) -> bool:
+        """Return whether the task has claims, and this version is not the write of the latest."""
+        return self._written.get(task_id, version) != version
 
     def _remove_held(self, claim: Claim) -> None:
         held = self._held.get(claim.agent_id, {})

@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING, Any
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.writer import Change, raised
 from converge.coordination.errors import UnknownTask
-from converge.core._store.task_layout import NEEDS
+from converge.core._store.task_layout import NEEDS, SUBMITTING_SEC, edge_keys
 from converge.core.errors import ForeignRecord
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
+    from converge.coordination._tasks.cache import TaskCache
     from converge.coordination._tasks.store import TaskStore
     from converge.coordination._tasks.writer import TaskWriter
     from converge.core.clock import AwakeClock
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 __all__ = ["Dependents"]
 
 _AT_ONCE = 200
-_SUBMITTING_SEC = 3_600.0  # a store without commits has the edges of a task before the task
+_MAX_DEFERRED = 10_000
 
 
 class Dependents:
@@ -32,14 +33,35 @@ class Dependents:
     processes sees both writes. An edge is deleted last, so `sweep` finds what a crash has left undone.
     """
 
-    def __init__(self, tasks: TaskStore, writer: TaskWriter, clock: AwakeClock) -> None:
-        self._tasks, self._writer, self._clock = tasks, writer, clock
+    def __init__(self, tasks: TaskStore, cache: TaskCache, writer: TaskWriter, clock: AwakeClock) -> None:
+        self._tasks, self._cache, self._writer, self._clock = tasks, cache, writer, clock
+        self._no_edges_at = -1  # the cache's `edges_seen` when the store last had none
+        self._deferred: deque[str] = deque()
         self.swept_to = ""
         """The last lane of the previous `sweep`; empty when that has reached the end."""
 
+    @property
+    def may_exist(self) -> bool:
+        """Whether there may have been an edge at the last sync."""
+        return self._no_edges_at != self._cache.edges_seen
+
+    def defer(self, task_ids: Collection[str]) -> bool:
+        """Leave these ended tasks to the next sync if no edge is known, and return whether it did.
+
+        That sync shows any edge that was written before they ended, which saves a round trip for each commit.
+        """
+        if self.may_exist or len(self._deferred) > _MAX_DEFERRED:
+            return False
+        self._deferred.extend(task_ids)
+        return True
+
+    def take_deferred(self) -> list[str]:
+        """Return what `defer` has left. Call it before a sync, with the lock of the cache."""
+        return [self._deferred.popleft() for _ in range(len(self._deferred))]
+
     def settle(self, task_ids: Collection[str]) -> list[TaskRecord]:
         """Move the direct and indirect dependents of those of these tasks that have ended. Return the moved ones."""
-        if not task_ids or not self._tasks.lanes.names(NEEDS, limit=1):
+        if not task_ids or not self._lanes("", 1):
             return []
         moved: list[TaskRecord] = []
         waiting = deque(task_ids)
@@ -58,10 +80,23 @@ class Dependents:
 
     def sweep(self) -> list[TaskRecord]:
         """Call `settle` for the next few hundred tasks that others depend on."""
-        lanes = self._tasks.lanes.names(NEEDS, after=self.swept_to, limit=_AT_ONCE)
-        moved = self.settle([lane.removeprefix(NEEDS) for lane in lanes])
+        lanes = self._lanes(self.swept_to, _AT_ONCE) if self.may_exist else []
+        needed = [lane.removeprefix(NEEDS) for lane in lanes]
+        still_open = {
+            task_id
+            for task_id, version in self._tasks.versions(needed).items()
+            if (known := self._tasks.last_known(task_id)) and known[1] == version
+        }
+        moved = self.settle([task_id for task_id in needed if task_id not in still_open])
         self.swept_to = lanes[-1] if len(lanes) == _AT_ONCE else ""
         return moved
+
+    def _lanes(self, after: str, limit: int) -> list[str]:
+        seen = self._cache.edges_seen
+        lanes = self._tasks.lanes.names(NEEDS, after=after, limit=limit)
+        if not after:
+            self._no_edges_at = -1 if lanes else seen
+        return lanes
 
     def _follow(self, edges: list[LaneEntry], states: dict[str, str]) -> list[TaskRecord]:
         values: dict[str, Any] = self._tasks.store.get_many(edge.key for edge in edges)
@@ -78,7 +113,7 @@ class Dependents:
                 missing.add(task_id)
             elif (changed := raised(result)).stored:
                 moved.append(changed.record)
-        recently = self._clock.time() - _SUBMITTING_SEC
+        recently = self._clock.time() - SUBMITTING_SEC
         done = [key for key, (edge, _) in values.items() if edge["task"] not in missing or edge["at"] < recently]
         self._tasks.remove_sides(done)
         return moved
@@ -87,10 +122,11 @@ class Dependents:
         if not record.blocked or not record.is_pending:
             return record
         for needed, _ in self._tasks.read_each(record.depends_on[::-1]):  # the last one is the likeliest to be open
-            if needed.is_open:
-                return record
-            if needed.has_failed:
-                return record.miss_dependency(needed.id, needed.state, now)
+            if not needed.is_open and not needed.has_failed:
+                continue
+            # Without its edge, the dependency has completed, and this is a later task with the same id.
+            if self._tasks.store.versions_of([edge_keys(str(record.token), record.depends_on)[needed.id]]):
+                return record if needed.is_open else record.miss_dependency(needed.id, needed.state, now)
         return record.relabelled(blocked=None)
 
 

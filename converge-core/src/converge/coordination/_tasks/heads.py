@@ -2,34 +2,25 @@
 
 from __future__ import annotations
 
-import math
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from attrs import Factory, define
 
+from converge.coordination._tasks.sightings import Sighting, Sightings
 from converge.core._store.task_layout import DEADLINES, HELD, LATER, READY
 from converge.core.store import LaneEntry
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from converge.core.clock import AwakeClock
     from converge.core.store import Lanes
 
-__all__ = ["HEAD", "LaneHeads", "Sighting"]
+__all__ = ["HEAD", "LaneHeads"]
 
 HEAD = 512
 """How many entries of a lane are kept. Those of running tasks are all kept."""
 
 _ALL = 2**31 - 1
-
-
-class Sighting(NamedTuple):
-    """When a write was first seen, by both clocks, and the monotonic time before which it cannot have happened."""
-
-    at: float
-    unix: float
-    after: float
 
 
 @define
@@ -38,40 +29,44 @@ class _Head:
     is_whole: bool = True  # whether the lane has no further entries
     is_sorted: bool = True
     last: LaneEntry | None = None  # the lane has no other entries up to this one
-    stale_since: float | None = None  # the monotonic time from which changes were skipped
+    is_stale: bool = False  # whether changes were skipped
 
 
 class LaneHeads:
     """Knows which lanes have entries, and reads the head of one when it is asked for. Not thread-safe."""
 
-    def __init__(self, lanes: Lanes, clock: AwakeClock) -> None:
-        self._lanes, self._clock = lanes, clock
+    def __init__(self, lanes: Lanes, sightings: Sightings) -> None:
+        self._lanes, self._sightings = lanes, sightings
         self.ready: dict[str, None] = {}
         """The ready lanes, and perhaps some that are empty by now."""
         self._heads: dict[str, _Head] = {}  # of all held, later and deadline lanes, and of ready lanes in use
+        self._ready_at_reload = 0
         self._lane_of: dict[str, str] = {}  # of the keys in the heads
+
+    @property
+    def is_cluttered(self) -> bool:
+        """Whether so many lanes have appeared that `reload` should drop the empty ones."""
+        return len(self.ready) > 2 * self._ready_at_reload + HEAD
 
     def held(self) -> list[str]:
         """Return the lanes of the agents that may hold a task."""
         return [lane for lane in self._heads if lane.startswith(HELD)]
 
-    def reload(self, looked_at: float) -> set[str]:
-        """Start again, because the changes since `looked_at` are not known. Return the lanes that may have changed."""
+    def reload(self) -> set[str]:
+        """Start again, because changes were skipped. Return the lanes that may have changed."""
         ready = dict.fromkeys(self._lanes.names(READY))
         timed = [*self._lanes.names(HELD), *(entry.lane for entry in self._lanes.read([LATER, DEADLINES], 1))]
         changed = {*self.ready, *ready, *self._heads, *timed}
-        self.ready = ready
+        self.ready, self._ready_at_reload = ready, len(ready)
         for lane in self._heads.keys() - timed:
             self._drop(lane)
         for lane in timed:
-            head = self._heads.setdefault(lane, _Head())
-            if head.stale_since is None:
-                head.stale_since = looked_at
+            self._heads.setdefault(lane, _Head()).is_stale = True
         return changed
 
-    def apply(self, changes: Iterable[LaneEntry], looked_at: float) -> set[str]:
-        """Take in the changes since `looked_at`. Return the lanes that keys have entered, or are known to have left."""
-        seen, changed = self._sighting(looked_at), set[str]()
+    def apply(self, changes: Iterable[LaneEntry]) -> set[str]:
+        """Take in the next changes. Return the lanes that keys have entered, or are known to have left."""
+        seen, changed = self._sightings.now(), set[str]()
         for entry in changes:
             _, version, key, lane = entry
             changed.add(lane)
@@ -97,7 +92,7 @@ class LaneHeads:
             self._read([lane for lane in unread if not lane.startswith(HELD)], HEAD)
         found = {}
         for lane in lanes:
-            if (head := self._heads.get(lane)) is not None:
+            if (head := self._heads.get(lane)) is not None and head.entries:
                 if not head.is_sorted:
                     head.entries, head.is_sorted = {each[0].key: each for each in sorted(head.entries.values())}, True
                 found[lane] = [*head.entries.values()]
@@ -111,7 +106,7 @@ class LaneHeads:
         head = self._heads.get(lane)
         if head is None:
             return lane in self.ready
-        return head.stale_since is not None or (not head.is_whole and len(head.entries) < wanted)
+        return head.is_stale or (not head.is_whole and len(head.entries) < wanted)
 
     def _read(self, lanes: list[str], limit: int) -> None:
         found: dict[str, list[LaneEntry]] = {lane: [] for lane in lanes}
@@ -119,13 +114,14 @@ class LaneHeads:
             found[entry.lane].append(entry)
         for lane, entries in found.items():
             old = self._drop(lane)
-            seen = self._sighting(old.stale_since if old.is_whole and old.stale_since is not None else -math.inf)
             head = self._heads[lane] = _Head(is_whole=len(entries) < limit, last=max(entries, default=None))
             for entry in entries:
                 if (other := self._lane_of.get(entry.key)) is not None:
                     del self._heads[other].entries[entry.key]
                 known = old.entries.get(entry.key)
-                head.entries[entry.key] = known if known is not None and known[0] == entry else (entry, seen)
+                if known is None or known[0] != entry:
+                    known = entry, self._sightings.of(entry.version)
+                head.entries[entry.key] = known
                 self._lane_of[entry.key] = lane
             self._drop_if_empty(lane)
 
@@ -137,7 +133,7 @@ class LaneHeads:
                 return
             head.last = entry
         elif is_full and len(head.entries) >= 2 * HEAD:
-            head.is_whole, head.stale_since = False, -math.inf
+            head.is_whole, head.is_stale = False, True
             return
         else:
             head.is_sorted = False
@@ -146,7 +142,7 @@ class LaneHeads:
 
     def _drop_if_empty(self, lane: str) -> None:
         head = self._heads[lane]
-        if not head.entries and head.is_whole and head.stale_since is None:
+        if not head.entries and head.is_whole and not head.is_stale:
             del self._heads[lane]
             self.ready.pop(lane, None)
 
@@ -155,6 +151,3 @@ class LaneHeads:
         for key in head.entries:
             del self._lane_of[key]
         return head
-
-    def _sighting(self, after: float) -> Sighting:
-        return Sighting(self._clock.monotonic(), self._clock.time(), after)

@@ -10,7 +10,7 @@ from converge.coordination._tasks.timers import is_same_lease
 from converge.coordination._tasks.writer import Change, stored_ids
 from converge.coordination.errors import UnknownTask
 from converge.core._store.migrations import label_hinted_tasks
-from converge.core._store.task_layout import DUE
+from converge.core._store.task_layout import DEADLINES, DUE
 from converge.core.errors import StoreError
 
 if TYPE_CHECKING:
@@ -36,20 +36,26 @@ class TaskMaintenance:
         self._tasks, self._cache, self._writer, self._dependents, self._clock = tasks, cache, writer, dependents, clock
         self._repair_at = -math.inf
         self._repaired = -1  # the generation of the cache at which the last round of repairs began
+        self._labelled = 0  # its `unlabelled_seen` then
 
     def sync(self) -> bool:
         """Sync the cache, and make ready what is due. Return whether anything has changed."""
         cache = self._cache
         with cache.lock:
+            ended = self._dependents.take_deferred()
             changed, now = cache.sync(), self._clock.monotonic()
             try:
+                if ended and self._dependents.may_exist and self._dependents.settle(ended):
+                    changed |= cache.sync()
                 if now >= self._repair_at:
                     self._repair_at = now + _REPAIR_EVERY_SEC
                     if self._repair()[0]:
                         changed |= cache.sync()
-                if rested := cache.timers.rested(now):
+                while rested := cache.timers.rested(now):
                     self._apply([Change(each.id, _wake, (each,)) for each in rested])
-                    changed |= cache.sync()
+                    if not cache.sync():
+                        break
+                    changed = True
             except (StoreError, OSError) as error:  # a full disk must not keep agents from listing
                 cache.timers.next_pause_end = now + _REPAIR_EVERY_SEC
                 _log.warning("waiting tasks could not be made ready, and will be later: %s", error)
@@ -58,9 +64,21 @@ class TaskMaintenance:
     def expire(self, now: float) -> list[str]:
         """End the leases and deadlines that are over at the monotonic time `now`. Return the ids of changed tasks."""
         cache = self._cache
-        with cache.lock:
-            cache.sync()
-            due, overdue = cache.timers.expired(now), cache.timers.overdue(now)
+        changed: list[str] = []
+        handled: dict[str, str] = {}
+        while True:  # only the head of the deadlines is known at a time
+            with cache.lock:
+                cache.sync()
+                due, overdue = cache.timers.expired(now), cache.timers.overdue(now)
+                has_more = not cache.heads.is_whole(DEADLINES) and overdue.keys() - handled.keys()
+            changed += self._end(due, overdue)
+            if not has_more:
+                break
+            handled = overdue
+        moved = self._dependents.settle(changed) + self._repair()[1]
+        return changed + [record.id for record in moved if record.has_failed]
+
+    def _end(self, due: list[TaskRecord], overdue: dict[str, str]) -> list[str]:
         found = {record.id: record for record, _ in self._tasks.read_each([*overdue.values()]) if record.is_open}
         late = {
             key: found[each] for key, each in overdue.items() if each in found and key == f"{DUE}{found[each].token}"
@@ -69,15 +87,18 @@ class TaskMaintenance:
         changed = self._apply([Change(each.id, _expire, (each,)) for each in {each.id: each for each in due}.values()])
         missed = {key for key, record in late.items() if record.is_pending and record.id in changed}
         self._tasks.remove_sides([key for key in overdue if key not in late or key in missed])
-        moved = self._dependents.settle(changed) + self._repair()[1]
-        return changed + [record.id for record in moved if record.has_failed]
+        return changed
 
     def _repair(self) -> tuple[bool, list[TaskRecord]]:
         """Finish what a crashed process or an older release left. Return whether it wrote, and the moved dependents."""
         generation, is_new_round = self._cache.generation, not self._dependents.swept_to
         if is_new_round and self._repaired == generation:
             return False, []
-        if adopted := label_hinted_tasks(self._tasks.store):
+        seen = self._cache.unlabelled_seen
+        adopted = label_hinted_tasks(self._tasks.store) if seen != self._labelled else 0
+        self._labelled = seen
+        if adopted:
+            self._cache.sync()  # their edges
             _log.warning("a process of an older release has stored %d tasks; upgrade it", adopted)
         moved = self._dependents.sweep()
         if is_new_round:

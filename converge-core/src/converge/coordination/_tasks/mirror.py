@@ -59,7 +59,8 @@ class TaskMirror:
                 followed.submitting -= 1
                 if not followed.submitting:
                     followed.newest = None
-                self._drop_unneeded(task.id)
+                    if not followed.is_needed:
+                        del self._followed[task.id]
 
     def accept(self, task: Task, record: TaskRecord, version: int) -> None:
         """Start to update `task`, which the store holds as `record`. Call it before `end_submit`."""
@@ -74,6 +75,8 @@ class TaskMirror:
 
     def update(self, record: TaskRecord, version: int) -> None:
         """Copy a stored state into the objects of its task."""
+        if not self._followed:
+            return
         with self._lock:
             if self._dropped:
                 self._clean()

@@ -62,7 +62,10 @@ class MovePlanner:
             return False if is_answer else result
         record = result.record
         if isinstance(move, ClaimMove):
-            return record.to_claim() if record.is_assigned and record.assigned_to == move.agent_id else False
+            if record.assigned_to != move.agent_id or not record.is_assigned:
+                return False
+            claim = self._cache.claims.get(move.agent_id, record.id) if result.stored else None
+            return claim if claim is not None and claim.attempt == record.attempt else record.to_claim()
         if isinstance(move, SubmitMove):
             self._cache.mirror.accept(move.task, record, result.version)
             return record.id
@@ -98,7 +101,8 @@ class MovePlanner:
         new: dict[str, TaskRecord] = {}
         for task in tasks:
             record = TaskRecord.of(task, now, traceparent, submitted_by)
-            self._check_same(new.setdefault(task.id, record), record, now)
+            if (first := new.setdefault(task.id, record)) is not record:
+                self._check_same(first, record, now)
         existing: set[str] = set()
         if len(new) > 1 or any(task.state is not TaskState.PENDING or task.depends_on for task in tasks):
             existing.update(self._tasks.versions(new))  # one conflict must keep all of them out
@@ -125,7 +129,7 @@ class MovePlanner:
         self._cache.confirm(record)
         if record.assigned_to == agent_id and self._cache.claims.holds(record):
             return record
-        if record.is_pending and record.blocked:
+        if record.depends_on and record.is_pending and (record.blocked or record.token is None):  # None: not migrated
             needed = [each for each, _ in self._tasks.read_many(record.depends_on).values()]
             for each in needed:
                 if each.has_failed:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = ["ProgressCounter", "TaskProgress"]
 
-_ENDINGS = tuple(ENDED + state for state in ("completed", "failed", "cancelled"))
+_ENDINGS = tuple(ENDED + state for state in ("completed", "failed", "cancelled", "retried"))
 
 
 @frozen
@@ -65,14 +65,14 @@ class ProgressCounter:
                 pending=pending,
                 claimed=sum(claimed_by.values()),
                 done=self._ended.total(),
-                failed=self._ended[ENDED + "failed"],
-                cancelled=self._ended[ENDED + "cancelled"],
+                failed=self._ended["failed"],
+                cancelled=self._ended["cancelled"],
                 claimed_by=claimed_by,
                 done_by=dict(self._done_by),
             )
 
     def _follow(self, cursor: int) -> None:
-        has_more = True
+        since, has_more = cursor, True
         while has_more:
             try:
                 newer, changes = self._tasks.lanes.changes(cursor, PAGE)
@@ -82,11 +82,15 @@ class ProgressCounter:
                 changes = [
                     each for lane in _ENDINGS for each in self._tasks.entries(lane) if cursor < each.version <= newer
                 ]
-            self._count(changes)
+            self._count(changes, since)
             cursor = self._cursor = newer
 
-    def _count(self, changes: Iterable[LaneEntry]) -> None:
-        ended = [entry for entry in changes if entry.lane in _ENDINGS]
-        records = self._tasks.read_each([*map(id_of, ended)])
-        self._done_by.update([record.assigned_to for record, _ in records if record.assigned_to is not None])
-        self._ended.update(entry.lane for entry in ended)
+    def _count(self, changes: Iterable[LaneEntry], since: int) -> None:
+        records = self._tasks.read_each([id_of(entry) for entry in changes if entry.lane in _ENDINGS])
+        ended = [
+            (record.state, record.assigned_to)
+            for record, _ in records
+            if not record.is_open and (record.retried is None or record.retried > since)
+        ]
+        self._done_by.update(agent_id for _, agent_id in ended if agent_id is not None)
+        self._ended.update(state for state, _ in ended)

@@ -13,6 +13,7 @@ from attrs import field, frozen
 
 from converge.coordination._tasks.heads import HEAD
 from converge.core._store.task_layout import route_of
+from converge.core.errors import StoreCorruption
 from converge.core.plain import MAX_INT
 from converge.core.topic import Topic
 
@@ -59,7 +60,7 @@ class Filter:
             return False
         if self.capabilities is not None and not self.capabilities.issuperset(record.required_capabilities):
             return False
-        return self._takes_topic(record)
+        return self.topics is None or self._takes_topic(record)
 
     def _takes_topic(self, record: TaskRecord | _Route) -> bool:
         if self.topics is None or record.topic is None:
@@ -77,7 +78,7 @@ ANYTHING = Filter()
 
 
 class ReadyTasks:
-    """Lists and hands out the entries of the ready lanes. Not thread-safe."""
+    """Lists and hands out the tasks of the ready lanes, with their inputs. Not thread-safe."""
 
     def __init__(self, tasks: TaskStore, heads: LaneHeads) -> None:
         self._tasks, self._heads = tasks, heads
@@ -97,36 +98,60 @@ class ReadyTasks:
         """
         lanes = self._lanes(wanted)
         if limit is None or limit > HEAD:
-            entries = [*islice(merge(*map(self._tasks.entries, lanes)), limit)]
-        else:
-            offset = self._place(lanes, agent_id) % _SPREAD * limit if lanes else 0
-            heads = self._heads.first(lanes, offset + limit).values()
-            entries = [*islice(merge(*(map(itemgetter(0), head) for head in heads)), min(offset + limit, HEAD))]
-            if len(entries) > limit:
-                entries = [*islice(_rotated(entries, offset), limit)]
-        return self._tasks.records(entries)
+            return self._first_readable(lanes, limit)
+        offset = self._place(lanes, agent_id) % _SPREAD * limit if lanes else 0
+        heads = self._heads.first(lanes, offset + limit).values()
+        entries = [*islice(merge(*(map(itemgetter(0), head) for head in heads)), min(offset + limit, HEAD))]
+        if len(entries) > limit:
+            entries = [*islice(_rotated(entries, offset), limit)]
+        found = self._records(entries)
+        return found if all(map(self._tasks.is_readable, entries)) else self._first_readable(lanes, limit)
 
-    def arrived_after(self, place: int, wanted: Filter, limit: int | None) -> tuple[list[TaskRecord], int]:
-        """Return the tasks that became ready after the version `place`, oldest first, and the version of the last."""
+    def arrived_after(self, place: int, cursor: int, wanted: Filter, limit: int | None) -> tuple[list[TaskRecord], int]:
+        """Return the tasks that became ready after the version `place`, oldest first, and the version of the last.
+
+        It stops at `cursor`, up to which all lanes are known. Going further in one would skip tasks of the others.
+        """
+        while entries := self._arrivals(place, cursor, wanted, limit):
+            place = entries[-1].version
+            if found := self._records(entries):
+                return found, place
+        return [], place
+
+    def _arrivals(self, place: int, cursor: int, wanted: Filter, limit: int | None) -> list[LaneEntry]:
         limit = MAX_INT if limit is None else limit
         found: list[LaneEntry] = []
         for lane, head in self._heads.first(self._lanes(wanted), 1).items():
             entries = map(itemgetter(0), head) if self._heads.is_whole(lane) else self._newer(lane, place, limit)
-            found += [entry for entry in entries if entry.version > place]
-        found = nsmallest(min(limit, len(found)), found, key=attrgetter("version"))
-        return self._tasks.records(found), found[-1].version if found else place
+            found += [entry for entry in entries if place < entry.version <= cursor]
+        return nsmallest(min(limit, len(found)), found, key=attrgetter("version"))
 
     def take(self, wanted: Filter, limit: int) -> tuple[list[TaskRecord], bool]:
         """Return the first tasks that no other worker has been offered, and whether there may be more."""
         lanes = self._lanes(wanted)
         if not lanes:
             return [], False
-        if taken := self._tasks.lanes.take(lanes, limit, HOLD_SEC):
-            return [record for record, _ in self._tasks.decode(taken).values()], True
+        try:
+            taken = self._tasks.lanes.take(lanes, limit, HOLD_SEC)
+        except StoreCorruption:  # reading them one by one reports it
+            return self._first_readable(lanes, limit), True
+        if taken:
+            found = self._tasks.whole([record for record, _ in self._tasks.decode(taken).values()])
+            return found or self._first_readable(lanes, limit), True
         offered = {entry.lane for entry in self._tasks.lanes.read(lanes, 1)}
         for lane in {*lanes} - offered:
             self._heads.ready.pop(lane, None)
         return [], bool(offered)
+
+    def _records(self, entries: list[LaneEntry]) -> list[TaskRecord]:
+        return self._tasks.whole(self._tasks.records(entries))
+
+    def _first_readable(self, lanes: Iterable[str], limit: int | None) -> list[TaskRecord]:
+        entries = filter(self._tasks.is_readable, merge(*map(self._tasks.entries, lanes)))
+        found: list[TaskRecord] = []
+        while some := [*islice(entries, None if limit is None else limit - len(found))]:
+            found += self._records(some)
+        return found
 
     def _lanes(self, wanted: Filter) -> tuple[str, ...]:
         return tuple(

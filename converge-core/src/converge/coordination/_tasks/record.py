@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 import re
 import zlib
+from functools import lru_cache
 from operator import attrgetter
 from types import NoneType
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -25,7 +26,7 @@ from converge.core._budgets import INHERITED, budgets_of, check_budget
 from converge.core._store.lanes import LANE
 from converge.core._task_text import call_text, shorten_ids
 from converge.core.clock import backoff
-from converge.core.plain import Plain, copied, pack, same, unpack_own
+from converge.core.plain import Plain, copied, pack, repack, same, unpack_own
 from converge.core.task import Task, TaskState
 from converge.core.text import did_you_mean
 from converge.core.topic import Topic
@@ -71,7 +72,8 @@ _SHAPE: dict[str, tuple[type, ...]] = {
     **dict.fromkeys(("id", "evaluator", "state"), (str,)),
     **dict.fromkeys(("pool_id", "assigned_to", "error", "idempotency_key"), (str, NoneType)),
     **dict.fromkeys(("traceparent", "submitted_by", "token"), (str, NoneType)),
-    **dict.fromkeys(("blocked", "retried"), (bool, NoneType)),
+    "blocked": (bool, NoneType),
+    "retried": (int, NoneType),
     **dict.fromkeys(("inputs", "constraints"), (dict,)),
     **dict.fromkeys(("outputs", "topic"), (dict, NoneType)),
     "stamp": (list, NoneType),
@@ -86,6 +88,7 @@ _GIVEN = ("id", *_IMMUTABLE, "traceparent", "submitted_by")
 _given_values = attrgetter(*_GIVEN)
 _valid_shapes: set[tuple[object, ...]] = set()  # names and types of the fields of valid records
 _MAX_SHAPES = 1_000
+_MAX_REMEMBERED_BYTES = 512
 
 
 @frozen
@@ -180,7 +183,8 @@ class TaskRecord:
     input_bytes: int = 0
     """The size of the parts of its request that are in a side record, and so are missing here."""
     blocked: bool | None = None
-    retried: bool | None = None
+    retried: int | None = None
+    """For a task that was requeued, the version at which it failed; True if that is not known."""
     stamp: list[Plain] | None = field(default=None, eq=False)
     """When this was stored, for processes on the same host; see `AwakeClock`."""
 
@@ -211,9 +215,7 @@ class TaskRecord:
         given.update(state=_PENDING, submitted_at=now, history=[[now, "submitted", None, 0, None]])
         record = _record(given)
         try:
-            record._check()
-            if record.constraints:
-                _check_submitted(record.constraints)
+            record._check(is_new=True)
         except ValueError as error:
             raise ValueError(f"task {task.id}: {error}") from None
         return record
@@ -225,8 +227,8 @@ class TaskRecord:
             raise ValueError(f"it is {type(data).__name__}, not a dict")
         values = data.copy()
         values.pop(LANE, None)  # it follows from the other fields
-        if unknown := values.keys() - _DEFAULTS.keys():  # kept apart, where they cannot hide a method
-            values[_UNKNOWN] = {name: values.pop(name) for name in sorted(unknown)}
+        if not _FIELDS.issuperset(values):  # the others are kept apart, where they cannot hide a method
+            values[_UNKNOWN] = {name: values.pop(name) for name in sorted(values.keys() - _FIELDS)}
         record = _record(values)
         record._check()
         return record
@@ -234,7 +236,8 @@ class TaskRecord:
     def to_plain(self) -> dict[str, Plain]:
         """Return the record as plain data."""
         values = self.__dict__.copy()
-        values.update(values.pop(_UNKNOWN, ()))
+        if _UNKNOWN in values:
+            values.update(values.pop(_UNKNOWN))
         return values
 
     def with_inputs(self, parts: Mapping[str, Plain]) -> TaskRecord:
@@ -625,7 +628,7 @@ class TaskRecord:
             now = f"{self.assigned_to} holds it"
         raise ClaimLost(f"task {self.id} is not held by {agent_id}: {now}; nothing was stored", self.id)
 
-    def _check(self) -> None:
+    def _check(self, *, is_new: bool = False) -> None:
         """Raise `ValueError` unless every field is valid."""
         self._check_shape()
         if self.required_capabilities and not all(isinstance(name, str) for name in self.required_capabilities):
@@ -639,7 +642,9 @@ class TaskRecord:
         if self.topic is not None:
             Topic.from_dict(self.topic)
         if self.constraints:
-            _check_constraints(self.constraints)
+            packed = repack(self.constraints)
+            check = _check_packed if len(packed) <= _MAX_REMEMBERED_BYTES else _check_packed.__wrapped__
+            check(packed, is_new=is_new)
 
     def _check_shape(self) -> None:
         shape = (*self.__dict__, *map(type, self.__dict__.values()))
@@ -671,6 +676,14 @@ def _storable(reason: str) -> str:
     if not isinstance(reason, str):
         raise TypeError(f"a reason must be a str, not {type(reason).__name__}")
     return reason.encode(errors="backslashreplace").decode()
+
+
+@lru_cache(256)  # the tasks of a function share their constraints
+def _check_packed(packed: bytes, *, is_new: bool) -> None:
+    constraints = unpack_own(packed)
+    _check_constraints(constraints)
+    if is_new:
+        _check_submitted(constraints)
 
 
 def _check_submitted(constraints: Mapping[str, Plain]) -> None:
@@ -718,7 +731,8 @@ def _events(entry: Plain) -> Iterator[TaskEvent]:
 
 
 def _copied(value: dict[str, Plain]) -> dict[str, Plain]:
-    return {key: copied(item) for key, item in value.items()}
+    copy: dict[str, Plain] = unpack_own(repack(value))
+    return copy
 
 
 _DEFAULTS: dict[str, Any] = {each.name: None for each in fields(TaskRecord)} | {
@@ -730,5 +744,6 @@ _DEFAULTS: dict[str, Any] = {each.name: None for each in fields(TaskRecord)} | {
     **dict.fromkeys(("priority", "attempt", "failures", "not_started", "input_bytes"), 0),
 }
 """The value of each field that is not stored. Records never change, so they can share these."""
+_FIELDS = frozenset(_DEFAULTS)
 for _name, _value in _DEFAULTS.items():
     setattr(TaskRecord, _name, _value)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import time
 from collections import OrderedDict
 from heapq import nlargest
 from typing import TYPE_CHECKING, Any
-from uuid import uuid4
 
 from converge.coordination._tasks.kinds import EndedTasks
 from converge.coordination._tasks.record import TaskRecord, retry_id
@@ -19,9 +19,9 @@ from converge.core._store.lanes import LANE
 from converge.core._store.notices import LastRead
 from converge.core._store.records import decoded
 from converge.core._store.task_layout import ENDED, INPUT, TASK
-from converge.core._store.updates import resolve
-from converge.core.errors import ForeignRecord, OutcomeUnknown, VersionConflict
-from converge.core.store import DELETED, MAX_KEY_BYTES, Store, Write, versioned
+from converge.core._store.updates import read_some, resolve
+from converge.core.errors import ForeignRecord, OutcomeUnknown, StoreCorruption, StoreUnavailable, VersionConflict
+from converge.core.store import MAX_KEY_BYTES, Store, Write, versioned
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -36,6 +36,7 @@ PAGE = 1_000
 """How many entries of a lane are read at once."""
 
 _CONTRACT = "contract:"  # of `ContractNet`, under the id of its task
+_NO_INPUTS = "the record with its inputs is missing"
 _KNOWN = 4_096
 _INPUT_BYTES = 16 * 2**20
 _RESULTS_AT_ONCE = 20  # they may be large
@@ -61,6 +62,7 @@ class TaskStore:
         self._known: OrderedDict[str, tuple[TaskRecord, int]] = OrderedDict()
         self._inputs: OrderedDict[str, tuple[dict[str, Any], int]] = OrderedDict()  # with their sizes, by token
         self._input_bytes = 0
+        self._unreadable: dict[str, int] = {}  # versions by key, so that each is read and reported once
 
     # -- reading by id
 
@@ -83,10 +85,10 @@ class TaskStore:
         keys = [TASK + task_id for task_id in task_ids]
         return self.decode(self.store.get_many(keys)) if keys else {}
 
-    def read_each(self, task_ids: Sequence[str]) -> Iterator[tuple[TaskRecord, int]]:
+    def read_each(self, task_ids: Sequence[str], at_once: int = _RESULTS_AT_ONCE) -> Iterator[tuple[TaskRecord, int]]:
         """Like `read_many`, a few at a time."""
-        for start in range(0, len(task_ids), _RESULTS_AT_ONCE):
-            yield from self.read_many(task_ids[start : start + _RESULTS_AT_ONCE]).values()
+        for start in range(0, len(task_ids), at_once):
+            yield from self.read_many(task_ids[start : start + at_once]).values()
 
     def read_again(self, task_id: str) -> tuple[TaskRecord, int] | None:
         """Like `read`, for a task that has probably not changed: its value is fetched only if it has."""
@@ -94,13 +96,27 @@ class TaskStore:
         return known if known and self.store.versions_of([key]).get(key) == known[1] else self.read(task_id)
 
     def read_at(self, versions: Mapping[str, int]) -> dict[str, tuple[TaskRecord, int]]:
-        """Like `read_many` for tasks whose versions are known: only those that are not remembered are fetched."""
-        found = {
-            task_id: known
-            for task_id, version in versions.items()
-            if (known := self._known.get(task_id)) and known[1] >= version
-        }
-        return found if len(found) == len(versions) else found | self.read_many(sorted(versions.keys() - found.keys()))
+        """Like `read_many` for tasks whose versions are known: only those that are not remembered are fetched.
+
+        A damaged record is counted and logged too, so that it does not hide the rest of its lane.
+        """
+        found: dict[str, tuple[TaskRecord, int]] = {}
+        missing: dict[str, int] = {}
+        for task_id, version in versions.items():
+            if (known := self._known.get(task_id)) and known[1] >= version:
+                found[task_id] = known
+            elif self._unreadable.get(TASK + task_id) != version:
+                missing[TASK + task_id] = version
+        for key, value, version in read_some(self.store, [*missing]):
+            if isinstance(value, StoreCorruption):
+                self._note_unreadable(key, missing[key], value)
+            else:
+                found |= self.decode({key: (value, version)})
+        return found
+
+    def is_readable(self, entry: LaneEntry) -> bool:
+        """Return False if reading this task, or its inputs, has failed."""
+        return self._unreadable.get(entry.key) != entry.version
 
     def last_known(self, task_id: str) -> tuple[TaskRecord, int] | None:
         """Return the last seen record. It is good enough for trying a write, but not for answering a caller."""
@@ -124,7 +140,7 @@ class TaskStore:
             try:
                 found[key.removeprefix(TASK)] = self._decoded(key, value, version), version
             except ForeignRecord as error:
-                self._note_foreign(error)
+                self._note_unreadable(key, version, error)
         return found
 
     def whole(self, records: Iterable[TaskRecord]) -> list[TaskRecord]:
@@ -135,12 +151,13 @@ class TaskStore:
             return records
         parts = {token: kept[0] for token in apart if (kept := self._inputs.get(token))}
         if missing := [INPUT + token for token in apart if token not in parts]:
-            for key, (value, _) in self.store.get_many(missing).items():
+            for key, value, _ in read_some(self.store, missing):
                 if isinstance(value, dict):
                     parts[token := key.removeprefix(INPUT)] = value
                     self._remember_inputs(apart[token], value)
-        for task_id in self.versions(each.id for token, each in apart.items() if token not in parts):  # else forgotten
-            self._note_foreign(ForeignRecord(TASK + task_id, "the record with its inputs is missing"))
+        for each, version in self.read_each([each.id for token, each in apart.items() if token not in parts]):
+            if each.token in apart:  # else it was forgotten meanwhile
+                self._note_unreadable(TASK + each.id, version, ForeignRecord(TASK + each.id, _NO_INPUTS))
         return [
             each.with_inputs(parts[str(each.token)]) if each.input_bytes else each
             for each in records
@@ -148,10 +165,12 @@ class TaskStore:
         ]
 
     def one_whole(self, record: TaskRecord) -> TaskRecord:
-        """Like `whole`, but raises `ForeignRecord` if its inputs are gone."""
+        """Like `whole`, but raises `ForeignRecord` if its inputs are gone, `UnknownTask` if it is gone itself."""
         for found in self.whole([record]):
             return found
-        raise ForeignRecord(TASK + record.id, "the record with its inputs is missing")
+        if self.read_existing(record.id)[0].token != record.token:
+            raise UnknownTask(record.id)
+        raise ForeignRecord(TASK + record.id, _NO_INPUTS)
 
     # -- reading by lane, which needs a migrated store
 
@@ -207,12 +226,11 @@ class TaskStore:
         """Return the current end of the change feed."""
         return self.store.changes()[0]
 
-    def changes(self, cursor: int) -> tuple[int, dict[str, TaskRecord | None]]:
-        """Return the new cursor, and the record of each task that has changed since; None if it is gone."""
-        newer, changes = self.store.changes(cursor, TASK)
-        found = self.decode({key: (value, version) for key, value, version in changes if value is not DELETED})
-        task_ids = (change.key.removeprefix(TASK) for change in changes)
-        return newer, {task_id: found[task_id][0] if task_id in found else None for task_id in task_ids}
+    def forget_versions(self) -> None:
+        """Drop what is remembered by version, because the store may have been restored from a backup."""
+        with self._lock:
+            self._known.clear()
+            self._unreadable.clear()
 
     def ended_here(self) -> list[tuple[str, str, int, float]]:
         """Return (kind, state, count, total seconds) for the tasks ended through this object."""
@@ -228,47 +246,58 @@ class TaskStore:
         """
         self.format.migrate()
         batch: list[Write] = []
-        places: list[tuple[int, TaskRecord, Collection[str]]] = []  # in the batch; as stored; its side records
-        stamp, token = self._clock.stamp(), ""
+        places: list[tuple[int, TaskRecord]] = []  # in the batch; as stored
+        sides: dict[int, tuple[TaskRecord, Collection[str]]] = {}  # by the place of their task
+        stamp = self._clock.stamp()
         for record, version in writes:
             record.__dict__["stamp"] = stamp  # the record is new, and nobody else has it yet
             value: dict[str, Any] = record.to_plain()
-            sides: dict[str, Any] = {}
-            if not version:
-                token = token or uuid4().hex
-                if sides := layout.split(value, f"{token}{len(batch)}"):
-                    batch += [Write(key, side, 0) for key, side in sides.items()]
-                    record = TaskRecord.from_plain(value)
+            if not version and (own := layout.split(value, os.urandom(16).hex())):
+                batch += [Write(key, side, 0) for key, side in own.items()]
+                record = TaskRecord.from_plain(value)
+                sides[len(batch)] = record, own
             value[LANE] = layout.label(value)
-            places.append((len(batch), record, sides))
+            places.append((len(batch), record))
             batch.append(Write(TASK + record.id, value, version))
-        results, is_certain = self._write(batch)
-        unused: list[str] = []
+        try:
+            results = self._write(batch)
+        except (OutcomeUnknown, StoreUnavailable):  # the tasks may still appear, or nothing can be deleted
+            raise
+        except Exception:
+            self._remove_unused([*sides.values()])
+            raise
         with self._lock:
-            for place, record, side_keys in places:
+            for place, record in places:
                 self._remember(record, results[place])
                 if results[place] is None:
-                    unused += side_keys
                     if batch[place].expected:
                         self._count("contended", 1)
                 elif not record.is_open and not record.retried:
                     self._ended_here.add(record)
-        if is_certain:
-            self.remove_sides(unused)
-        return [results[place] for place, _, _ in places]
+        if sides:
+            self._remove_unused([each for place, each in sides.items() if results[place] is None])
+        return [results[place] for place, _ in places]
 
-    def _write(self, writes: list[Write]) -> tuple[list[int | None], bool]:
-        """Return the new versions, and whether None means that the write was certainly not stored."""
+    def _write(self, writes: list[Write]) -> list[int | None]:
         try:
             if len(writes) != 1:
-                return self.store.compare_and_set_many(writes), True
-            return [self.store.compare_and_set(*writes[0])], True  # a single write needs no transaction
+                return self.store.compare_and_set_many(writes)
+            return [self.store.compare_and_set(*writes[0])]  # a single write needs no transaction
         except VersionConflict:
-            return [None] * len(writes), True
+            return [None] * len(writes)
         except OutcomeUnknown as unknown:  # None is safe here: the state machine makes no change twice
-            return resolve(self.store, writes, unknown), False
+            return resolve(self.store, writes, unknown)
         finally:
             self.last_read.written_at = time.perf_counter()
+
+    def _remove_unused(self, submitted: list[tuple[TaskRecord, Collection[str]]]) -> None:
+        """Delete the side records of those of these new tasks that were not stored. Never raises."""
+        try:
+            used = {record.token for record, _ in self.read_each([record.id for record, _ in submitted])}
+        except Exception as error:  # noqa: BLE001  # the caller gets the outcome of the write
+            _log.warning("a failed submission may have left records that no task needs: %s", error)
+        else:
+            self.remove_sides([key for record, keys in submitted if record.token not in used for key in keys])
 
     def remove_sides(self, keys: Collection[str]) -> None:
         """Delete side records that no task needs. Never raises."""
@@ -282,17 +311,21 @@ class TaskStore:
     def forget(self, ended: Iterable[tuple[TaskRecord, int]]) -> int:
         """Delete these tasks with all that belongs to them, unless they have changed since. Return how many."""
         versions: dict[str, int] = {}
-        sides: dict[str, list[str]] = {}
+        owners: dict[str, str] = {}  # the key of the task, by that of a side record
         for record, version in ended:
             versions[key := TASK + record.id] = version
-            sides[key] = [INPUT + record.token, layout.DUE + record.token] if record.token else []
+            if record.token:
+                owners[INPUT + record.token] = owners[layout.DUE + record.token] = key
             if record.is_award_only:
-                sides[key].append(_CONTRACT + record.id)
-        found = self.store.versions_of([side for each in sides.values() for side in each])
-        deleted = self.store.delete_unchanged(versions)
-        if unused := {side: found[side] for key in deleted for side in sides[key] if side in found}:
-            self.store.delete_unchanged(unused)
-        return len(deleted)
+                owners[_CONTRACT + record.id] = key
+        found = self.store.versions_of([*owners, *owners.values()]) if owners else {}
+        sides = {side: found[side] for side, key in owners.items() if side in found and found.get(key) == versions[key]}
+        deleted = {*self.store.delete_unchanged(versions | sides)}  # one commit, so that a crash leaves nothing behind
+        count = len(deleted & versions.keys())
+        # A task that `requeue` marked just now has lost its inputs, so it must go too.
+        kept = [key.removeprefix(TASK) for side, key in owners.items() if side in deleted and key not in deleted]
+        marked = [each for each in self.read_each(kept) if f"{INPUT}{each[0].token}" in deleted]
+        return count + self.forget(marked) if marked else count
 
     # -- what is remembered
 
@@ -324,7 +357,10 @@ class TaskStore:
             while self._input_bytes > _INPUT_BYTES:
                 self._input_bytes -= self._inputs.popitem(last=False)[1][1]
 
-    def _note_foreign(self, error: ForeignRecord) -> None:
+    def _note_unreadable(self, key: str, version: int, error: Exception) -> None:
+        if self._unreadable.get(key) == version:
+            return
+        self._unreadable[key] = version
         self._count("foreign_records", 1)
         _log.warning("%s", error)
 

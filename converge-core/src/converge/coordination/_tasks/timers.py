@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from converge.coordination._tasks.heads import Sighting
+from converge.coordination._tasks.sightings import Sighting, Sightings
 from converge.coordination._tasks.store import id_of
 from converge.core._store.task_layout import DEADLINES, DUE, LATER, TASK, held_lane
+from converge.core._store.updates import read_some
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -35,8 +36,8 @@ class TimedTask(NamedTuple):
 class Timers:
     """Times every lease, and the pauses and deadlines that come first by their writers' clocks. Not thread-safe."""
 
-    def __init__(self, tasks: TaskStore, heads: LaneHeads, clock: AwakeClock) -> None:
-        self._tasks, self._heads, self._clock = tasks, heads, clock
+    def __init__(self, tasks: TaskStore, heads: LaneHeads, sightings: Sightings, clock: AwakeClock) -> None:
+        self._tasks, self._heads, self._sightings, self._clock = tasks, heads, sightings, clock
         self._deadlines: dict[str, tuple[str, float]] = {}  # task id and monotonic time, by the key of the side record
         self.back_at = -math.inf
         """When the store last came back from an outage."""
@@ -75,6 +76,8 @@ class Timers:
         """Return whether the pause of this task is over."""
         head = self._heads.first([LATER]).get(LATER, ())
         seen = next((seen for entry, seen in head if entry.key == TASK + record.id), None)
+        if seen is None and (known := self._tasks.last_known(record.id)):
+            seen = self._sightings.of(known[1])
         return self._pause_end(record, seen or self._just_seen()) <= self._clock.monotonic()
 
     def overdue(self, now: float) -> dict[str, str]:
@@ -82,7 +85,7 @@ class Timers:
         head = {entry.key: seen for entry, seen in self._heads.first([DEADLINES]).get(DEADLINES, ())}
         self._deadlines = {key: known for key, known in self._deadlines.items() if key in head}
         if unread := [key for key in head if key not in self._deadlines]:
-            for key, (value, _) in self._tasks.store.get_many(unread).items():
+            for key, value, _ in read_some(self._tasks.store, unread):
                 match value:
                     case {"task": str(task_id), "until": int() | float() as until, "at": int() | float() as at, **rest}:
                         over_at = self._over_at(until, at, rest.get("stamp"), head[key], _DEADLINE_GRACE_SEC)
@@ -93,7 +96,11 @@ class Timers:
         """Return whether the lease of an ASSIGNED task, or the deadline of a PENDING one, is over."""
         now = self._clock.monotonic()
         if not record.is_assigned:
-            return f"{DUE}{record.token}" in self.overdue(now)
+            key = f"{DUE}{record.token}"
+            if key in self.overdue(now):
+                return True
+            # Without a side record, as for a task of an older release, only the wall clock can tell.
+            return self._clock.time() >= record.deadline and not self._tasks.store.versions_of([key])
         expired = self.expired(now, [held_lane(record.assigned_to or "")])
         return any(each.id == record.id and is_same_lease(each, record) for each in expired)
 
@@ -109,13 +116,13 @@ class Timers:
         by_id = {id_of(entry): (entry.version, seen) for entry, seen in entries}
         found = self._tasks.read_at({task_id: version for task_id, (version, _) in by_id.items()})
         return [
-            (found[task_id][0], seen if found[task_id][1] == version else self._just_seen(self._clock.monotonic()))
+            (found[task_id][0], seen if found[task_id][1] == version else self._just_seen())
             for task_id, (version, seen) in by_id.items()
             if task_id in found
         ]
 
-    def _just_seen(self, after: float = -math.inf) -> Sighting:
-        return Sighting(self._clock.monotonic(), self._clock.time(), after)
+    def _just_seen(self) -> Sighting:
+        return Sighting(self._clock.monotonic(), self._clock.time(), self._clock.monotonic())
 
     def _pause_end(self, record: TaskRecord, seen: Sighting) -> float:
         return self._over_at(record.not_before or 0.0, record.stored_at, record.stamp, seen, 0.0)

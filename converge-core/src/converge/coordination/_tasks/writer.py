@@ -106,7 +106,7 @@ class TaskWriter:
             else:
                 results[places[index]] = new_version
                 if isinstance(new_version, OutcomeUnknown) and record.is_assigned and not record.is_awarded:
-                    self._cache.unconfirmed[record.id] = record
+                    self._cache.note_unconfirmed(record)
         return results
 
     def _write(self, writes: Sequence[tuple[TaskRecord, int]], *, as_one: bool) -> Sequence[int | Exception | None]:

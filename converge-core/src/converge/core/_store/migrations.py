@@ -107,11 +107,13 @@ def _label(store: VersionedStore, keys: list[str]) -> int:
 def _labelled(store: VersionedStore, key: str, task: Any, version: int) -> list[Write]:  # noqa: ANN401  # as stored
     """Return the writes that put a task into its lane. Every process chooses the same keys for its side records."""
     try:
+        if isinstance(task, StoreCorruption):
+            raise ValueError(str(task))
         if LANE in task:
             return []
         if task["state"] == "failed" and store.get_versioned(f"dead:{task['id']}") is None:
             task["retried"] = True
-        token = hashlib.sha256(pack([key, task["submitted_at"], version])).hexdigest()[:32]
+        token = hashlib.sha256(pack([key, task["submitted_at"]])).hexdigest()[:32]
         sides = task_layout.split(task, token) if task["state"] in ("pending", "assigned") else {}
         task[LANE] = task_layout.label(task)
     except UNREADABLE as error:

@@ -34,6 +34,8 @@ TASK, INPUT, DUE, EDGE = "task:", "input:", "task-due:", "task-needs:"
 READY, WAITING, HELD, ENDED, NEEDS = "ready/", "waiting/", "held/", "ended/", "needs/"
 LATER, DEADLINES = WAITING + "later", "deadlines"
 MAX_INLINE_BYTES: Final = 2048
+SUBMITTING_SEC: Final = 3_600.0
+"""How long a side record may wait for its task, which a store without commits writes separately."""
 
 _REQUEST = ("objective", "inputs", "outputs")
 _MAX_NAME_LENGTH = 400
@@ -69,24 +71,26 @@ def route_of(lane: str) -> list[Any] | None:
 def split(task: dict[str, Any], token: str) -> dict[str, Any]:
     """Return the side records of a new task by key, and change `task` to refer to them."""
     sides: dict[str, Any] = {}
-    sizes = {name: len(repack(task[name])) for name in _REQUEST if name in task}
-    if large := [name for name, size in sizes.items() if size > MAX_INLINE_BYTES]:
-        sides[INPUT + token] = {name: task.pop(name) for name in large}
-        task["input_bytes"] = sum(sizes[name] for name in large)
+    if len(repack(task)) > MAX_INLINE_BYTES:
+        sizes = {name: len(repack(task[name])) for name in _REQUEST if name in task}
+        if large := {name: task.pop(name) for name, size in sizes.items() if size > MAX_INLINE_BYTES}:
+            sides[INPUT + token] = {"task": task["id"], "at": task["submitted_at"], **large}
+            task["input_bytes"] = sum(sizes[name] for name in large)
     if (deadline := task.get("constraints", {}).get("deadline")) is not None:
         times = {"until": deadline, "at": _last_event_at(task), "stamp": task.get("stamp")}
         sides[DUE + token] = {"task": task["id"], **times, LANE: [DEADLINES, milliseconds(deadline)]}
-    if task["state"] == "pending":
-        for number, needed in enumerate(dict.fromkeys(task.get("depends_on", ()))):
-            sides[f"{EDGE}{token}:{number}"] = {
-                "task": task["id"],
-                "at": task["submitted_at"],
-                LANE: [NEEDS + needed, 0],
-            }
-            task["blocked"] = True
+    if task.get("depends_on") and task["state"] == "pending":
+        for needed, key in edge_keys(token, task["depends_on"]).items():
+            sides[key] = {"task": task["id"], "at": task["submitted_at"], LANE: [NEEDS + needed, 0]}
+        task["blocked"] = True
     if sides:
         task["token"] = token
     return sides
+
+
+def edge_keys(token: str, depends_on: list[str]) -> dict[str, str]:
+    """Return the key of the side record for each dependency."""
+    return {needed: f"{EDGE}{token}:{number}" for number, needed in enumerate(dict.fromkeys(depends_on))}
 
 
 def milliseconds(seconds: float) -> int:
