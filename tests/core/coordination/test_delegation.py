@@ -335,6 +335,7 @@ def test_what_is_no_delegation_of_this_version_is_left_alone_and_allows_nothing(
     record = store.get("delegation:d")
     assert isinstance(record, dict)
     store.put("delegation:d", record | change)
+    written = store.changes()[0]
     grants = DelegationProtocol(store, clock=clock)
     with pytest.raises(ForeignRecord, match="delegation:d"):
         grants.get("d")
@@ -342,7 +343,7 @@ def test_what_is_no_delegation_of_this_version_is_left_alone_and_allows_nothing(
         grants.revoke("d", agent_id="a")
     assert not grants.allows("b", "x", on_behalf_of="a")
     assert "delegation:d" in caplog.text
-    assert store.changes()[0] == 3  # one write is the format number
+    assert store.changes()[0] == written
 
 
 def test_a_damaged_parent_takes_the_child_out_of_force_and_nothing_else(

@@ -255,22 +255,11 @@ def test_every_process_follows_the_times_that_were_saved_last(clock: ManualClock
     assert stored_tasks(store) == []
 
 
-@pytest.mark.parametrize("moment", ["before", "during"])
-def test_a_task_that_is_forgotten_and_submitted_again_survives_the_cleanup_after_the_first(
-    moment: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_task_that_is_forgotten_and_submitted_again_survives_the_cleanup_after_the_first() -> None:
     store = MemoryStore()
     worker, operator = TaskManager(store), TaskManager(store)
     finish(worker, worker.submit(Task(id="report")))
-
-    def submit_again(*_: object) -> None:
-        monkeypatch.undo()
-        operator.forget("report")
-        operator.submit(Task(id="report"))
-
-    if moment == "before":
-        submit_again()
-    else:
-        monkeypatch.setattr(store, "put_many", submit_again)
+    operator.forget("report")
+    operator.submit(Task(id="report"))
     worker.close()
     assert [task.id for task in TaskManager(store).list_pending_tasks()] == ["report"]

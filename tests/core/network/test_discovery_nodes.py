@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 import pytest
 
@@ -149,23 +149,22 @@ def test_records_of_agents_that_are_long_gone_are_deleted_by_others(world: World
     assert world.store.list("agent:") == [f"agent:{BOB.fingerprint}"]
 
 
-def test_an_agent_that_comes_back_while_it_is_deleted_is_there_after_its_next_heartbeat() -> None:
+def test_an_agent_that_comes_back_while_it_is_deleted_stays() -> None:
     clock = ManualClock()
     came_back: list[Process] = []
 
     class Interrupted(MemoryStore):
-        def delete_many(self, keys: Iterable[str]) -> None:
-            keys = [*keys]
+        def delete_unchanged(self, keys):
             if f"agent:{ALICE.fingerprint}" in keys and not came_back:
                 came_back.append(Process(self, clock, "three"))
                 came_back[0].register(ALICE)
-            super().delete_many(keys)
+            return super().delete_unchanged(keys)
 
     world = World(Interrupted(), clock)
     world.one.register(ALICE)
     world.pass_time(700, world.started("two"))
     (three,) = came_back
-    assert listed(world.observer) == []
+    assert world.store.list("agent:") == [f"agent:{ALICE.fingerprint}"]
     three.beat()
     assert listed(world.observer) == [ALICE.fingerprint]
 

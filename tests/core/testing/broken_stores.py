@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from converge.core.errors import StoreCorruption, VersionConflict
+from converge.core.plain import pack, unpack
 from converge.core.store import DELETED, Change, FileNotices, Store, VersionedStore, Write
 from converge.extensions.storage.sqlite import SQLiteStore
 
@@ -51,6 +52,48 @@ class ChecksThenSwaps(Sound):
     def _version_now(self, key: str) -> int:
         found = self.get_versioned(key)
         return found[1] if found else 0
+
+
+class ChecksThenDeletes(Sound):
+    def delete_unchanged(self, versions):
+        return VersionedStore.delete_unchanged(self, versions)
+
+
+class IndexesOtherKeys(Sound):
+    def lanes(self, prefix):
+        return super().lanes("")
+
+
+class RecoversAtTheNextWrite(Sound):
+    """No mistake: a killed writer's compare-and-set is executed after that of the next writer."""
+
+    def compare_and_set(self, key, value, expected):
+        intent, draft = self.file.with_name("intent"), self.file.with_name("draft")
+        if intent.exists():
+            self.recover(Write(*unpack(intent.read_bytes())))
+        draft.write_bytes(pack([key, value, expected]))
+        draft.replace(intent)
+        time.sleep(0.03)  # most kills land here
+        version = super().compare_and_set(key, value, expected)
+        intent.unlink()
+        return version
+
+    def recover(self, write):
+        self.compare_and_set_many([write])
+
+
+class RecoversWithoutTheCondition(RecoversAtTheNextWrite):
+    def recover(self, write):
+        self.put(write.key, write.value)
+
+
+class RecoversBeforeTheNextWrite(RecoversAtTheNextWrite):
+    """No mistake either: here the late write wins."""
+
+    def compare_and_set_many(self, writes):
+        intent = self.file.with_name("intent")
+        late = [Write(*unpack(intent.read_bytes()))] if intent.exists() else []
+        return super().compare_and_set_many([*late, *writes])[len(late) :]
 
 
 class GivesVersionsTwice(Sound):

@@ -79,6 +79,8 @@ MISTAKES: list[tuple[Callable[[Path], Store], str, str]] = [
     (broken.AcknowledgesBeforeItWrites, KILLS, "accepted writes of a killed writer"),
     (broken.WritesManyOneByOne, KILLS, "partly applied"),
     (broken.BeginsVersionsAnew, KILLS, "version .*(given|used)"),
+    (broken.RecoversWithoutTheCondition, KILLS, "accepted writes of a killed writer"),
+    (broken.IndexesOtherKeys, "lanes_agree_with_a_model", "should be|gave"),
     (broken.FindsFaults, KILLS, "made up"),
     (broken.LeavesItsLock, "a_writer_killed_while_it_holds_the_store_leaves_no_lock", "still blocked after 3.0 s"),
     (broken.FindsFaults, "a_sound_store_has_nothing_to_report", "made up"),
@@ -119,6 +121,7 @@ def test_a_mistake_is_found(store: Callable[[Path], Store], test: str, text: str
         ),
         (broken.ChecksThenPuts, "threads_on_several_objects_have_one_winner"),
         (broken.ChecksThenSwaps, "no_increment_is_lost_and_no_version_given_twice_among_processes"),
+        (broken.ChecksThenDeletes, "delete_unchanged_and_compare_and_set_have_one_winner"),
         (broken.ChecksThenSwaps, "threads_on_several_objects_lose_no_increment"),
     ],
 )
@@ -147,6 +150,12 @@ def test_a_race_is_lost_by_a_store_that_checks_and_then_writes(
 @pytest.mark.soak
 def test_a_shared_store_of_four_methods_passes_what_it_can_do(test: str, tmp_path: Path) -> None:
     run(FourMethods(), f"test_{test}", partial(broken.FourMethods, tmp_path / "s"))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("store", [broken.RecoversAtTheNextWrite, broken.RecoversBeforeTheNextWrite])
+def test_a_killed_writers_write_may_appear_late(store, tmp_path):
+    run(StoreContract(), f"test_{KILLS}", partial(store, tmp_path / "s"))
 
 
 def test_a_store_that_goes_on_after_a_fork_is_found(tmp_path: Path) -> None:

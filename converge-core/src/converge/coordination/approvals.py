@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 from typing import TYPE_CHECKING
 from uuid import uuid4
@@ -17,6 +18,7 @@ from converge.coordination._protocols.approval_record import (
     decision_to_plain,
 )
 from converge.coordination._protocols.checks import bounded, check_agent
+from converge.coordination._protocols.deadlines import Deadlines
 from converge.coordination.errors import ApprovalRefused, ForeignRecord, UnknownApproval
 from converge.core._store.records import Follower, Records
 from converge.core.clock import Clock, SystemClock
@@ -66,6 +68,9 @@ class Approvals:
         self._records = Records(store, _PREFIX, ApprovalRecord, UnknownApproval)
         self._follower = Follower(self._records.store, _PREFIX)
         self._open: dict[str, ApprovalRecord] = {}  # only an index; the store is authoritative
+        self._by_agent: dict[str, dict[str, ApprovalRecord]] = {}
+        self._due_at: dict[str, float] = {}  # by agent
+        self._waiting = Deadlines()
         self._lock = threading.Lock()
 
     @property
@@ -87,8 +92,10 @@ class Approvals:
 
     def waiting(self) -> list[ApprovalRecord]:
         """Return the decisions that wait for an answer, oldest first."""
-        now = self._clock.time()
-        return [one for one in self.all() if one.standing is ApprovalState.WAITING and not one.is_overdue(now)]
+        with self._lock:
+            self._follow()
+            found = [self._open[approval_id] for approval_id in self._waiting.after(self._clock.time())]
+        return sorted(found, key=lambda record: (record.asked_at, record.id))
 
     def all(self) -> list[ApprovalRecord]:
         """Return all records that are kept, including those that have ended, oldest first."""
@@ -146,14 +153,14 @@ class Approvals:
         """Return the agent's requests that are open or whose result it has not seen yet, oldest first."""
         with self._lock:
             self._follow()
-            mine = [record for record in self._open.values() if record.agent_id == agent_id]
+            mine = [*self._by_agent.get(agent_id, {}).values()]
         return sorted(mine, key=lambda record: (record.asked_at, record.id))
 
     def due(self) -> set[str]:
         """Return the agents that have to act on an answer or a deadline, as of the last `poll`."""
         now = self._clock.time()
-        records = self._open.copy().values()  # without the lock, which is held while the store is read
-        return {record.agent_id for record in records if record.is_due(now)}
+        due_at = self._due_at.copy()  # without the lock, which is held while the store is read
+        return {agent_id for agent_id, at in due_at.items() if at <= now}
 
     def poll(self) -> None:
         """Read the changes from the store."""
@@ -193,16 +200,31 @@ class Approvals:
     def _follow(self) -> None:
         emptied, changes = self._follower.poll()
         if emptied:
-            self._open.clear()
+            self._open, self._by_agent, self._due_at, self._waiting = {}, {}, {}, Deadlines()
         self._note(changes)
 
     def _note(self, changes: Iterable[Change]) -> None:
+        agents = set()
         for change in changes:
             approval_id = change.key.removeprefix(_PREFIX)
-            self._open.pop(approval_id, None)
+            if (old := self._open.pop(approval_id, None)) is not None:
+                del self._by_agent[old.agent_id][approval_id]
+                self._waiting.discard(approval_id)
+                agents.add(old.agent_id)
             record = None if change.value is DELETED else self._readable(change.key, change.value)
             if record is not None and not record.told:
-                self._open[approval_id] = record
+                self._open[approval_id] = self._by_agent.setdefault(record.agent_id, {})[approval_id] = record
+                agents.add(record.agent_id)
+                if record.standing is ApprovalState.WAITING:
+                    self._waiting.put(approval_id, record.expires_at)
+        for agent_id in agents:
+            if records := self._by_agent[agent_id].values():
+                self._due_at[agent_id] = min(
+                    one.expires_at if one.standing is ApprovalState.WAITING else -math.inf for one in records
+                )
+            else:
+                del self._by_agent[agent_id]
+                self._due_at.pop(agent_id, None)
 
     def _readable(self, key: str, value: object) -> ApprovalRecord | None:
         try:

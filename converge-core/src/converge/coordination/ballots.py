@@ -9,12 +9,14 @@ ballots in which the members of a pool vote and its governance decides. Both wor
 from __future__ import annotations
 
 import logging
+import math
 import threading
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
 from converge.coordination._protocols.ballot_record import Ballot, BallotResult, check_option
+from converge.coordination._protocols.deadlines import Deadlines
 from converge.coordination.errors import (
     BallotError,
     BallotExists,
@@ -25,9 +27,9 @@ from converge.coordination.errors import (
     UnknownPool,
     VoteRefused,
 )
-from converge.core._store.records import Records
+from converge.core._store.records import Follower, Records
 from converge.core.clock import Clock, SystemClock
-from converge.core.store import Store
+from converge.core.store import DELETED, Store
 from converge.plugins import default_manager
 from converge.policy.governance import GovernanceModel, UnrestoredGovernance, decide
 
@@ -111,6 +113,9 @@ class PoolBallots:
         self._clock: Clock = SystemClock() if clock is None else clock
         self._store = pools.store
         self._records = _records(pools.store)
+        self._follower = Follower(self._records.store, _OPEN)
+        self._unclosed = Deadlines()
+        self._lock = threading.Lock()
 
     @property
     def blocking(self) -> bool:
@@ -259,26 +264,42 @@ class PoolBallots:
         now = self._clock.time()
         return [
             ballot
-            for ballot in self._list()
+            for ballot in self._list(after=now)
             if not ballot.is_over(now) and (agent_id is None or ballot.is_elector(agent_id))
         ]
 
     def _known(self, ballot_id: str) -> Ballot:
         return _of_pool(self._records.get(ballot_id))
 
-    def _list(self) -> list[Ballot]:
-        """Return the unclosed ballots. `ballot-open:<id>` is written before a ballot and deleted after its end."""
+    def _list(self, after: float = -math.inf) -> list[Ballot]:
+        """Return the unclosed ballots, except those whose deadline is known to be no later than `after`.
+
+        `ballot-open:<id>` is written before a ballot and deleted after its end.
+        """
         self._records.format.migrate()
+        with self._lock:
+            emptied, changes = self._follower.poll()
+            if emptied:
+                self._unclosed = Deadlines()
+            for key, value, _ in changes:
+                if value is DELETED:
+                    self._unclosed.discard(key.removeprefix(_OPEN))
+                else:
+                    self._unclosed.put(key.removeprefix(_OPEN), None)
+            return self._read_unclosed(self._unclosed.after(after))
+
+    def _read_unclosed(self, ballot_ids: list[str]) -> list[Ballot]:
         found = []
-        for key in self._store.list(_OPEN):
+        for ballot_id in ballot_ids:
             try:
-                ballot = self.get(key.removeprefix(_OPEN))
+                ballot = self.get(ballot_id)
             except ForeignRecord as error:
                 _log.warning("%s", error)
                 continue
             if ballot is not None and ballot.is_closed:
                 self._unlist(ballot.id)
             elif ballot is not None:
+                self._unclosed.put(ballot_id, ballot.deadline)
                 found.append(ballot)
         return found
 

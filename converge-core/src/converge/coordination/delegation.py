@@ -12,6 +12,7 @@ from uuid import uuid4
 
 from attrs import frozen
 
+from converge.coordination._protocols.deadlines import Deadlines
 from converge.coordination._protocols.delegation_record import (
     MAX_DEPTH,
     DelegationRecord,
@@ -74,7 +75,7 @@ class DelegationProtocol:
         self._records = Records(store, _PREFIX, DelegationRecord, UnknownDelegation)
         self._follower = Follower(self._records.store, _PREFIX)
         self._delegatees: dict[str, str] = {}  # by delegation id
-        self._ids: dict[str, set[str]] = {}  # by delegatee; only an index, the records are authoritative
+        self._ids: dict[str, Deadlines] = {}  # by delegatee; only an index, the records are authoritative
         self._lock = threading.Lock()
 
     @property
@@ -135,14 +136,15 @@ class DelegationProtocol:
     def get(self, delegation_id: str) -> Delegation | None:
         """Return the delegation with this id and whether it is active now, or None if there is none."""
         record = self._records.find(delegation_id)
-        return None if record is None else self._view(record)
+        return None if record is None else self._view(self._chain(record))
 
     def held_by(self, agent_id: str) -> list[Delegation]:
-        """Return the active delegations to `agent_id`, sorted by id. The cost grows with its unrevoked ones."""
+        """Return the active delegations to `agent_id`, sorted by id. The cost grows with its active ones."""
         with self._lock:
             self._follow()
-            ids = sorted(self._ids.get(agent_id, ()))
-        found = [self._readable(delegation_id) for delegation_id in ids]
+            ids = self._ids[agent_id].after(self._clock.time()) if agent_id in self._ids else []
+            cursor = self._follower.cursor
+        found = [self._readable(delegation_id, cursor) for delegation_id in ids]
         return [one for one in found if one is not None and one.active and one.delegatee_id == agent_id]
 
     def allows(self, agent_id: str, action: str, *, on_behalf_of: str, amount: Amount | None = None) -> bool:
@@ -155,13 +157,19 @@ class DelegationProtocol:
             one.principal_id == on_behalf_of and permits(one.scope, action, amount) for one in self.held_by(agent_id)
         )
 
-    def _readable(self, delegation_id: str) -> Delegation | None:
+    def _readable(self, delegation_id: str, cursor: int | None) -> Delegation | None:
         """Return the delegation; None, with a warning, when a record of its chain cannot be read."""
         try:
-            return self.get(delegation_id)
+            record = self._records.find(delegation_id)
+            chain = [] if record is None else self._chain(record)
         except ForeignRecord as error:
             _log.warning("delegation %r is ignored: %s", delegation_id, error)
             return None
+        if any(link.revoked_at is not None for link in chain):  # that is final, so it need not be read again
+            with self._lock:
+                if self._follower.cursor == cursor:  # or else the id may stand for a new delegation
+                    self._forget(delegation_id)
+        return self._view(chain) if chain else None
 
     def _follow(self) -> None:
         emptied, changes = self._follower.poll()
@@ -182,7 +190,7 @@ class DelegationProtocol:
                 return
             if record.revoked_at is None:
                 self._delegatees[delegation_id] = record.delegatee_id
-                self._ids.setdefault(record.delegatee_id, set()).add(delegation_id)
+                self._ids.setdefault(record.delegatee_id, Deadlines()).put(delegation_id, record.expires_at)
 
     def _forget(self, delegation_id: str) -> None:
         delegatee = self._delegatees.pop(delegation_id, None)
@@ -205,8 +213,8 @@ class DelegationProtocol:
             chain.append(parent)
         return chain
 
-    def _view(self, record: DelegationRecord) -> Delegation:
-        chain = self._chain(record)
+    def _view(self, chain: list[DelegationRecord]) -> Delegation:
+        record = chain[0]
         reason = inactive_reason(chain, self._clock.time())
         return Delegation(
             id=record.id,

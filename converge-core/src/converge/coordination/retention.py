@@ -197,11 +197,13 @@ class Sweeper:
             self._unread = sorted(key for key in keys if self._due.get(key, now) <= now)
             self._listed_at = monotonic
         batch, self._unread = self._unread[:_AT_ONCE], self._unread[_AT_ONCE:]
-        old = [key for key, (record, _) in self._store.get_many(batch).items() if self._is_old(key, record, now)]
-        opened = [f"ballot-open:{key.removeprefix('ballot:')}" for key in old if key.startswith("ballot:")]
+        hints = {f"ballot-open:{key.removeprefix('ballot:')}": key for key in batch if key.startswith("ballot:")}
+        opened = self._store.versions_of(hints) if hints else {}  # first: a new ballot is written after its hint
+        found = self._store.get_many(batch)
+        old = {key: version for key, (record, version) in found.items() if self._is_old(key, record, now)}
         if old:
-            self._store.delete_many([*old, *opened])
-            self._deleted.update(_RECORDS[key[: key.index(":") + 1]][0] for key in old)
+            deleted = self._store.delete_unchanged(old | {hint: opened[hint] for hint in opened if hints[hint] in old})
+            self._deleted.update(_RECORDS[key[: key.index(":") + 1]][0] for key in deleted if key in old)
         return bool(self._unread)
 
     def _is_old(self, key: str, record: object, now: float) -> bool:
@@ -215,6 +217,8 @@ class Sweeper:
         else:
             rules = record.get("rules")
             ended_at = record.get(limit, rules.get(limit) if isinstance(rules, dict) else None)
+            if isinstance(ended_at, int | float) and ended_at <= now:
+                self._due[key] = ended_at + keep
         return isinstance(ended_at, int | float) and self._kept_until < ended_at <= now - keep
 
 

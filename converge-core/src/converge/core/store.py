@@ -15,7 +15,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Self
 
 from converge.core._store.lanes import FeedLanes, LaneEntry, Lanes, lane_of
-from converge.core._store.notices import FileNotices, Notices, Notifier, as_of_now
+from converge.core._store.notices import FileNotices, Notices, Notifier, as_of_now, narrowed
 from converge.core._store.updates import resolve
 from converge.core.errors import (
     CursorExpired,
@@ -132,7 +132,8 @@ class Store(ABC):
     (`converge.core.plain.pack` checks it). What `get` returns belongs to the caller: changing it does not change the
     store.
 
-    A write that raises has changed nothing, unless it raises `OutcomeUnknown`.
+    A write that raises has changed nothing, unless it raises `OutcomeUnknown`. Such a write, like that of a killed
+    process, may appear late; it is still atomic, honours its condition and shows in the change feed.
     """
 
     blocking: bool = False
@@ -279,9 +280,11 @@ class VersionedStore(Store):
     def lanes(self, prefix: str) -> Lanes:
         """Return an index of the keys under `prefix`, by which processes find their tasks. Does no I/O.
 
-        This default reads all those keys once and keeps the index in memory. A database overrides it.
+        This default reads all those keys once and keeps the index in memory, for all who hold it at the same time. A
+        database overrides it.
         """
-        return FeedLanes(self, prefix)
+        with _locks_lock:
+            return _lanes.setdefault((id(self), prefix), FeedLanes(self, prefix))
 
     @abstractmethod
     def changes(self, cursor: int | None = None, prefix: str = "") -> tuple[int, list[Change]]:
@@ -314,7 +317,7 @@ class VersionedStore(Store):
 
     def notices_under(self, prefix: str) -> Notices | None:
         """Like `notices`, but it need not signal the writes of keys that do not start with `prefix`."""
-        return self.notices()
+        return narrowed(self.notices(), prefix)
 
 
 class Feed:
@@ -369,7 +372,7 @@ class Feed:
         self.version += 1
         entries[key] = self.version
         entries.move_to_end(key)
-        self._notifier.notify()
+        self._notifier._notify_of(key)
         return self.version
 
 
@@ -456,6 +459,10 @@ class _VersionedAdapter(VersionedStore):
             for key in keys:
                 self.delete(key)
 
+    def delete_unchanged(self, versions: Mapping[str, int]) -> builtins.list[str]:
+        with self._lock:
+            return super().delete_unchanged(versions)
+
     def changes(self, cursor: int | None = None, prefix: str = "") -> tuple[int, builtins.list[Change]]:
         with self._lock:
             newer = [] if cursor is None else self._feed.since(cursor, prefix)
@@ -487,9 +494,10 @@ class _VersionedAdapter(VersionedStore):
         return self.inner.get(key) if self._feed.version_of(key) and self._exists(key) else DELETED
 
 
-# Both are keyed by id(): a store may be unhashable, and must stay picklable without them.
+# All are keyed by id(): a store may be unhashable, and must stay picklable without them.
 _adapters: weakref.WeakValueDictionary[int, _VersionedAdapter] = weakref.WeakValueDictionary()
 _adapters_lock = threading.Lock()
+_lanes: weakref.WeakValueDictionary[tuple[int, str], FeedLanes] = weakref.WeakValueDictionary()
 _locks: dict[int, threading.RLock] = {}
 _locks_lock = threading.Lock()
 

@@ -43,6 +43,7 @@ __all__ = ["AgentDescriptor", "DiscoveryQuery", "DiscoveryService"]
 _PREFIX = "agent:"
 _KEPT_SEC = 600.0  # a process that was paused, or is started again, finds the records of its agents
 _DELETE_BATCH_SIZE = 100
+_REMOVE_EVERY_SEC = 60.0
 
 _log = logging.getLogger(__name__)
 
@@ -125,6 +126,7 @@ class DiscoveryService:
         self._alive_nodes: set[str] = set()
         self._next_end = -math.inf  # when the index has to be rescanned, by the monotonic clock
         self._unregistered: dict[str, tuple[int, float]] = {}  # when it was issued, and until when that is remembered
+        self._remove_at = -math.inf  # when `renew` next looks for old records
         self._lock = threading.RLock()
 
     @property
@@ -178,12 +180,15 @@ class DiscoveryService:
     def renew(self, agent_id: str) -> bool:
         """Renew the lease of a locally registered agent, and register it again if its record was lost.
 
-        False when another process has registered the agent since, or it was not registered here. Store errors
-        propagate.
+        False when another process has registered the agent since, or it was not registered here. Also deletes a few
+        records of agents that left long ago. Store errors propagate.
         """
         with self._lock:
             own = self._own.get(agent_id)
-            return own is not None and self._put(own, over_others=False)
+            is_renewed = own is not None and self._put(own, over_others=False)
+            if self._clock.monotonic() >= self._remove_at:
+                self._remove_old(leases_only=True)  # which nodes are alive may not have been read for a long time
+            return is_renewed
 
     def restore(self, node_id: str) -> None:
         """Restore the lost records of a node's agents, unless another process runs them now.
@@ -248,16 +253,18 @@ class DiscoveryService:
         lifetime = own.node_id if own.ttl_sec is None else max(1, int(own.ttl_sec * 1e6))
         return Registration(own.descriptor, issued_us, lifetime, own.identity is not None)
 
-    def _remove_old(self) -> None:
+    def _remove_old(self, *, leases_only: bool = False) -> None:
         now = self._clock.monotonic()
         old = [
-            agent_id
+            (_PREFIX + agent_id, known.version)
             for agent_id, known in self._known.items()
             if known.is_stored and known.over_since is not None and now - known.over_since > _KEPT_SEC
+            if known.ends_at <= now or not leases_only
         ]
-        # An agent that comes back in this very moment may be deleted too: `renew` and `restore` register it again.
-        if old:
-            self._store.delete_many([_PREFIX + agent_id for agent_id in old[:_DELETE_BATCH_SIZE]])
+        self._remove_at = now + _REMOVE_EVERY_SEC
+        for key in self._store.delete_unchanged(dict(old[:_DELETE_BATCH_SIZE])) if old else ():
+            self._forget(key.removeprefix(_PREFIX))
+            self._remove_at = now  # there may be more
 
     # -- the local cache
 

@@ -160,14 +160,12 @@ class NodeDirectory:
             self._refresh()
             now = self._clock.monotonic()
             old = [
-                _PREFIX + node_id
+                (_PREFIX + node_id, observed.version)
                 for node_id, observed in self._observed.items()
                 if now - observed.seen_at > _KEPT_LIFETIMES * observed.record.ttl_sec
             ]
         if old:
-            self._store.delete_many(
-                old[:_DELETE_BATCH_SIZE]
-            )  # if one comes back now, its next heartbeat writes it again
+            self._store.delete_unchanged(dict(old[:_DELETE_BATCH_SIZE]))
         return record
 
     def remove(self, node_id: str) -> None:

@@ -12,9 +12,10 @@ from attrs import define, field
 
 from converge.core._deprecated import keep_old_names
 from converge.core.errors import StoreCorruption
+from converge.core.store import VersionedStore
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from converge.core.message import Message
     from converge.core.plain import Plain
@@ -24,6 +25,7 @@ __all__ = ["ReplayWindow", "StoredReplayWindow"]
 
 _BUCKETS_IN_WINDOW = 4
 _LONGEST_KEY = 48
+_AT_ONCE = 500
 
 _Key: TypeAlias = str | bytes
 """The key under which a message is remembered, along with its sender and time."""
@@ -185,7 +187,7 @@ class StoredReplayWindow(ReplayWindow):
     writes.
 
     A message costs one `put`, in a thread when the store is `blocking`. There are at most `capacity` records under
-    `replay:<agent id>:`; stale ones are overwritten, never deleted.
+    `replay:<agent id>:`; stale ones are overwritten, and deleted by a start that finds 500 or more.
 
     The constructor reads all records: call it in a thread when the store is `blocking`. It raises the errors of the
     store, and `StoreCorruption` for a malformed record.
@@ -257,14 +259,7 @@ class StoredReplayWindow(ReplayWindow):
 
     def _load(self) -> None:
         """Remember every record; the first message makes the window forget the stale ones."""
-        for key in self._store.list(self._prefix):
-            name = key.removeprefix(self._prefix)
-            if name == "since":
-                continue
-            entry = self._entry(key, self._store.get(key))
-            if not (name.isascii() and name.isdigit()):
-                raise self._corrupt(key)
-            place = int(name)
+        for place, entry in self._without_stale(dict(self._entries())).items():
             self._places = max(self._places, place + 1)
             self._floor = max(self._floor, entry.floor)
             known = (entry.sender, entry.key, entry.sent // self._bucket_ms)
@@ -272,6 +267,36 @@ class StoredReplayWindow(ReplayWindow):
                 self._place_of[known] = place
                 self._remember(entry.sender, entry.key, entry.sent)
         self._free.extend(set(range(self._places)) - set(self._place_of.values()))
+
+    def _entries(self) -> Iterator[tuple[int, _Entry]]:
+        keys = [key for key in self._store.list(self._prefix) if key != f"{self._prefix}since"]
+        for start in range(0, len(keys), _AT_ONCE):
+            batch = keys[start : start + _AT_ONCE]
+            found = self._store.get_many(batch) if isinstance(self._store, VersionedStore) else {}
+            for key in batch:
+                name = key.removeprefix(self._prefix)
+                if not (name.isascii() and name.isdigit()):
+                    raise self._corrupt(key)
+                yield int(name), self._entry(key, found[key][0] if key in found else self._store.get(key))
+
+    def _without_stale(self, entries: dict[int, _Entry]) -> dict[int, _Entry]:
+        """Delete the stale records if there are many, so that a past burst does not slow down every start."""
+        oldest_ms = self._now() * 1000 - self._max_age_ms
+        stale = sorted(place for place, entry in entries.items() if entry.sent < oldest_ms)
+        if len(stale) < _AT_ONCE:
+            return entries
+        # One stays, with a floor that covers them all: a clock that is set back must allow no replay.
+        floor = max(max(entries[place].sent, entries[place].floor) for place in stale)
+        kept = entries[stale[0]]._replace(floor=floor)
+        self._store.put(f"{self._prefix}{stale[0]}", [kept.sender, kept.key, kept.sent, kept.floor])
+        keys = [f"{self._prefix}{place}" for place in stale[1:]]
+        if isinstance(self._store, VersionedStore):
+            for start in range(0, len(keys), _AT_ONCE):
+                self._store.delete_many(keys[start : start + _AT_ONCE])
+        else:
+            for key in keys:
+                self._store.delete(key)
+        return {place: entry for place, entry in entries.items() if entry.sent >= oldest_ms} | {stale[0]: kept}
 
     def _entry(self, key: str, value: Plain) -> _Entry:
         if isinstance(value, list) and [type(part) for part in value] == [str, bytes, int, int]:

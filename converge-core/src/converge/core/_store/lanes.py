@@ -25,6 +25,7 @@ __all__ = ["LANE", "FeedLanes", "LaneEntry", "Lanes", "lane_of"]
 LANE: Final = "_lane"
 _MAX_NAME_BYTES = 2000
 _READ_AT_ONCE = 100
+_LOGGED = 10_000
 
 
 def lane_of(value: object) -> tuple[str, int] | None:
@@ -74,7 +75,8 @@ class Lanes(ABC):
         """Return the values and versions of the first `limit` entries of all `lanes` together that are not held.
 
         Holds them for `hold_sec` seconds, or until they are written. This changes no version and sends no notice. It
-        only keeps workers from racing: holds need not be durable, nor reach other processes.
+        only keeps workers from racing: holds need not be durable, nor reach other processes. A damaged record is logged
+        and left out.
         """
 
     @abstractmethod
@@ -132,7 +134,7 @@ class FeedLanes(Lanes):
             now, entries = time.monotonic(), merge(*(self._lanes.get(name, ()) for name in {*lanes}))
             taken = [*islice((each for each in entries if self._held.get(each.key, now) <= now), limit)]
             self._held.update((each.key, now + hold_sec) for each in taken)
-        found = self._store.get_many([each.key for each in taken]) if taken else {}
+        found = self._readable([each.key for each in taken])
         return {key: found[key] for _, version, key, _ in taken if key in found and found[key][1] == version}
 
     def changes(self, cursor: int, limit: int) -> tuple[int, list[LaneEntry]]:
@@ -148,7 +150,8 @@ class FeedLanes(Lanes):
             else:
                 newest, changes = self._store.changes(cursor, self._prefix)
                 found = [_entry(*change) for change in changes]
-        return (newest, found) if len(found) < limit else (found[limit - 1].version, found[:limit])
+        # A feed may report a change that is newer than its cursor, while it leaves out an earlier one.
+        return (newest, found) if len(found) < limit else (min(newest, found[limit - 1].version), found[:limit])
 
     def _named(self, start: str, after: str, limit: int | None) -> list[str]:
         found: list[str] = []
@@ -167,27 +170,41 @@ class FeedLanes(Lanes):
             except CursorExpired:
                 self._load()
                 return
-            if len(self._log) > 100 * _READ_AT_ONCE:
-                self._log, self._log_start = [], self._cursor
+            if len(self._log) > 2 * _LOGGED:
+                self._log_start = self._log[-_LOGGED - 1].version
+                del self._log[:-_LOGGED]
             for change in changes:
-                self._log.append(entry := _entry(*change))
+                insort(self._log, entry := _entry(*change), key=_version)
                 self._note(entry)
             self._cursor = cursor
 
     def _load(self) -> None:
-        cursor, keys = self._store.changes()[0], self._store.list(self._prefix)
+        cursor = self._store.changes()[0]
+        keys = self._store.list(self._prefix) if cursor else []
         found: list[LaneEntry] = []
-        for start in range(0, len(keys) if cursor else 0, _READ_AT_ONCE):
-            for key, value, version in read_some(self._store, keys[start : start + _READ_AT_ONCE]):
-                if isinstance(value, StoreCorruption):  # it must not hide the others
-                    logging.getLogger(__name__).warning("%s", value)
-                found.append(_entry(key, value, version))
+        for start in range(0, len(keys), _READ_AT_ONCE):
+            found += [
+                _entry(key, *stored) for key, stored in self._readable(keys[start : start + _READ_AT_ONCE]).items()
+            ]
+        held = {self._entries[key]: until for key, until in self._held.items()}
         self._entries, self._lanes, self._names, self._held, self._log = {}, {}, [], {}, []
         for entry in sorted(found):
             self._note(entry)
+        self._held = {entry.key: until for entry, until in held.items() if self._entries.get(entry.key) == entry}
         self._cursor = self._log_start = cursor
 
+    def _readable(self, keys: list[str]) -> dict[str, tuple[Plain, int]]:
+        found = {}
+        for key, value, version in read_some(self._store, keys):
+            if isinstance(value, StoreCorruption):  # it must not hide the others
+                logging.getLogger(__name__).warning("%s", value)
+            else:
+                found[key] = value, version
+        return found
+
     def _note(self, entry: LaneEntry) -> None:
+        if self._entries.get(entry.key) == entry:  # reported twice; its hold stays
+            return
         if (old := self._entries.pop(entry.key, None)) is not None:
             self._held.pop(entry.key, None)
             entries = self._lanes[old.lane]

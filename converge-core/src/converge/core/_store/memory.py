@@ -112,6 +112,15 @@ class MemoryStore(VersionedStore):
             for key in checked:
                 self._remove(key)
 
+    def delete_unchanged(self, versions: Mapping[str, int]) -> builtins.list[str]:
+        checked = [check_key(key) for key in versions]
+        with self._lock:
+            self._require_open()
+            unchanged = [key for key in checked if 0 < versions[key] == self._feed.version_of(key)]
+            for key in unchanged:
+                self._remove(key)
+        return unchanged
+
     def changes(self, cursor: int | None = None, prefix: str = "") -> tuple[int, builtins.list[Change]]:
         with self._lock:
             self._require_open()

@@ -30,6 +30,7 @@ __all__ = [
     "Notifier",
     "Pace",
     "as_of_now",
+    "narrowed",
 ]
 
 POLL_INTERVAL_SEC = 0.005
@@ -101,6 +102,11 @@ class Notifier:
         for notices in self._open:
             notices.notify()
 
+    def _notify_of(self, key: str) -> None:
+        for notices in self._open:
+            if key.startswith(notices.prefix):
+                notices.notify()
+
     def _remove(self, closed: _LocalNotices) -> None:
         with self._lock:
             self._open = tuple(notices for notices in self._open if notices is not closed)
@@ -113,6 +119,7 @@ class _LocalNotices(Notices):
     """
 
     is_after_commit = True
+    prefix = ""
 
     def __init__(self, on_close: Callable[[_LocalNotices], None]) -> None:
         self._reader, self._writer = socket.socketpair()
@@ -147,6 +154,13 @@ class _LocalNotices(Notices):
         with self._lock:
             self._reader.close()
             self._writer.close()
+
+
+def narrowed(notices: Notices | None, prefix: str) -> Notices | None:
+    """Return `notices`. If they come from a `Feed`, they now signal only the keys under `prefix`."""
+    if isinstance(notices, _LocalNotices):
+        notices.prefix = prefix
+    return notices
 
 
 class FileNotices(Notices):
@@ -228,7 +242,7 @@ class Pace:
         self._loop, self._notices, self._wake = loop, notices, wake
         self._unchanged = 0  # polls in a row that found nothing
         self._next = POLL_INTERVAL_SEC
-        self._is_listening = self._is_closed = False
+        self._is_listening = self._is_closed = self._was_notified = False
         self._lock = threading.Lock()
 
     def watch(self, open_notices: Callable[[], Notices | None]) -> None:
@@ -240,8 +254,15 @@ class Pace:
             elif notices is not None:
                 notices.close()
 
-    def pause(self, *, changed: bool) -> float:
-        """Return the seconds until the next poll, after one that found a change or not."""
+    def pause(self, *, changed: bool, others_changed: bool = False) -> float:
+        """Return the seconds until the next poll, after one that found a change or not.
+
+        `others_changed` says that keys of no interest were written. That counts as a change unless the notices leave
+        such writes out, because polling is cheaper than waking for each of them.
+        """
+        if others_changed and (self._was_notified or self._notices is None or not self._notices.is_after_commit):
+            changed = True
+        self._was_notified = False
         self._unchanged = 0 if changed else self._unchanged + 1
         if not changed and self._notices is not None and self._notices.is_after_commit:
             self._next = NOTIFIED_INTERVAL_SEC
@@ -282,6 +303,7 @@ class Pace:
     def _notified(self) -> None:
         self._stop_listening()
         self._unchanged, self._next = 0, _SOON_SEC
+        self._was_notified = True
         if self._notices is not None:
             self._notices.clear()  # before the poll: a later write signals again
         self._wake()

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 _CLEAN_SEC = 30.0
 _MAX_PAUSE_SEC = 5.0
 _MAIL, _BOX, _READ = "mail:", "mailbox:", "read:"
+_FOLLOWED = "mail"  # both messages and mailboxes
 _T = TypeVar("_T")
 _log = logging.getLogger(__name__)
 
@@ -96,7 +97,7 @@ class StoreMailboxes:
     def __init__(self, store: Store, now: Callable[[], float] = SystemClock.time) -> None:
         self.store = versioned(store)
         self._now = now
-        self._follower = Follower(self.store, "mail")
+        self._follower = Follower(self.store, _FOLLOWED)
         self._boxes: dict[str, _Box] = {}
         self._subscribers: dict[Topic, dict[str, None]] = {}
         self._receivers: dict[str, Receiver] = {}
@@ -208,7 +209,7 @@ class StoreMailboxes:
         pace = Pace(asyncio.get_running_loop(), None, self._wake.set)
         try:
             try:
-                await self._call(pace.watch, self.store.notices)
+                await self._call(pace.watch, lambda: self.store.notices_under(_FOLLOWED))
             except Exception:  # noqa: BLE001  # messages still arrive
                 _log.exception("cannot watch the store; polling the mailboxes instead")
             await self._follow(pace, stop)
@@ -217,15 +218,17 @@ class StoreMailboxes:
 
     async def _follow(self, pace: Pace, stop: asyncio.Event) -> None:
         failures, changed = 0, True
+        cursor = self._follower.cursor
         while not stop.is_set() or self._writes:
             if not stop.is_set():
-                pause = pace.pause(changed=changed)
+                pause = pace.pause(changed=changed, others_changed=self._follower.cursor != cursor)
                 least = backoff(failures + 1, _MAX_PAUSE_SEC, first=POLL_INTERVAL_SEC)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(max(pause, least)):
                         await self._wake.wait()
             self._wake.clear()
             await self._flush()
+            cursor = self._follower.cursor
             try:
                 changed = await self.catch_up()
                 await self._clean()
@@ -270,7 +273,7 @@ class StoreMailboxes:
             self._sent.pop(_agent_of(key), None)
 
     async def catch_up(self) -> bool:
-        """Apply the store's latest changes, and return whether there were any."""
+        """Apply the latest changes of the mailboxes, and return whether there were any."""
         if not self.store.blocking and not self._follower.may_have_changed():
             return False
         # The feed returns each change once: what was read is applied even when the caller is cancelled.
@@ -280,7 +283,7 @@ class StoreMailboxes:
         async with self._lock:  # the follower will not repeat changes that another caller is still applying
             if self._read_at > asked_at:
                 return False
-            cursor, began_at = self._follower.cursor, time.perf_counter()
+            began_at = time.perf_counter()
             is_complete, changes = await self._call(self._follower.poll)
             if is_complete:
                 for agent_id, box in self._boxes.items():
@@ -291,7 +294,7 @@ class StoreMailboxes:
             for change in changes:
                 self._apply(change)
             self._read_at = began_at
-            return self._follower.cursor != cursor
+            return bool(changes)
 
     def _apply(self, change: Change) -> None:
         if change.key.startswith(_MAIL):

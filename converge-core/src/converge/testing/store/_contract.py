@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from select import select
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -301,6 +302,7 @@ class _WriteLog:
         self._pending: dict[str, Any] = {}
         self._newest = 0
         self._seen: dict[int, object] = {}  # version → the mark that was read with it
+        self._replica = Replica(store) if isinstance(store, VersionedStore) else None
 
     def hear(self, line: list[Any]) -> None:
         """Handle one line from a writer: the write it is starting, or its completion with the newest version."""
@@ -316,15 +318,36 @@ class _WriteLog:
             self._newest = about
 
     def check_after_kill(self) -> None:
-        """Check, after a kill, that the pending write is complete or absent, and that all other keys match."""
-        held = {key: _mark_of(self.store.get(key)) for key in self.store.list()}
-        before = {key: self.expected.get(key) for key in self._pending}
-        found = {key: held.get(key) for key in self._pending}
-        assert found in (before, self._pending), "an interrupted write was partly applied"
-        if found == self._pending:
+        """Check that the pending write is complete or absent, and that all other keys match, in the feed too.
+
+        A pending write that is absent may still appear, even during this call.
+        """
+        held = self._held()
+        if any(held.get(key) != self.expected.get(key) for key in self._pending):
+            held = self._held()
+            assert {key: held.get(key) for key in self._pending} == self._pending, (
+                "an interrupted write was partly applied"
+            )
             self._apply()
         assert held == self.expected, "the store does not match the accepted writes of a killed writer"
         self._watch()
+        if self._replica is not None:
+            self._replica.follow()
+            followed = {key: _mark_of(unpack(packed)) for key, packed in self._replica.held.items()}
+            missed = [key for key in {*held, *followed} - {*self._pending} if held.get(key) != followed.get(key)]
+            assert not missed, f"a killed writer's write of {missed} is missing from the feed"
+
+    def overtake(self, seed: int) -> None:
+        """Race with a pending conditional write. If that one loses, it must never appear."""
+        if not isinstance(self.store, VersionedStore) or len(self._pending) != 1:
+            return
+        ((key, pending),) = self._pending.items()
+        value, version = self.store.get_versioned(key) or (None, 0)
+        if key == "hot" or pending is None or _mark_of(value) == pending:  # unconditional, or already there
+            return
+        if self.store.compare_and_set_many([Write(key, [seed, -2, ""], version)]) != [None]:
+            self._pending = {key: [seed, -2]}
+        self._apply()
 
     def mark(self, seed: int) -> None:
         """Write a key as the next writer would, and check that its version is higher than all earlier ones."""
@@ -338,8 +361,9 @@ class _WriteLog:
         else:
             self.store.put(key, [*mark, ""])
         self.expected[key] = mark
-        late = [each for each in self._pending if _mark_of(self.store.get(each)) != self.expected.get(each)]
-        assert not late, "a killed writer's last write appeared only after the next write; recover before reading too"
+
+    def _held(self) -> dict[str, object]:
+        return {key: _mark_of(self.store.get(key)) for key in self.store.list()}
 
     def _apply(self) -> None:
         merged = self.expected | self._pending
@@ -1075,6 +1099,9 @@ class StoreContract(StoreFixtures):
         rng, told = random.Random(7), _WriteLog(store)
         for seed in range(self.kills):
             child = children.start("write_until_killed", seed)
+            assert child.hear() == "ready"
+            call_with_timeout(self.patience, told.check_after_kill)  # the last writer's write has had time to appear
+            child.say("go")
             for _ in range(rng.randrange(2, 60)):
                 told.hear(child.hear())
             time.sleep(rng.uniform(0, 0.004))
@@ -1082,9 +1109,11 @@ class StoreContract(StoreFixtures):
             for line in child.rest():
                 told.hear(line)
             call_with_timeout(self.patience, told.check_after_kill)
-            call_with_timeout(self.patience, lambda seed=seed: told.mark(seed))  # type: ignore[misc]  # binds the loop variable
+            call_with_timeout(self.patience, partial(told.overtake, seed))
+            call_with_timeout(self.patience, partial(told.mark, seed))
         assert told.accepted > self.kills
         with call_with_timeout(self.patience, opener) as opened:
+            call_with_timeout(self.patience, told.check_after_kill)
             assert opened.list() == sorted(told.expected)
             assert {key: _mark_of(opened.get(key)) for key in told.expected} == told.expected
             assert [*opened.check()] == []

@@ -162,6 +162,8 @@ def write_until_killed(opener: Callable[[], Store], seed: int) -> None:
     ways = [_put, _put_if_absent, _delete]
     if isinstance(store, VersionedStore):
         ways += [_compare_and_set, _put_many, _compare_and_set_many, _delete_many]
+    _report("ready")
+    _read_line()
     for number in itertools.count():
         mark, size = [seed, number], rng.randrange(20_000)
         effect, operate = ways[number % len(ways)](store, mark, "x" * size)

@@ -146,6 +146,14 @@ class FileStore(VersionedStore):
             if present:
                 self._ledger.commit([(key, None) for key in present])
 
+    def delete_unchanged(self, versions: Mapping[str, int]) -> builtins.list[str]:
+        checked = [check_key(key) for key in versions]
+        with self._ledger.locked():
+            unchanged = [key for key in checked if 0 < versions[key] == self._version_of(key)]
+            if unchanged:
+                self._ledger.commit([(key, None) for key in unchanged])
+        return unchanged
+
     def changes(self, cursor: int | None = None, prefix: str = "") -> tuple[int, builtins.list[Change]]:
         with self._ledger.locked() as journal:  # waits for a write in progress
             newest = journal.newest

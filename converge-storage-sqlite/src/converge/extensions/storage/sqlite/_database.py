@@ -16,6 +16,7 @@ from converge.core.errors import StoreError, StoreReplaced
 from converge.extensions.storage.sqlite._errors import FAILURES, again_if_corrupt, translated, translation
 from converge.extensions.storage.sqlite._files import OpenFiles, require_own_log
 from converge.extensions.storage.sqlite._holds import Holds
+from converge.extensions.storage.sqlite._notices import PrefixNotifier
 from converge.extensions.storage.sqlite._opening import (
     connect,
     make_folder,
@@ -84,6 +85,7 @@ class Database:
                 raise
         self._writer = Writer(opened[0], remembered)
         self._reader, self._newest = opened[1:]
+        self.notifier = PrefixNotifier(self._real)
         _databases.add(self)
 
     def write(self, act: Callable[[Writer], _T], key: str | None = None, *, single: bool = False) -> _T:
@@ -108,9 +110,11 @@ class Database:
                     result = again_if_corrupt(lambda: self._transact(act, single=single))
                     self._interrupted = False
                     self._seen = self._writer.newest or self._seen
-                    return result
             except FAILURES as error:
                 raise translation(error, self.path, key) from error
+            self.notifier.notify(self._writer.initials)
+            self._writer.initials.clear()
+            return result
 
     def hold(self, act: Callable[[apsw.Connection, Holds], _T]) -> _T:
         """Run `act`, which reads the database and changes the holds, while nobody else writes either."""

@@ -4,11 +4,13 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from typing import TYPE_CHECKING, Any
 
 import apsw
 
+from converge.core.errors import StoreCorruption
 from converge.core.store import DELETED, LaneEntry, Lanes, check_cursor
 from converge.extensions.storage.sqlite._rows import decode, floor_of, newest_of, span_of
 
@@ -46,6 +48,7 @@ _SINCE = "FROM kv WHERE +key >= ?1 AND +key < ?2 AND version > ?3 AND (?3 OR val
 _CHANGES = f"SELECT ifnull(rank, 0), version, key, ifnull(lane, x'') {_SINCE}"
 _CHANGES_WITHOUT_LANES = f"SELECT 0, version, key, x'' {_SINCE}"
 _START = (-(2**63), 0)
+_log = logging.getLogger(__name__)
 
 
 class SQLiteLanes(Lanes):
@@ -97,7 +100,11 @@ class SQLiteLanes(Lanes):
         found: dict[str, tuple[Plain, int]] = {}
         place = str(self._database.path)
         for key, row in self._database.hold(hold) if self._database.has_lanes() else ():
-            value, version = decode(place, key, row)
+            try:
+                value, version = decode(place, key, row)
+            except StoreCorruption as error:  # it must not hold up the others
+                _log.warning("%s", error)
+                continue
             if value is not DELETED:
                 found[key] = value, version
         return found

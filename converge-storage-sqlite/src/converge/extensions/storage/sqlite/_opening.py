@@ -84,6 +84,7 @@ def connect(path: Path, *, reads_only: bool = False) -> apsw.Connection:
     try:
         connection.set_busy_timeout(_BUSY_MS)
         connection.pragma("trusted_schema", False)
+        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)  # or a bound range or limit compiles its query again
         if reads_only:
             connection.pragma("query_only", True)
     except BaseException:

@@ -107,6 +107,8 @@ class Writer:
         self.connection = connection
         self.newest: int | None = None
         """The newest version, None when it has to be read again: after an error, or when another may have written."""
+        self.initials: set[int] = set()
+        """The first bytes of the keys that were written since the caller cleared it."""
         self._cursor = connection.cursor()
         self._remembered = remembered
         self._prune_after = min(_PRUNE_AT_ONCE, remembered)
@@ -116,7 +118,7 @@ class Writer:
         """Write a packed value and return its version."""
         version = self._next()
         self._cursor.execute(_PUT, (key, version, checksum(key, version, packed), packed, *label))
-        self.newest = version
+        self._given(key, version)
         return version
 
     def put_all(self, items: Iterable[tuple[bytes, bytes, Label]]) -> None:
@@ -128,6 +130,7 @@ class Writer:
         ]
         self._cursor.executemany(_PUT, rows)
         self.newest = first - 1 + len(rows)
+        self.initials.update(row[0][0] for row in rows)
 
     def compare_and_set(self, key: bytes, packed: bytes, expected: int, label: Label = _NO_LANE) -> int | None:
         """Write a packed value if `key` has version `expected` (0: absent). Return the new version, or None."""
@@ -137,7 +140,7 @@ class Writer:
             self._cursor.execute(_REPLACE, (*row, expected))
         else:
             self._cursor.execute(_PUT_IF_ABSENT, row)
-        return self._given(version)
+        return self._given(key, version)
 
     def delete(self, key: bytes, expected: int | None = None) -> bool:
         """Delete `key` if it exists, and has the version `expected` if that is given. Return whether it did."""
@@ -147,7 +150,7 @@ class Writer:
             self._cursor.execute(_DELETE, row)
         else:
             self._cursor.execute(_REPLACE, (*row, expected))
-        is_deleted = self._given(version) is not None
+        is_deleted = self._given(key, version) is not None
         self._deletions += is_deleted
         return is_deleted
 
@@ -205,8 +208,9 @@ class Writer:
             self.newest = newest_of(self._cursor)
         return self.newest + 1
 
-    def _given(self, version: int) -> int | None:
+    def _given(self, key: bytes, version: int) -> int | None:
         if not self.connection.changes():
             return None
+        self.initials.add(key[0])
         self.newest = version
         return version

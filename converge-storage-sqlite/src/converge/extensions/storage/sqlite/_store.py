@@ -195,6 +195,13 @@ class SQLiteStore(VersionedStore):
         """Return notifications of log writes. A commit is readable once flushed, which may be a while later."""
         return FileNotices.of(self._database.log())
 
+    def notices_under(self, prefix: str) -> Notices | None:
+        """Return notifications of commits to keys with the same first byte as `prefix`."""
+        self._database.log()  # raises if the store cannot be used
+        if not prefix or not self._database.has_lanes():  # until the upgrade, an earlier release may be writing
+            return self.notices()
+        return self._database.notifier.notices(span_of(prefix)[0][0]) or self.notices()
+
     def check(self) -> Iterator[StoreError]:
         return problems(self._database)
 
