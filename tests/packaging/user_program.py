@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal, assert_type
 
 from attrs import frozen
 
-from converge.app import App, Handle
+from converge.app import App, Batch, Handle
 from converge.coordination.task_manager import Claim, TaskManager
 from converge.core.agent import Agent
 from converge.core.decisions import ClaimTask, Decision, ReportTask
@@ -106,7 +106,13 @@ def main(folder: Path) -> None:
     assert_type(app.run(add.submit(1, b=2)), int)
     assert_type(clerk("why"), str)
     assert_type(app.run(clerk.ask("why")), str)
+    assert_type(app.run(add.submit_many([1], b=2)), list[int])
     if TYPE_CHECKING:
+        assert_type(add.submit_many([1], range(1)), Batch[int])
+        assert_type(add.submit_many([1])[0], Handle[int])
+        add.submit_many(["1"])  # type: ignore[list-item]  # the mistake
+        add.submit_many([1], ["2"])  # type: ignore[list-item]  # as above
+        add.submit_many([1], b="2")  # type: ignore[call-overload]  # as above
         add.submit("1")  # type: ignore[arg-type]  # the mistake
         add.submit()  # type: ignore[call-arg]  # as above
         add.submit(1, c=3)  # type: ignore[call-arg]  # as above

@@ -262,12 +262,11 @@ def test_an_app_on_a_disk_can_be_run_again_and_again(tmp_path: Path) -> None:
 
 async def test_an_app_can_be_opened_after_its_closing_was_cancelled(tmp_path: Path) -> None:
     class Slow(SQLiteStore):
-        def compare_and_set_many(self, writes: Iterable[Write]) -> list[int | None]:
-            writes = [*writes]
-            if any(write.key.startswith("task:") for write in writes):
+        def compare_and_set(self, key, *args, **kwargs):
+            if key.startswith("task:"):
                 writing.set()
                 disk.wait(PATIENCE_SEC)
-            return super().compare_and_set_many(writes)
+            return super().compare_and_set(key, *args, **kwargs)
 
     writing, disk = threading.Event(), threading.Event()
     mine = App(Slow(tmp_path / "tasks.db"))

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from converge.app import App, NotOpen, _stranded, _writes
+from converge.app import App, NotOpen, TaskFailed, _stranded, _writes
 from converge.app._writes import NotStored
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import StoreUnavailable
@@ -24,15 +24,24 @@ class Disk(SQLiteStore):
     def __init__(self, path):
         super().__init__(path)
         self.error, self.ready = None, threading.Event()
+        self.commits, self.good_commits = [], 0
         self.ready.set()
+
+    def compare_and_set(self, key, *args, **kwargs):
+        self.hold([key])
+        return super().compare_and_set(key, *args, **kwargs)
 
     def compare_and_set_many(self, writes):
         writes = [*writes]
-        if any(write.key.startswith("task:") for write in writes):
-            assert self.ready.wait(20)
-            if self.error:
-                raise self.error
+        self.hold([write.key for write in writes])
         return super().compare_and_set_many(writes)
+
+    def hold(self, keys):
+        if any(key.startswith("task:") for key in keys):
+            assert self.ready.wait(20)
+            if self.error and len(self.commits) >= self.good_commits:
+                raise self.error
+            self.commits.append(len(keys))
 
 
 @pytest.fixture
@@ -209,6 +218,89 @@ async def test_tasks_left_in_memory_are_reported_soon_and_at_the_close(caplog, m
     async with app:
         late = hang.submit()
     assert f"nobody works on {late.id} (hang)" in caplog.text
+
+
+async def test_background_writes_share_commits_and_keep_their_order(disk):
+    app, double, _ = program(disk)
+    disk.ready.clear()
+    handles = [double.submit(n) for n in range(50)]
+    handles[-1].cancel()
+    disk.ready.set()
+    await until(lambda: handles[-1].status() is TaskState.CANCELLED)
+    assert len(disk.commits) <= 3
+    assert [task.inputs["n"] for task in app.tasks.list_pending_tasks()] == [*range(49)]
+
+
+async def test_a_web_process_follows_the_handles_that_it_holds_and_not_the_queue(disk):
+    app, double, _ = program(disk)
+    async with app:
+        handle = await double.submit(1).stored()
+        assert TaskManager(disk).claim("worker", handle.id)
+        await until(lambda: handle.status() is TaskState.ASSIGNED)
+    assert app.tasks.cursor is None
+
+
+async def test_submit_many_maps_over_iterables_and_shares_keywords(store):
+    app = App(store)
+
+    @app.task
+    async def divide(a: int, b: int = 1, *, plus: int = 0) -> int:
+        return a // b + plus
+
+    @app.task(concurrency=1)
+    async def leaves(depth: int) -> int:
+        return sum(await leaves.submit_many([depth - 1] * 2)) if depth else 1
+
+    async with app.workers():
+        assert await divide.submit_many(iter([6, 8]), [3, 2], plus=10) == [12, 14]
+        assert await (await divide.submit_many([]).stored()) == []
+        assert await leaves.submit(2) == 4
+        batch = await divide.submit_many([1, 2], [0, 1]).stored()
+        with pytest.raises(TaskFailed, match="ZeroDivisionError"):
+            await batch
+        assert [each.status() for each in batch] == [TaskState.FAILED, TaskState.COMPLETED]
+
+
+@pytest.mark.parametrize(
+    ("columns", "error", "text"),
+    [
+        (([1, "2"], ["a", "b"]), TypeError, "item 1: .*the argument 'n' .* no task was submitted"),
+        (([1, 2], ["a"]), ValueError, "the iterable for 'text' has no item 1"),
+        (([1, 2], "ab"), TypeError, r"got \(list, str\); give an iterable"),
+        (([(1, "a")],), TypeError, "missing a required argument: 'text'; give an iterable for each parameter"),
+    ],
+)
+def test_submit_many_names_a_bad_item_before_it_stores_any(columns, error, text):
+    app = App(MemoryStore())
+
+    @app.task
+    def repeat(n: int, text: str) -> None: ...
+
+    with pytest.raises(error, match=text):
+        repeat.submit_many(*columns)
+    assert app.tasks.find_ids("") == []
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_submit_many_names_the_tasks_that_the_store_did_not_take(disk, is_async):
+    app, double, _ = program(disk)
+    disk.error, disk.good_commits = ValueError("no room"), 1
+    items = range(1002)
+    with pytest.raises(NotStored, match="no room" if is_async else "the first 1000 of 1002 tasks are stored") as raised:
+        await (double.submit_many(items).stored() if is_async else asyncio.to_thread(double.submit_many, items))
+    assert (len(raised.value.task_ids), disk.commits) == (2, [1000])
+    assert app.tasks.get_tasks(raised.value.task_ids) == []
+
+
+async def test_changing_an_argument_after_submit_does_not_change_the_task(disk):
+    app = App(disk)
+
+    @app.task
+    def total(numbers: list[int]) -> None: ...
+
+    numbers = []
+    batch = await total.submit_many(numbers.append(n) or numbers for n in range(2)).stored()
+    assert [app.tasks.get_task(each.id).inputs["numbers"] for each in batch] == [[0], [0, 1]]
 
 
 SCRIPT = """

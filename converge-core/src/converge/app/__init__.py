@@ -20,7 +20,7 @@ from converge.app._agents import AgentFunction
 from converge.app._app import App
 from converge.app._client import NotOpen
 from converge.app._functions import TaskFunction
-from converge.app._handle import AnswerFailed, Handle, TaskFailed
+from converge.app._handle import AnswerFailed, Batch, Handle, TaskFailed
 from converge.app._member import Member
 from converge.app._pools import AppPool, Sale
 from converge.app._topics import AppTopic
@@ -33,6 +33,7 @@ __all__ = [
     "App",
     "AppPool",
     "AppTopic",
+    "Batch",
     "GiveUp",
     "Handle",
     "Member",

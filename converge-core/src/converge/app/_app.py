@@ -250,8 +250,8 @@ class App(Program):
             try:
                 return asyncio.run(self._result_of(wanted))
             except KeyboardInterrupt as interrupt:
-                progress = self.tasks.progress()
-                if self._client.is_shared and (left := progress.pending + progress.claimed):
+                pending, held = self.tasks._progress.open()
+                if self._client.is_shared and (left := pending + sum(held.values())):
                     interrupt.add_note(f"tasks left in the store: {left}; the next workers do them (`converge tasks`)")
                 raise
             finally:

@@ -9,26 +9,27 @@ import threading
 import time
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import TYPE_CHECKING
 
 from converge.app._background import BackgroundLoop, at_exit, call_here, running_loop
 from converge.app._stranded import NO_WORKERS, StrandedTasks
 from converge.app._worker import awaiting, current_agent, current_task
-from converge.app._writes import PendingWrites, Write
+from converge.app._writes import BATCH_SIZE, NotStored, PendingWrites, Route, Write
 from converge.core._budgets import inherit_budgets
 from converge.core._store.memory import MemoryStore
 from converge.core._task_text import current_user
-from converge.core._user_code import call_in_thread
+from converge.core._user_code import call_in_thread, describe
 from converge.core.errors import ConvergeError, StoreError
 from converge.core.tools import current_call
 from converge.observability.tracing import get_current_traceparent
 from converge.runtime._main_guard import check_main_guard
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator
+    from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 
     from converge.app._results import Results
-    from converge.coordination.task_manager import TaskBatcher, TaskManager
+    from converge.coordination.task_manager import Move, MoveResult, TaskManager
     from converge.core.agent import Agent
     from converge.core.store import Store
     from converge.core.task import Task, TaskState
@@ -64,10 +65,10 @@ class Client:
         self._open_store = open_store
         self._store: Store | None = None
         self._tasks: TaskManager | None = None
-        self._batcher: TaskBatcher | None = None  # of the background loop
         self._stranded: StrandedTasks | None = None  # of a memory store
         self._opening = threading.Lock()
         self._background = BackgroundLoop()
+        self._background_route = Route(None, self._background.start, self._carry_out)
         self._submitted: dict[str, Write] = {}
         self._exit_pid: int | None = None  # the process that calls `_exit`
         self._missing: set[str] = set()  # capabilities that nobody offered, so that each is logged once
@@ -90,6 +91,11 @@ class Client:
     @property
     def tasks(self) -> TaskManager:
         """The tasks in that store."""
+        if self._tasks is None:
+            return self._open_tasks()
+        return self._tasks
+
+    def _open_tasks(self) -> TaskManager:
         from converge.coordination.task_manager import TaskManager  # the processes of functions import this module
 
         store = self.store
@@ -115,44 +121,76 @@ class Client:
 
     def submit(self, task: Task) -> None:
         """Store `task`. If that could block an event loop, it happens in the background; see `take_write`."""
-        from converge.coordination.task_manager import SubmitMove  # as above
-
-        check_main_guard()
-        if _in_tool():
-            inherit_budgets(task, current_call().budgets)
-        elif (parent := current_task.get()) is not None:
-            task.spend_from(parent)
-        self._check_place()
-        if self._exit_pid != os.getpid():
-            self._exit_pid = os.getpid()
-            at_exit(self._exit)
-        task.submitted_by = self._sender()
+        self._prepare([task])
         if self._would_block():
-            write = Write(task, SubmitMove(task, get_current_traceparent()), is_submission=True)
-            write.outcome.add_done_callback(lambda _: self._expect_workers())
-            self._start(write)
-            self._submitted[task.id] = write
+            self._submit_in_background([task])
         else:
             self._tasks_here().submit(task)
             self._expect_workers()
+
+    def submit_many(self, tasks: Sequence[Task]) -> None:
+        """Like `submit`, in batches. Raises `NotStored` for the batch that fails here and for those after it."""
+        self._prepare(tasks)
+        would_block = self._would_block()
+        for start in range(0, len(tasks), BATCH_SIZE):
+            batch = tasks[start : start + BATCH_SIZE]
+            if would_block:
+                self._submit_in_background(batch)
+                continue
+            manager, stored = self._tasks_here(), f"the first {start} of {len(tasks)} tasks are stored"
+            try:
+                manager.submit_many(batch)
+            except KeyboardInterrupt as interrupt:
+                interrupt.add_note(f"{stored}, and the next {len(batch)} may be")
+                raise
+            except Exception as error:
+                left = [task.id for task in tasks[start:]]
+                raise NotStored(f"{stored}; could not store the others: {describe(error)}", left) from error
+            self._expect_workers()
+
+    def _prepare(self, tasks: Sequence[Task]) -> None:
+        check_main_guard()
+        if _in_tool():
+            self._check_place()
+            for task in tasks:
+                inherit_budgets(task, current_call().budgets)
+        elif (parent := current_task.get()) is not None:
+            for task in tasks:
+                task.spend_from(parent)
+        if self._exit_pid != os.getpid():
+            self._exit_pid = os.getpid()
+            at_exit(self._exit)
+        sender = self._sender()
+        for task in tasks:
+            task.submitted_by = sender
+
+    def _submit_in_background(self, tasks: Sequence[Task]) -> None:
+        from converge.coordination.task_manager import SubmitMove  # as above
+
+        loop, traceparent = running_loop(), get_current_traceparent()
+        writes = [Write(task, SubmitMove(task, traceparent), loop, is_submission=True) for task in tasks]
+        self._writes.add(writes, self._route())
+        for write in writes:
+            self._submitted[write.task.id] = write
 
     def take_write(self, task: Task) -> Write | None:
         """Return the background write of a task that was just submitted, if any, for its handle to keep."""
         return self._submitted.pop(task.id, None)
 
-    async def confirm(self, task: Task, write: Write | None) -> None:
-        """Wait until the task is stored where a worker can find it. Raises `NotStored` or `NotOpen`."""
-        if write is not None:
-            await write.confirm()
+    async def confirm(self, submitted: Sequence[tuple[Task, Write | None]]) -> None:
+        """Wait until the tasks are stored where a worker can find them. Raises `NotStored` or `NotOpen`."""
+        await self._writes.confirm([write for _, write in submitted if write is not None])
         if self._stranded is not None and self._lacks_workers():
-            self._ended_without_workers(task)
+            for task, _ in submitted:
+                self._ended_without_workers(task)
 
     def cancel(self, task: Task, write: Write | None, reason: str | None = None) -> None:
         """Cancel a task after its `write`. In an event loop this happens in the background."""
         from converge.coordination.task_manager import CancelMove  # as above
 
-        if self._would_block() or (write is not None and not write.outcome.done()):
-            self._start(Write(task, CancelMove(self._sender(), task.id, reason), is_submission=False), after=write)
+        if self._would_block() or (write is not None and not write.has_ended):
+            move = CancelMove(self._sender(), task.id, reason)
+            self._writes.add([Write(task, move, running_loop(), is_submission=False)], self._route(), after=write)
         else:
             self._tasks_here().cancel_task(task.id, reason, agent_id=self._sender())
 
@@ -166,21 +204,17 @@ class Client:
             return False
         return (self._tasks is None and current_agent.get() is None) or self._tasks_here().blocking
 
-    def _start(self, write: Write, after: Write | None = None) -> None:
+    def _route(self) -> Route:
         if (agent := current_agent.get()) is None:
-            job = self._background.start(write.run(self._open_batcher, after))
-        else:
-            node, tasks = agent.context.node, self._tasks_here()
-            job = asyncio.run_coroutine_threadsafe(write.run(lambda: node.tasks(tasks).batcher, after), node.loop)
-        self._writes.add(write)
-        job.add_done_callback(lambda _: write.end("its event loop has ended"))
+            return self._background_route
+        node, tasks = agent.context.node, self._tasks_here()
+        start = partial(asyncio.run_coroutine_threadsafe, loop=node.loop)
+        return Route((node, node.loop, tasks), start, lambda moves: node.tasks(tasks).batcher.carry_out(moves))
 
-    def _open_batcher(self) -> TaskBatcher:
-        from converge.coordination.task_manager import TaskBatcher  # as above
-
-        if self._batcher is None:
-            self._batcher = TaskBatcher(self.tasks, call_here)
-        return self._batcher
+    async def _carry_out(self, moves: Callable[[], Sequence[Move]]) -> list[MoveResult]:
+        results = self.tasks.carry_out(moves())
+        self._expect_workers()
+        return results
 
     def _expect_workers(self) -> None:
         if self._stranded is not None:
@@ -190,25 +224,32 @@ class Client:
 
     async def wait(self, task: Task, write: Write | None) -> Task:
         """Wait for the task to end, and return it. Raises `NotStored` if its `write` fails."""
-        if write is not None:
-            if not write.outcome.done():
-                await asyncio.wrap_future(write.outcome)
-            write.check()
         agent = current_agent.get()
         if agent is None:
-            return await self._wait_outside_job(task)
+            return await self._wait_outside_job(task, write)
+        await self._stored(write)
         loop = agent.context.node.loop
         if running_loop() is not loop:  # a plain `work` may run one of its own, in its thread
             return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.wait(task, None), loop))
         with awaiting(task):
             return await self._ended(task)
 
-    async def _wait_outside_job(self, task: Task) -> Task:
+    async def _stored(self, write: Write | None) -> None:
+        if write is not None:
+            await self._writes.wait(write)
+            write.check()
+
+    async def _wait_outside_job(self, task: Task, write: Write | None) -> Task:
+        if self._tasks is None or not self.is_shared:  # else the background loop goes from the write to the wait
+            await self._stored(write)
         await self.open()
         if self._lacks_workers():
             return await call_in_thread("converge-read", self._ended_without_workers, task)
         if self.tasks.blocking or self.is_shared:
-            ended = asyncio.wrap_future(self._background.start(self._ended(task, watches=True)))
+            job = self._background.start(self._ended(task, write, watches=True))
+            ended = asyncio.wrap_future(job)
+            if write is not None:  # it may be given up while the store blocks that loop
+                self._writes.ending(write).add_done_callback(lambda _: write.failure and job.cancel())
         else:
             ended = asyncio.create_task(self._ended(task))
         self._waits[ended] = block_agent.get()
@@ -220,12 +261,15 @@ class Client:
             del self._waits[ended]
             ended.cancel()
         if ended.cancelled():
+            if write is not None:
+                write.check()
             raise NotOpen(f"this app was closed before task {task.id} has ended; the task stays")
         return ended.result()
 
-    async def _ended(self, task: Task, *, watches: bool = False) -> Task:
+    async def _ended(self, task: Task, write: Write | None = None, *, watches: bool = False) -> Task:
         from converge.app._results import Results  # as above
 
+        await self._stored(write)
         agent, tasks = current_agent.get(), self._tasks_here()
         node = None if agent is None else agent.context.node
         key = running_loop(), tasks, node
@@ -252,7 +296,7 @@ class Client:
         try:
             if write is not None:
                 began = time.monotonic()
-                write.outcome.result(timeout)
+                self._writes.ending(write).result(timeout)
                 write.check()
                 left = None if timeout is None else max(0.0, timeout - (time.monotonic() - began))
             if self._lacks_workers():
@@ -387,7 +431,7 @@ class Client:
 
     def _check_place(self) -> None:
         """Raise `NotOpen` in the process of a plain function, if no worker could see its tasks."""
-        if _in_tool() and not in_event_loop() and self._lacks_workers():
+        if not in_event_loop() and self._lacks_workers():
             raise NotOpen(
                 "this runs in a process of its own, which does not see the memory of the one where the app runs. Make "
                 "the function a coroutine (async def), or use a store that processes share, such as "

@@ -7,11 +7,11 @@ import logging
 import math
 import os
 from datetime import timedelta
-from typing import TYPE_CHECKING, ClassVar, Generic, ParamSpec, TypedDict, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Generic, ParamSpec, TypedDict, TypeVar, cast, overload
 
 from attrs import field, frozen, validators
 
-from converge.app._handle import Handle
+from converge.app._handle import Batch, Handle
 from converge.app._processes import NotImportable, call_in_process, reference_of
 from converge.app._schedule import Timetable
 from converge.app._typed_function import AppFunction, TypedFunction
@@ -19,6 +19,7 @@ from converge.app._worker import Worker
 from converge.application._registry import Registered
 from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS
 from converge.core._budgets import budgets_of, check_budget
+from converge.core._shapes import PARAMETERS
 from converge.core._user_code import call_in_thread
 from converge.core.capability import Capability
 from converge.core.task import Task
@@ -26,7 +27,7 @@ from converge.core.tools import ToolCall, calling
 from converge.observability.tracing import get_current_traceparent
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from converge.app._client import Client
     from converge.app._schedule import Schedule
@@ -39,6 +40,12 @@ __all__ = ["FunctionWorker", "TaskFunction", "TaskOptions"]
 P = ParamSpec("P")
 C_co = TypeVar("C_co", covariant=True)
 R_co = TypeVar("R_co", covariant=True)
+_Rest = ParamSpec("_Rest")
+_T1 = TypeVar("_T1")
+_T2 = TypeVar("_T2")
+_T3 = TypeVar("_T3")
+_T4 = TypeVar("_T4")
+_T5 = TypeVar("_T5")
 _CLAIM_TTL_SEC = 30.0  # how soon another worker takes over when a process has died; renewed every 10 s
 _COROUTINES = 100
 _log = logging.getLogger(__name__)
@@ -112,10 +119,79 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         self._client.submit(task)
         return Handle(self._client, task, self.typed.from_result)
 
+    # `self` is a Callable because mypy does not infer the item types from a TaskFunction.
+    @overload
+    def submit_many(
+        self: Callable[Concatenate[_T1, _T2, _T3, _T4, _T5, _Rest], object],
+        first: Iterable[_T1],
+        second: Iterable[_T2],
+        third: Iterable[_T3],
+        fourth: Iterable[_T4],
+        fifth: Iterable[_T5],
+        /,
+        *args: _Rest.args,
+        **kwargs: _Rest.kwargs,
+    ) -> Batch[R_co]: ...
+    @overload
+    def submit_many(
+        self: Callable[Concatenate[_T1, _T2, _T3, _T4, _Rest], object],
+        first: Iterable[_T1],
+        second: Iterable[_T2],
+        third: Iterable[_T3],
+        fourth: Iterable[_T4],
+        /,
+        *args: _Rest.args,
+        **kwargs: _Rest.kwargs,
+    ) -> Batch[R_co]: ...
+    @overload
+    def submit_many(
+        self: Callable[Concatenate[_T1, _T2, _T3, _Rest], object],
+        first: Iterable[_T1],
+        second: Iterable[_T2],
+        third: Iterable[_T3],
+        /,
+        *args: _Rest.args,
+        **kwargs: _Rest.kwargs,
+    ) -> Batch[R_co]: ...
+    @overload
+    def submit_many(
+        self: Callable[Concatenate[_T1, _T2, _Rest], object],
+        first: Iterable[_T1],
+        second: Iterable[_T2],
+        /,
+        *args: _Rest.args,
+        **kwargs: _Rest.kwargs,
+    ) -> Batch[R_co]: ...
+    @overload
+    def submit_many(
+        self: Callable[Concatenate[_T1, _Rest], object],
+        first: Iterable[_T1],
+        /,
+        *args: _Rest.args,
+        **kwargs: _Rest.kwargs,
+    ) -> Batch[R_co]: ...
+
+    def submit_many(self, /, *args: Any, **kwargs: Any) -> Batch[Any]:
+        """Submit a task for each item, 1,000 to a commit, and return their handles.
+
+        As with `map`, each positional argument is an iterable for one parameter: `add.submit_many([1, 2], [10, 20])`.
+        Keyword arguments are the same for all tasks: `add.submit_many([1, 2], b=10)`.
+
+        Before any task is stored, raises `TypeError` with the index of an invalid item, and `ValueError` for iterables
+        of different lengths. In an event loop the tasks are written in the background; `await batch.stored()` waits for
+        that. Elsewhere this returns once all are stored, or raises `NotStored`, which says how many are.
+        """
+        tasks = [self._task(inputs) for inputs in self.typed.to_many_inputs(args, kwargs)]
+        self._client.submit_many(tasks)
+        convert = self.typed.from_result
+        return Batch(Handle(self._client, task, convert) for task in tasks)
+
     def agent(self, identity: Identity) -> FunctionWorker:
         """Create a worker for this function. It publishes the constraints that its tasks should have."""
         worker = FunctionWorker(identity, self, self.typed, self._concurrency, self._timetable)
-        worker.capabilities = [Capability(self.name, constraints=self._constraints)]
+        worker.capabilities = [
+            Capability(self.name, constraints=self._constraints | {PARAMETERS: self.typed.describe()})
+        ]
         return worker
 
     def _check(self, option: str, value: object, least: float, *kinds: type) -> None:
@@ -179,7 +255,7 @@ class FunctionWorker(Worker):
     ) -> None:
         super().__init__(identity)
         self.name = function.function.__name__
-        self.capabilities = [self.name]
+        self.capabilities = [Capability(self.name, constraints={PARAMETERS: function.describe()})]
         self.concurrency = concurrency or (_COROUTINES if function.is_async else os.cpu_count() or 1)
         self._function = function
         self._reference = None if function.is_async else reference_of(source)

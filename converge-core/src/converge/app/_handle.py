@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from converge.core.errors import ConvergeError
 from converge.core.task import Task, TaskState
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from converge.app._client import Client
     from converge.core.plain import Plain
 
-__all__ = ["AnswerFailed", "Handle", "TaskFailed"]
+__all__ = ["AnswerFailed", "Batch", "Handle", "TaskFailed"]
 
 R_co = TypeVar("R_co", covariant=True)
 
@@ -57,7 +57,7 @@ class Handle(Generic[R_co]):
         Raises `NotStored` if the store rejects the task or has not confirmed it within 10 seconds; it is not retried
         after that. Raises `NotOpen` for a memory store without workers. Cancelling this ends only the wait.
         """
-        await self._client.confirm(self._task, self._write)
+        await self._client.confirm([(self._task, self._write)])
         return self
 
     def __await__(self) -> Generator[Any, None, R_co]:
@@ -69,6 +69,7 @@ class Handle(Generic[R_co]):
         except asyncio.CancelledError:
             self._client.abandon(self._task, self._write)
             raise
+        self._write = None  # it holds the inputs
         return self._value_of(self._task)
 
     def result(self, timeout: float | None = None) -> R_co:
@@ -95,3 +96,36 @@ class Handle(Generic[R_co]):
 
     def __repr__(self) -> str:
         return f"<Handle of task {self.id}: {self._task.objective!r:.80}>"
+
+
+class Batch(tuple[Handle[R_co], ...]):
+    """The handles from `submit_many`, as a tuple. Await it to get the list of their results, in the same order.
+
+    That waits until all have ended, and then raises the error of the first one without a result. Cancelling the
+    awaiting coroutine cancels the tasks.
+    """
+
+    __slots__ = ()
+
+    async def stored(self) -> Self:
+        """Wait until all tasks are in the store, and return this batch.
+
+        Raises `NotStored` with the ids of the missing ones if the store rejects any, or confirms none for 10 seconds.
+        Otherwise like `Handle.stored`.
+        """
+        if self:
+            await self[0]._client.confirm([(handle._task, handle._write) for handle in self])
+        return self
+
+    def __await__(self) -> Generator[Any, None, list[R_co]]:
+        return self._wait().__await__()
+
+    async def _wait(self) -> list[R_co]:
+        results = await asyncio.gather(*(handle._wait() for handle in self), return_exceptions=True)
+        for result in results:
+            if isinstance(result, BaseException):
+                raise result
+        return cast("list[R_co]", results)
+
+    def __repr__(self) -> str:
+        return f"<Batch of {len(self)} tasks>"

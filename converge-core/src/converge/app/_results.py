@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 __all__ = ["Results"]
 
 _MANY = 100  # with more awaited tasks, reads are spaced out so that they leave time for the work
+_FEW = 8
+_DIRECT_READS = 4  # a short task ends within these, and then its result costs one round trip instead of two
 _REST_PER_READ = 4
 _log = logging.getLogger(__name__)
 
@@ -38,6 +40,7 @@ class Results:
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[str, set[asyncio.Future[Task | None]]] = {}
         self._open: dict[str, int] = {}  # the versions at which tasks were seen open
+        self._direct_reads = 0  # how many more reads skip the comparison of versions
         self._changed = asyncio.Event()
         self._job: asyncio.Task[None] | None = None
 
@@ -51,6 +54,7 @@ class Results:
         ended: asyncio.Future[Task | None] = self._loop.create_future()
         waiters = self._waiting.setdefault(task_id, set())
         waiters.add(ended)
+        self._direct_reads = _DIRECT_READS
         self._changed.set()
         if self._job is None or self._job.done():
             self._job = asyncio.create_task(self._follow(), name="converge-results")
@@ -98,7 +102,12 @@ class Results:
 
     async def _deliver(self) -> None:
         began = self._loop.time()
-        ended = await self._call(self._ended_among, [*self._waiting])
+        if self._direct_reads and len(self._waiting) <= _FEW:
+            self._direct_reads -= 1
+            self._open = {}
+            ended = await self._call(self._tasks._ended_tasks, [*self._waiting])
+        else:
+            ended = await self._call(self._ended_among, [*self._waiting])
         for task_id, task in ended.items():
             for waiter in self._waiting.get(task_id, ()):
                 if not waiter.done():
@@ -111,7 +120,6 @@ class Results:
         found = versioned(self._tasks.store).versions_of(TASK + task_id for task_id in task_ids)
         versions = {task_id: found.get(TASK + task_id, 0) for task_id in task_ids}
         changed = [task_id for task_id in task_ids if versions[task_id] != self._open.get(task_id)]
-        read = {task.id: task for task in self._tasks.get_tasks(changed)} if changed else {}
-        ended = {each: read.get(each) for each in changed if each not in read or read[each].state.is_final}
+        ended = self._tasks._ended_tasks(changed) if changed else {}
         self._open = {task_id: version for task_id, version in versions.items() if task_id not in ended}
         return ended

@@ -52,7 +52,7 @@ class StrandedTasks:
                 self._timer = None
             if self._has_workers() and not is_exiting:
                 return
-            count = self._tasks.progress().pending
+            count, _ = self._tasks._progress.open()
             left = self._tasks.list_tasks(TaskState.PENDING, limit=count) if count else []
             new = [task for task in left if task.id not in self._reported]
             self._reported = {task.id for task in left}

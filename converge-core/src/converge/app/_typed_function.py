@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import functools
 import inspect
+from collections.abc import Iterable
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from converge.app._worker import GiveUp
 from converge.application._registry import Registered
+from converge.core._shapes import shape_of
 from converge.core._typed_values import ValueType, check_parameters, hints_of
+from converge.core.plain import copied
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from converge.core.plain import Plain
 
@@ -58,10 +62,33 @@ class TypedFunction:
         inputs: dict[str, Plain] = {}
         for name, value in arguments.items():
             try:
-                inputs[name] = self._parameters[name].to_plain(value)
+                inputs[name] = copied(self._parameters[name].to_plain(value))  # it may be written later
             except TypeError as error:
                 raise TypeError(f"{self.name}(): the argument {name!r} cannot be stored: {error}") from None
         return inputs
+
+    def to_many_inputs(self, columns: tuple[Any, ...], shared: Mapping[str, object]) -> Iterator[dict[str, Plain]]:
+        """Like `to_inputs` for each row of `columns`. Raises `ValueError` if their lengths differ."""
+        where, missing = f"{self.name}.submit_many()", object()
+        usage = "give an iterable for each parameter, as with map(), and what all tasks share by keyword"
+        if not columns or any(isinstance(each, str | bytes) or not isinstance(each, Iterable) for each in columns):
+            raise TypeError(f"{where} got ({', '.join(type(each).__name__ for each in columns)}); {usage}")
+        try:
+            self._signature.bind(*columns, **shared)
+        except TypeError as error:
+            raise TypeError(f"{where}: {error}; {usage}") from None
+        for index, args in enumerate(zip_longest(*columns, fillvalue=missing)):
+            for name, value in zip(self._positional, args, strict=False):
+                if value is missing:
+                    raise ValueError(f"{where}: the iterable for {name!r} has no item {index}, but another one has")
+            try:
+                yield self.to_inputs(args, shared)
+            except TypeError as error:
+                raise TypeError(f"item {index}: {error}; no task was submitted") from None
+
+    def describe(self) -> Plain:
+        """Return the shape of each parameter and whether it is required, for those who cannot import the function."""
+        return {name: [shape_of(kind.info), name in self._required] for name, kind in self._parameters.items()}
 
     def call(self, inputs: Mapping[str, Plain]) -> Any:  # noqa: ANN401  # what the function returns
         """Call the function with `inputs`. For a coroutine function, this returns a coroutine.

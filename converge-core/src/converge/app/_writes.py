@@ -5,22 +5,23 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import logging
+import os
 import threading
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from converge.app._background import running_loop
 from converge.core._user_code import FailureStreak, describe
 from converge.core.errors import StoreError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
+    from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable, Sequence
 
-    from converge.coordination.task_manager import Move, TaskBatcher
+    from converge.coordination.task_manager import Move, MoveResult
     from converge.core.task import Task
 
-__all__ = ["NotStored", "PendingWrites", "Write", "names_of"]
+__all__ = ["BATCH_SIZE", "NotStored", "PendingWrites", "Route", "Write", "names_of"]
 
+BATCH_SIZE = 1_000
 _STORED_TIMEOUT_SEC = 10.0
 _CLOSE_TIMEOUT_SEC = 5.0
 _MAX_NAMED = 20
@@ -39,103 +40,178 @@ class NotStored(StoreError, RuntimeError):
 
 
 class Write:
-    """One move of `task`, retried until it is stored, rejected or given up. Any thread or loop may wait for it."""
+    """One move of `task`, made by the asyncio task `caller` in `loop`. Only `PendingWrites` changes its state."""
 
-    def __init__(self, task: Task, move: Move, *, is_submission: bool) -> None:
-        self.task, self._move, self.is_submission = task, move, is_submission
-        self.loop = running_loop()
-        self.caller = None if self.loop is None else asyncio.current_task()
-        self.outcome: concurrent.futures.Future[str | None] = concurrent.futures.Future()
-        """None once it is stored, or else why it is not."""
-        self.outcome.set_running_or_notify_cancel()  # so that a waiter who leaves does not cancel it
-        self.error: Exception | None = None
-        self.was_raised = False
+    has_ended = False
+    failure: str | None = None
+    """Why it was not stored, once it has ended."""
+    error: Exception | None = None
+    was_raised = False
+    waiter: concurrent.futures.Future[None] | None = None
 
-    async def run(self, open_batcher: Callable[[], TaskBatcher], after: Write | None) -> None:
-        """Store the move once `after` has ended, retrying while the store is full or unavailable."""
-        if after is not None:
-            await asyncio.wrap_future(after.outcome)
-        streak = FailureStreak()
-        while not self.outcome.done():
-            self.error, may_pass = await self._try(open_batcher)
-            if not may_pass:
-                self.end(None if self.error is None else "the write failed")
-                return
-            if not streak.failures:
-                _log.warning("task %s of %s waits for the store: %s", self.task.id, self.task.objective, self.error)
-            streak.failed()
-            await asyncio.sleep(streak.pause)
-
-    async def _try(self, open_batcher: Callable[[], TaskBatcher]) -> tuple[Exception | None, bool]:
-        """Return the error of one attempt, if any, and whether another attempt could succeed."""
-        try:
-            results = await open_batcher().carry_out(lambda: () if self.outcome.done() else (self._move,))
-        except Exception as failure:  # noqa: BLE001  # the store cannot be opened; raised where this is awaited
-            return failure, isinstance(failure, ConnectionError)
-        error = next((each for each in results if isinstance(each, Exception)), None)
-        return error, isinstance(error, StoreError | OSError) and not isinstance(error, ValueError | LookupError)
-
-    def end(self, failure: str | None) -> None:
-        """Set the outcome, unless there is one. A failure is logged, because nobody may be waiting."""
-        if failure is not None and self.error is not None:
-            failure += f": {describe(self.error)}"
-        if failure is not None and not self.outcome.done():  # first, as the process may exit once there is an outcome
-            what = "task" if self.is_submission else "the cancellation of task"
-            _log.error("%s %s was not stored: %s", what, names_of([self.task]), failure)
-        with suppress(concurrent.futures.InvalidStateError):
-            self.outcome.set_result(failure)
-
-    async def confirm(self) -> None:
-        """Wait until it is stored, or give it up after a timeout. Raises `NotStored`."""
-        await _wait([self], _STORED_TIMEOUT_SEC)
-        self.end(f"timed out after {_STORED_TIMEOUT_SEC:g} s")
-        self.check()
+    def __init__(self, task: Task, move: Move, loop: asyncio.AbstractEventLoop | None, *, is_submission: bool) -> None:
+        self.task, self.move, self.is_submission = task, move, is_submission
+        self.loop = loop
+        self.caller = None if loop is None else asyncio.current_task(loop)
 
     def check(self) -> None:
         """Raise `NotStored` if it has failed."""
-        if self.outcome.done():
+        if self.failure is not None:
             _raise_failed([self])
 
 
+class Route(NamedTuple):
+    """A way to the store. Writes whose routes have the same `key` may share a commit."""
+
+    key: Hashable
+    start: Callable[[Coroutine[Any, Any, None]], concurrent.futures.Future[None]]
+    carry_out: Callable[[Callable[[], Sequence[Move]]], Awaitable[list[MoveResult]]]
+
+
 class PendingWrites:
-    """The writes of one app that have not ended, and failed submissions that no caller knows of yet. Thread-safe."""
+    """Stores the writes of one app in batches, retrying each until it is stored, rejected or given up. Thread-safe.
+
+    A batch has one coroutine, and takes further writes until its commit begins. Failed submissions are kept until a
+    caller knows of them.
+    """
 
     def __init__(self, is_open: Callable[[], bool]) -> None:
         self._is_open = is_open
         self._lock = threading.Lock()
         self._writes: dict[Write, None] = {}
+        self._filling: dict[Hashable, list[Write]] = {}
         self._failed: list[Write] = []
 
-    def add(self, write: Write) -> None:
-        """Keep `write` until it ends."""
+    def add(self, writes: Sequence[Write], route: Route, after: Write | None = None) -> None:
+        """Store up to `BATCH_SIZE` writes in the background, once `after` has ended."""
+        if after is not None and after.has_ended:
+            after = None
+        key = os.getpid(), route.key, after  # a fork inherits batches without their coroutines
         with self._lock:
-            self._writes[write] = None
-        write.outcome.add_done_callback(lambda _: self._remove(write))
+            for write in writes:
+                self._writes[write] = None
+            filling = self._filling.get(key)
+            if filling is not None and len(filling) + len(writes) <= BATCH_SIZE:
+                filling += writes
+                return
+            batch = self._filling[key] = [*writes]
+
+        def take() -> list[Write]:
+            with self._lock:
+                if self._filling.get(key) is batch:
+                    del self._filling[key]
+                batch[:] = [write for write in batch if not write.has_ended]
+                return [*batch]
+
+        try:
+            job = route.start(self._store(take, route, after))
+        except BaseException:
+            self._end(take(), "the write could not start")
+            raise
+        job.add_done_callback(lambda _: self._end(take(), "its event loop has ended"))
+
+    def ending(self, write: Write) -> concurrent.futures.Future[None]:
+        """Return a future that is done when `write` has ended."""
+        with self._lock:
+            if write.waiter is None:
+                write.waiter = concurrent.futures.Future()
+                write.waiter.set_running_or_notify_cancel()  # so that a waiter who leaves does not cancel it
+                if write.has_ended:
+                    write.waiter.set_result(None)
+            return write.waiter
+
+    async def wait(self, write: Write | None) -> None:
+        """Wait until `write`, if any, has ended."""
+        if write is not None and not write.has_ended:
+            await asyncio.wrap_future(self.ending(write))
+
+    async def confirm(self, writes: Collection[Write]) -> None:
+        """Wait until all are stored, or give up the rest when the store makes no progress. Raises `NotStored`."""
+        await self._wait_for_each(writes, _STORED_TIMEOUT_SEC)
+        self._end(writes, f"timed out after {_STORED_TIMEOUT_SEC:g} s")
+        _raise_failed(writes)
 
     async def flush(self, selects: Callable[[Write], bool]) -> None:
         """Wait for the selected writes, and give up the late ones. Raises `NotStored` for the submissions."""
         with self._lock:
+            self._failed = [write for write in self._failed if not write.was_raised]
             writes = [*filter(selects, [*self._failed, *self._writes])]
-        await _wait(writes, _CLOSE_TIMEOUT_SEC)
-        for write in writes:
-            write.end(f"closing the app timed out after {_CLOSE_TIMEOUT_SEC:g} s")
+        await self._wait_for_each(writes, _CLOSE_TIMEOUT_SEC)
+        self._end(writes, f"closing the app timed out after {_CLOSE_TIMEOUT_SEC:g} s")
         _raise_failed([write for write in writes if write.is_submission and not write.was_raised])
 
     def flush_at_exit(self) -> None:
         """Block until all writes have ended, and log the late ones."""
         with self._lock:
             writes = [*self._writes]
-        concurrent.futures.wait([write.outcome for write in writes], _CLOSE_TIMEOUT_SEC)
-        for write in writes:
-            write.end(f"the process is exiting, and the write timed out after {_CLOSE_TIMEOUT_SEC:g} s")
+        with suppress(TimeoutError):
+            for write in writes:
+                if not write.has_ended:
+                    self.ending(write).result(_CLOSE_TIMEOUT_SEC)
+        self._end(writes, f"the process is exiting, and the write timed out after {_CLOSE_TIMEOUT_SEC:g} s")
 
-    def _remove(self, write: Write) -> None:
+    async def _wait_for_each(self, writes: Collection[Write], seconds: float) -> None:
+        with suppress(TimeoutError):
+            for write in writes:
+                if not write.has_ended:
+                    async with asyncio.timeout(seconds):
+                        await self.wait(write)
+
+    async def _store(self, take: Callable[[], list[Write]], route: Route, after: Write | None) -> None:
+        await self.wait(after)
+        streak = FailureStreak()
+        while left := await self._try(take, route):
+            if not streak.failures:
+                for write in left:
+                    task = write.task
+                    _log.warning("task %s of %s waits for the store: %s", task.id, task.objective, write.error)
+            streak.failed()
+            await asyncio.sleep(streak.pause)
+
+    async def _try(self, take: Callable[[], list[Write]], route: Route) -> list[Write]:
+        """Make one attempt, and return the writes for which another could succeed."""
+        tried: list[Write] = []
+
+        def moves() -> list[Move]:
+            tried.extend(take())
+            return [write.move for write in tried]
+
+        try:
+            results = await route.carry_out(moves)
+        except Exception as failure:  # noqa: BLE001  # the store cannot be opened; raised where this is awaited
+            for write in take():
+                write.error = failure
+            if not isinstance(failure, ConnectionError):
+                self._end(take(), "the write failed")
+            return take()
+        for write, result in zip(tried, results, strict=True):
+            write.error = result if isinstance(result, Exception) else None
+        self._end([write for write in tried if write.error is None], None)
+        self._end([write for write in take() if not _may_pass(write.error)], "the write failed")
+        return take()
+
+    def _end(self, writes: Collection[Write], failure: str | None) -> None:
+        """End those that have not ended. A failure is logged, because nobody may be waiting."""
+        reasons: dict[Write, str] = {}
+        if failure is not None:  # first, as the process may exit once they have ended
+            for write in writes:
+                if not write.has_ended:
+                    reasons[write] = failure if write.error is None else f"{failure}: {describe(write.error)}"
+                    what = "task" if write.is_submission else "the cancellation of task"
+                    _log.error("%s %s was not stored: %s", what, names_of([write.task]), reasons[write])
         with self._lock:
-            del self._writes[write]
             while self._failed and self._failed[-1].was_raised:
                 self._failed.pop()
-            if write.is_submission and write.outcome.result() is not None and self._is_open():
-                self._failed.append(write)
+            ended = [write for write in writes if not write.has_ended]
+            for write in ended:
+                write.failure = reasons.get(write)
+                write.has_ended = True
+                del self._writes[write]
+            if failure is not None and self._is_open():
+                self._failed += [write for write in ended if write.is_submission]
+            waiters = [write.waiter for write in ended if write.waiter is not None]
+        for waiter in waiters:
+            waiter.set_result(None)
 
 
 def names_of(tasks: Sequence[Task]) -> str:
@@ -144,20 +220,16 @@ def names_of(tasks: Sequence[Task]) -> str:
     return names if len(tasks) <= _MAX_NAMED else f"{names} and {len(tasks) - _MAX_NAMED} more"
 
 
-async def _wait(writes: Collection[Write], seconds: float) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            for write in writes:
-                if not write.outcome.done():
-                    await asyncio.wrap_future(write.outcome)
+def _may_pass(error: Exception | None) -> bool:
+    return isinstance(error, StoreError | OSError) and not isinstance(error, ValueError | LookupError)
 
 
 def _raise_failed(ended: Collection[Write]) -> None:
-    failed = [write for write in ended if write.outcome.result() is not None]
+    failed = [write for write in ended if write.failure is not None]
     if not failed:
         return
     for write in failed:
         write.was_raised = True
     tasks = [write.task for write in failed]
-    message = f"could not store {names_of(tasks)}: {failed[0].outcome.result()}"
+    message = f"could not store {names_of(tasks)}: {failed[0].failure}"
     raise NotStored(message, [task.id for task in tasks]) from failed[0].error

@@ -97,7 +97,7 @@ class RuntimeBuilder:
             agent,
             self.transport(member.identity),
             self.pools,
-            self.tasks,
+            options.pop("task_manager", self.tasks),
             self._metrics,
             discovery_service=self._discovery,
             tool_registry=plugins.tools(member.config, agent.id, self._tool_sources),

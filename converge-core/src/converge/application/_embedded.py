@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -21,6 +21,7 @@ from converge.application._program import config_of_programs
 from converge.application._program_config import ProgramAgent, ProgramConfig
 from converge.application.application import Application, _check_agents, log_as_configured
 from converge.application.config import Config, LogConfig, PluginsConfig
+from converge.core._user_code import FailureStreak
 from converge.core.agent import Agent
 from converge.core.identity import Identity
 from converge.runtime.errors import AlreadyRunning, ConfigError
@@ -35,6 +36,8 @@ if TYPE_CHECKING:
 __all__ = ["embedded"]
 
 _STANDBY_SEC = 0.5
+_STATUS_SEC, _MAX_STATUS_SEC = 0.25, 5.0
+_REST_PER_READ = 50
 _log = logging.getLogger(__name__)
 
 
@@ -52,8 +55,13 @@ async def embedded(
     if not works:  # it must not change the store's retention or pools, and need not have the workers' plugins
         bare = Config(file=config.file, plugins=PluginsConfig(disabled=config.plugins.disabled))
         bare = evolve(bare, transport=config.transport or {"use": "store" if store.shared else "local"})
-        async with RuntimeBuilder(bare, store, tasks=tasks) as builder, builder.runtime(own):
-            yield own
+        async with RuntimeBuilder(bare, store, tasks=tasks) as builder, builder.runtime(own, task_manager=None):
+            following = asyncio.create_task(_follow_submitted(own, tasks), name="converge-submitted")
+            try:
+                yield own
+            finally:
+                following.cancel()
+                await asyncio.wait({following})
         return
 
     config = _for_this_process(config, can_end=ended is not None)
@@ -79,6 +87,43 @@ async def embedded(
             for result in await asyncio.gather(*jobs, return_exceptions=True):
                 if isinstance(result, Exception):
                     raise result
+
+
+async def _follow_submitted(own: Agent, tasks: TaskManager) -> None:
+    """Keep the open tasks whose handles the program holds up to date. While there are none, nothing is read."""
+    loop, written, streak = asyncio.get_running_loop(), asyncio.Event(), FailureStreak()
+
+    def wake() -> None:
+        if not written.is_set():
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(written.set)
+
+    remove, pause = tasks.add_listener(wake), _STATUS_SEC
+    try:
+        while True:
+            await asyncio.sleep(min(max(pause, _STATUS_SEC), _MAX_STATUS_SEC))
+            written.clear()
+            began = loop.time()
+            try:
+                has_any = await own.context.node.caller(tasks)(_refresh, tasks)
+            except Exception as error:  # noqa: BLE001  # the store may be down; retry
+                streak.failed()
+                _log.warning("reading the states of submitted tasks failed (%d in a row): %s", streak.failures, error)
+                pause = streak.pause
+                continue
+            streak.succeeded()
+            pause = _REST_PER_READ * (loop.time() - began)
+            if not has_any:
+                await written.wait()
+    finally:
+        remove()
+
+
+def _refresh(tasks: TaskManager) -> bool:
+    task_ids = tasks._cache.mirror.ids()
+    with tasks._cache.lock:
+        tasks._cache._refresh(tasks._tasks.versions(task_ids))
+    return bool(task_ids)
 
 
 def _for_this_process(config: ProgramConfig, *, can_end: bool) -> ProgramConfig:

@@ -57,7 +57,8 @@ class ValueType:
 
         self._hint = Any if hint is object else hint
         self._scalar = hint if hint in (*_JSON_TYPES, bytes) else None  # a value of just this type needs no conversion
-        parts = [*_parts(msgspec.inspect.type_info(self._hint), set())]
+        self.info = msgspec.inspect.type_info(self._hint)
+        parts = [*_parts(self.info, set())]
         for part in parts:
             if (reason := _why_unusable(part)) is not None:
                 raise TypeError(reason)
