@@ -136,6 +136,8 @@ def json_object(texts: tuple[str, ...], command: str) -> dict[str, Plain]:
     except OSError as error:
         raise click.UsageError(f"Cannot read the inputs from {error.filename}: {error.strerror}") from None
     except (ValueError, RecursionError) as error:
+        if command.startswith("submit ") and "\n" in text.strip():
+            example += "\nFor a task for each row, add --format jsonl or --format csv."
         raise click.UsageError(f"The inputs are not JSON ({error}); {example}") from None
     if not isinstance(value, dict):
         raise click.UsageError(f"The inputs are {printable(text.strip()[:40])}; {example}")

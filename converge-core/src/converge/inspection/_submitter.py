@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, cast
+from typing import IO, TYPE_CHECKING, Any, Final, cast
 
-from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS
+from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS, TaskRecord
 from converge.core._task_text import current_user
+from converge.core.plain import pack, unpack_own
 from converge.core.task import Task
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from converge.coordination.task_manager import TaskManager
     from converge.core.plain import Plain
 
 __all__ = ["TaskSubmitter"]
 
+_BATCH_ROWS: Final = 1_000
+_BATCH_BYTES: Final = 4 * 2**20
+_LENGTH_BYTES: Final = 8
 _FUNCTION_CONSTRAINTS: Final = ("max_retries", "max_attempts", "retry_backoff_sec", "timeout_sec", "claim_ttl_sec")
 
 
@@ -60,19 +64,93 @@ class TaskSubmitter:
             idempotency_key=key,
             submitted_by=by or current_user(),
         )
-        task.constraints = self._default_constraints(task)
+        self._set_constraints(task, retries, timeout_sec)
+        return self._tasks.submit(task)
+
+    def submit_many(
+        self,
+        name: str,
+        rows: Iterable[Mapping[str, Plain]],
+        *,
+        cell_types: Mapping[str, str] | None = None,
+        on_stored: Callable[[list[str]], object] | None = None,
+        pool: str | None = None,
+        priority: int = 0,
+        retries: int | None = None,
+        timeout_sec: float | None = None,
+        key: str | None = None,
+        by: str | None = None,
+    ) -> int:
+        """Store a task for each of `rows`, in order, and return their number. See `submit` for the other options.
+
+        Each row is checked as it is read, against the function's parameters if a worker for it runs, and is kept in a
+        temporary file. So a bad row raises `TypeError` or `ValueError` before any task is stored. `on_stored` is called
+        with the ids of each commit. Repeating a call with the same `key` adds only the missing tasks.
+
+        With `cell_types`, even if it is empty, the values are text, as in CSV. Each is read as the type that is given
+        for its name ("str", "int", "float", "bool" or "json"), or else as the type of its parameter.
+        """
+        from tempfile import TemporaryFile  # as above
+
+        from converge.core._shapes import PARAMETERS
+        from converge.inspection._row_check import RowChecker
+
+        def task_of(number: int, inputs: dict[str, Plain], constraints: dict[str, Plain]) -> Task:
+            return Task(
+                objective=name,
+                inputs=inputs,
+                constraints=constraints,
+                pool_id=pool,
+                required_capabilities=[name],
+                priority=priority,
+                idempotency_key=None if key is None else f"{key}:row:{number}",
+                submitted_by=by or current_user(),
+            )
+
+        first, count = task_of(0, {}, {}), 0
+        self._set_constraints(first, retries, timeout_sec)
+        TaskRecord.of(first, 0.0)  # raises for an invalid option
+        checker = RowChecker(self._published(name).get(PARAMETERS), cell_types)
+        with TemporaryFile() as file:
+            for row in rows:
+                packed = pack({"inputs": checker.inputs_of(row)})  # nested as in a record, whose depth is limited
+                file.write(len(packed).to_bytes(_LENGTH_BYTES) + packed)
+            file.seek(0)
+            for batch in _batches(file):
+                tasks = (task_of(number, inputs, first.constraints) for number, inputs in enumerate(batch, count))
+                task_ids = self._tasks.submit_many(tasks)
+                count += len(task_ids)
+                if on_stored is not None:
+                    on_stored(task_ids)
+        return count
+
+    def _set_constraints(self, task: Task, retries: int | None, timeout_sec: float | None) -> None:
+        if (submitted := self._tasks.get_task(task.id)) is not None:  # perhaps before the function got other options
+            task.constraints = dict(submitted.constraints)
+        else:
+            published = self._published(task.required_capabilities[0])
+            task.constraints = {name: value for name, value in published.items() if name in _FUNCTION_CONSTRAINTS}
         if retries is not None:
             task.constraints |= {"max_retries": retries, "max_attempts": retries + DEFAULT_MAX_ATTEMPTS}
         if timeout_sec is not None:
             task.constraints["timeout_sec"] = timeout_sec
-        return self._tasks.submit(task)
 
-    def _default_constraints(self, task: Task) -> dict[str, Plain]:
+    def _published(self, name: str) -> dict[str, Any]:
         from converge.network.discovery import DiscoveryQuery  # as above
 
-        if (submitted := self._tasks.get_task(task.id)) is not None:  # perhaps before the function got other options
-            return dict(submitted.constraints)
-        agents = self._discovery.query(DiscoveryQuery(capabilities=task.required_capabilities), refresh_from_store=True)
-        offered = (each for agent in agents for each in agent.capabilities if each.name == task.objective)
-        published = next((each.constraints for each in offered if each.constraints), {})
-        return {name: value for name, value in published.items() if name in _FUNCTION_CONSTRAINTS}
+        agents = self._discovery.query(DiscoveryQuery(capabilities=[name]), refresh_from_store=True)
+        offered = (each.constraints for agent in agents for each in agent.capabilities if each.name == name)
+        return max(offered, key=len, default={})
+
+
+def _batches(file: IO[bytes]) -> Iterator[list[dict[str, Plain]]]:
+    batch: list[dict[str, Plain]] = []
+    size = 0
+    while length := int.from_bytes(file.read(_LENGTH_BYTES)):
+        batch.append(unpack_own(file.read(length))["inputs"])
+        size += length
+        if len(batch) == _BATCH_ROWS or size >= _BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch

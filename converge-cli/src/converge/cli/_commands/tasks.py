@@ -5,8 +5,11 @@ from __future__ import annotations
 import re
 import sys
 import time
-from contextlib import closing, contextmanager
-from typing import TYPE_CHECKING, Final
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+from uuid import uuid4
 
 import click
 
@@ -37,6 +40,7 @@ __all__ = ["cancel", "forget", "release", "retry", "submit"]
 
 _STARTING_SEC: Final = 5.0
 _POLL_INTERVAL_SEC: Final = 0.1
+_FORMATS: Final = {".jsonl": "jsonl", ".ndjson": "jsonl", ".csv": "csv", ".tsv": "csv"}
 _UNITS: Final = {"s": 1, "min": 60, "h": 3_600, "d": 86_400, "w": 604_800}  # no "m": it could mean months
 
 _task_ids = click.argument("task_ids", metavar="ID...", nargs=-1, required=True, shell_complete=complete_id)
@@ -54,6 +58,16 @@ _task_ids = click.argument("task_ids", metavar="ID...", nargs=-1, required=True,
 )
 @click.option("--id", "task_id", help="The task id.  [default: a new one]")
 @click.option("--key", help="Submit it only once, however often this is called with this key.")
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice(["json", "jsonl", "csv"]),
+    help="The format of INPUTS.  [default: by file name]",
+)
+@click.option(
+    "--type", "types", metavar="COLUMN=TYPE", multiple=True, help="Read a CSV column as str, int, float, bool or json."
+)
+@click.option("--encoding", help="The encoding of JSON Lines or CSV.  [default: UTF-8]")
 @store_option
 def submit(
     name: str,
@@ -65,11 +79,17 @@ def submit(
     timeout: float | None,
     task_id: str | None,
     key: str | None,
+    form: str | None,
+    types: tuple[str, ...],
+    encoding: str | None,
     store: str | None,
 ) -> None:
     """Submit a task for the function, or the capability, NAME, and print its id.
 
     INPUTS is a JSON object, such as '{"a": 1, "b": 2}', or @FILE, or - for standard input.
+
+    JSON Lines and CSV give a task for each row: @rows.jsonl, @rows.csv, or - with --format. All rows are checked before
+    any is stored. The first row of a CSV file names the parameters.
 
     With --wait, the result is printed as JSON instead. The exit code is 1 when the task fails, and 124 on a timeout.
     Neither a timeout nor Ctrl-C cancels the task.
@@ -77,23 +97,71 @@ def submit(
     for what, value in (("NAME", name), ("--pool", pool)):
         if value == "":
             raise click.UsageError(f"{what} is empty; is a shell variable not set?")
+    if form is None and inputs and inputs[0].lower().endswith((*_FORMATS,)) and task_id is None:
+        form = _FORMATS.get(Path(inputs[0]).suffix.lower())
+    if types and form != "csv":
+        raise click.UsageError("--type is for CSV; JSON has its own types")
+    options: dict[str, Any] = {"pool": pool, "priority": priority, "retries": retries, "timeout_sec": timeout}
+    if form in ("jsonl", "csv"):
+        if task_id is not None:
+            raise click.UsageError("--id names one task; use --key for rows")
+        cell_types = dict(each.partition("=")[::2] for each in types) if form == "csv" else None
+        _submit_rows(name, inputs, options, cell_types=cell_types, encoding=encoding, key=key, wait=wait, store=store)
+        return
+    if encoding is not None:
+        raise click.UsageError("--encoding is for JSON Lines and CSV")
     given = json_object(inputs, f"submit {name}")
     with _manager(store, create=True) as manager:
         _wait_for_agents(manager.store, name, min(wait or 0.0, _STARTING_SEC))
         try:
-            task_id = TaskSubmitter(manager).submit(
-                name,
-                given,
-                pool=pool,
-                priority=priority,
-                retries=retries,
-                timeout_sec=timeout,
-                task_id=task_id,
-                key=key,
-            )
+            task_id = TaskSubmitter(manager).submit(name, given, task_id=task_id, key=key, **options)
         except (TypeError, ValueError) as error:
             raise click.ClickException(printable(str(error))) from error
         _report(manager, task_id, wait)
+
+
+def _submit_rows(
+    name: str,
+    inputs: tuple[str, ...],
+    options: dict[str, Any],
+    *,
+    cell_types: dict[str, str] | None,
+    encoding: str | None,
+    key: str | None,
+    wait: float | None,
+    store: str | None,
+) -> None:
+    """Submit the rows of JSON Lines or, with `cell_types`, of CSV."""
+    from tempfile import TemporaryFile  # the other commands need none of these
+
+    from converge.cli._bulk import BulkSubmission, print_results
+    from converge.cli._rows import RowReader
+
+    if len(inputs) != 1:
+        raise click.UsageError("Name one file of rows: @FILE, or - for standard input.")
+    if key == "":
+        raise click.UsageError("--key is empty; is a shell variable not set?")
+    source = "standard input" if inputs[0] == "-" else inputs[0].removeprefix("@")
+    with ExitStack() as stack:
+        try:
+            "a".encode(encoding or "utf-8")
+            file = sys.stdin.buffer if inputs[0] == "-" else stack.enter_context(Path(source).open("rb"))
+        except LookupError:
+            raise click.UsageError(f"Unknown --encoding {encoding!r}; try cp1252 or utf-16.") from None
+        except OSError as error:
+            raise click.UsageError(f"Cannot read the inputs from {error.filename}: {error.strerror}") from None
+        manager = stack.enter_context(_manager(store, create=True))
+        outcome = "the tasks wait for one, and their parameters are not checked"
+        _wait_for_agents(manager.store, name, min(wait or 0.0, _STARTING_SEC), outcome)
+        ids = sys.stdout if wait is None else stack.enter_context(TemporaryFile("w+", encoding="utf-8"))
+        reader = RowReader(file, encoding)
+        BulkSubmission(source, reader, key or uuid4().hex[:16], ids).run(
+            partial(TaskSubmitter(manager).submit_many, name, cell_types=cell_types, **options),
+            reader.json_lines() if cell_types is None else reader.csv(),
+        )
+        if wait is not None:
+            ids.seek(0)
+            print_results(manager, map(str.strip, ids), wait)
 
 
 @click.command()
@@ -206,7 +274,7 @@ def _for_each(starts: tuple[str, ...], store: str | None, act: Callable[[TaskMan
         raise SystemExit(1)
 
 
-def _wait_for_agents(store: Store, capability: str, seconds: float) -> None:
+def _wait_for_agents(store: Store, capability: str, seconds: float, outcome: str = "the task waits for one") -> None:
     """Give starting workers time to offer `capability`, and warn if none does."""
     directory, deadline = NodeDirectory(store), time.monotonic() + seconds
     while True:
@@ -217,7 +285,7 @@ def _wait_for_agents(store: Store, capability: str, seconds: float) -> None:
             break
         time.sleep(_POLL_INTERVAL_SEC)
     hint = did_you_mean(capability, offered)
-    click.echo(f"Warning: no running agent offers {capability!r}; the task waits for one.{hint}", err=True)
+    click.echo(f"Warning: no running agent offers {capability!r}; {outcome}.{hint}", err=True)
 
 
 def _report(manager: TaskManager, task_id: str, wait: float | None) -> None:
