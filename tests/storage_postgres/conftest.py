@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterator
 from uuid import uuid4
 
@@ -37,6 +38,14 @@ def proxy(server: LocalPostgres) -> Iterator[Proxy]:
         yield running
 
 
-def execute(server: LocalPostgres, statements: str) -> None:
+@pytest.fixture
+def closed_port():
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield reserved.getsockname()[1]
+
+
+def execute(server: LocalPostgres, statements: str) -> list | None:
     with psycopg.connect(server.url, autocommit=True) as connection:
-        connection.execute(statements)
+        cursor = connection.execute(statements)
+        return cursor.fetchall() if cursor.description else None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import psycopg
 import pytest
 from click.testing import CliRunner
 
@@ -12,6 +11,8 @@ from converge.application._store_names import named_store
 from converge.cli.main import cli
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
+from converge.extensions.storage.postgres._connection import Connection
+from tests.storage_postgres.conftest import execute
 
 COMMANDS = (
     *("tasks --limit 300", "tasks --limit 300 --json", "task t1", "why t1", "top", "agents", "pools", "doctor"),
@@ -24,17 +25,28 @@ def test_commands_take_few_round_trips(url: str, monkeypatch: pytest.MonkeyPatch
         tasks = TaskManager(store)
         tasks.submit_many(Task(f"t{n}", depends_on=["t0"] if n else []) for n in range(300))
         tasks.claim("worker", "t0")
-    calls, wait = list[str](), psycopg.Connection.wait
+    calls, wait = list[str](), Connection._result
 
     def counting(*arguments: Any, **options: Any) -> Any:
         calls.append(command)
         return wait(*arguments, **options)
 
-    monkeypatch.setattr(psycopg.Connection, "wait", counting)
+    monkeypatch.setattr(Connection, "_result", counting)
     for command in COMMANDS:
         done = CliRunner().invoke(cli, [*command.split(), "--store", f"{url}&password=hunter2"])
         assert (done.exit_code, "hunter2" in done.output) == (int(command == "doctor"), False), done.output
         assert 0 < calls.count(command) < 40, command
+
+
+def test_commands_that_only_read_create_nothing(server, url, schema, tmp_path):
+    config = tmp_path / "converge.toml"
+    config.write_text(f'[store]\nuse = "postgres"\nurl = "{url}"\n')
+    commands = [f"{name} --store" for name in ("tasks", "top", "agents", "pools", "doctor", "approvals list")]
+    for command in (*commands, "store check"):
+        for name in (url, str(config)):
+            done = CliRunner().invoke(cli, [*command.split(), name])
+            assert done.exit_code == 0, done.output
+    assert execute(server, f"SELECT to_regnamespace('{schema}')") == [(None,)]
 
 
 def test_the_doctor_does_not_show_the_password_of_a_server_that_refuses_it(url: str) -> None:

@@ -23,7 +23,8 @@ from tests.storage_postgres.proxy import Proxy
 
 def warmed(url: str, timeout_sec: float = 15.0) -> PostgresStore:
     """A store whose next put is one request: its statement is prepared."""
-    PostgresStore(url).close()  # creating the tables may take longer than `timeout_sec`
+    with PostgresStore(url) as first:
+        first.delete("warm")  # creating the tables may take longer than `timeout_sec`
     store = PostgresStore(url, timeout_sec=timeout_sec)
     store.put("warm", 0)
     return store
@@ -38,7 +39,10 @@ def test_each_call_is_one_round_trip(url: str, proxy: Proxy) -> None:
             store.get_many(["a", "b", "c"])
             assert store.may_have_changed(1)
             store.changes(1)
-        assert proxy.requests - before == 4
+            store.lanes("").take(["a", "b"], 5, 1)
+            store.lanes("").names("")
+            store.delete_unchanged({"a": 1})
+        assert proxy.requests - before == 7
 
 
 def test_a_lost_request_is_repeated(url: str, proxy: Proxy) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import socket
 import subprocess
 import traceback
 from concurrent.futures import ThreadPoolExecutor
@@ -51,14 +52,50 @@ def test_a_server_on_another_machine_is_verified_unless_told_otherwise(
         "postgresq://db:1/agents?password=x@hunter2",
         'postgres:password="x hunter2"',
         "postgresq://anna:hunter2@db/agents",
-        "postgresql+psycopg://anna:hunter2@db/agents",
+        "postgresql+psycopg://anna:hunter2@127.0.0.1:1/agents",
         "postgresql:/anna:hunter2@db/agents",
     ],
 )
-def test_no_error_shows_a_password(address: str) -> None:
+def test_no_error_shows_a_password(address: str, closed_port: int) -> None:
     with pytest.raises(ConvergeError) as caught:
-        named_store(address).open(create=True)
+        named_store(address.replace(":1/", f":{closed_port}/")).open(create=True)
     assert "hunter2" not in "".join(traceback.format_exception(caught.value))
+
+
+@pytest.mark.parametrize(
+    ("address", "expected"),
+    [
+        ("postgresql+psycopg2://anna:a?b%40@db/agents", {"user": "anna", "password": "a?b@", "dbname": "agents"}),
+        ("postgresql+asyncpg://db/a?ssl=require&prepared_statement_cache_size=0", {"sslmode": "require"}),
+        ("postgresql+psycopg://anna@/a?host=db1:5432&host=db2:5433", {"host": "db1,db2", "port": "5432,5433"}),
+        ("postgres://p.ref@db:6543/a?pgbouncer=true&connection_limit=1&supa=base-pooler.x", {"sslmode": "verify-full"}),
+        ("postgresql://db/a?channel_binding=require&options=endpoint%3Dep-1", {"options": "endpoint=ep-1"}),
+        ("postgres://anna%40db@db/a?sslmode=no-verify", {"user": "anna@db", "sslmode": "require"}),
+        ("postgresql://anna@/a?host=/cloudsql/project:region:db", {"host": "/cloudsql/project:region:db"}),
+    ],
+)
+def test_the_urls_of_sqlalchemy_and_of_providers_are_accepted(address, expected):
+    assert parse(named_store(address).table["url"], None, None).parameters.items() >= expected.items()
+
+
+@pytest.mark.parametrize("options", ["", "sslmode=verify-full", "sslmode=verify-full&sslrootcert=system"])
+def test_verification_trusts_the_authorities_of_the_system(options, tmp_path, monkeypatch):
+    (authorities := tmp_path / "ca.pem").touch()
+    monkeypatch.setattr("os.environ", {"HOME": str(tmp_path), "SSL_CERT_FILE": str(authorities)})
+    assert parse(f"postgresql://db/a?{options}", None, None).parameters["sslrootcert"] == str(authorities)
+
+
+def test_an_error_gives_the_reason_of_each_host(server, closed_port, monkeypatch):
+    def resolve(host, *_, **__):
+        if host == "typo":
+            raise socket.gaierror("unknown name")
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    reasons = f'{server.port}: .*role "nobody" does not exist.*{closed_port}: .*refused.*typo.: unknown name'
+    with pytest.raises(StoreError, match=reasons):
+        PostgresStore(
+            f"postgresql://nobody@typo:{closed_port},127.0.0.1:{server.port},127.0.0.1:{closed_port}/?ssl=false"
+        )
 
 
 def test_a_user_who_owns_a_schema_connects_with_a_password_and_tls(monkeypatch: pytest.MonkeyPatch) -> None:

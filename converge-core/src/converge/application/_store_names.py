@@ -24,6 +24,7 @@ from converge.runtime.errors import ConfigError
 __all__ = ["NamedStore", "named_store", "same_data", "without_password"]
 
 _PLUGIN: Final = re.compile(r"([A-Za-z0-9_][A-Za-z0-9_.+-]*):(.*)", re.DOTALL)
+_POSTGRES: Final = re.compile(r"postgres(ql)?(\+\w+)?")  # SQLAlchemy adds the name of its driver
 _OPTIONS: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
 _OPTION: Final = re.compile(
     r"""([A-Za-z_][A-Za-z0-9_]*)=("(?:[^"\\]|\\.)*"|'[^']*'|[^,]*)(,(?=.)|$)""",
@@ -97,7 +98,7 @@ class NamedStore:
         if not create and (path := self.path) is not None and not path.exists():
             raise FileNotFoundError(f"there is no store at {path}; check the path, or create it with `converge run`")
         try:
-            store = self._open()
+            store = self._open(create=create)
         except (ConvergeError, OSError):
             raise
         except Exception as error:
@@ -110,10 +111,13 @@ class NamedStore:
             raise
         return store
 
-    def _open(self) -> Store:
+    def _open(self, *, create: bool) -> Store:
+        table = self.table
+        if not create and table["use"] == "postgres":  # it has no path to look at
+            table = {**table, "create": False}
         if self.config is not None:
-            return ConfiguredPlugins(self.config).build_store()
-        store = default_manager().build("store", self.table, where=self.where)
+            return ConfiguredPlugins(attrs.evolve(self.config, store=table)).build_store()
+        store = default_manager().build("store", table, where=self.where)
         if not isinstance(store, Store):
             raise StoreError(
                 f"{self.text}: the plugin {self.table['use']!r} made a {type(store).__name__}, not a Store"
@@ -141,7 +145,7 @@ def named_store(text: str | None = None) -> NamedStore:
             if "." not in text and "/" not in text:
                 raise
             raise ConfigError(text, f"this is a path, and a store needs its kind, too; write sqlite:{text}") from None
-    name, rest = "postgres" if plugin[1] == "postgresql" else plugin[1], plugin[2]
+    name, rest = "postgres" if _POSTGRES.fullmatch(plugin[1]) else plugin[1], plugin[2]
     if "url" in _known_options(NamedStore(text, {"use": name})) and rest.startswith("//"):
         return NamedStore(text, {"use": name, "url": plugin[0]})
     options = _options(name, rest, text) if _OPTIONS.match(rest) or not rest else {"path": rest}

@@ -18,6 +18,13 @@ __all__ = ["Address", "parse"]
 
 _SCHEMA = "converge"
 _SCHEMA_IN_URL = re.compile(r"(?<=[?&])schema=([^&]*)&?")
+_URL = re.compile(r"postgres(?:ql)?(?:\+\w+)?://((?:[^@/]*@)?[^?]*)\??(.*)", re.DOTALL)
+# These tune the pools of Prisma, SQLAlchemy and asyncpg, or mark a URL for Supabase. libpq would reject them.
+_FOREIGN_OPTIONS = {
+    *("pgbouncer", "connection_limit", "pool_timeout", "statement_cache_size", "prepared_statement_cache_size"),
+    *("supa", "workaround"),
+}
+_SSL_MODES = {"true": "require", "false": "disable", "no-verify": "require"}
 _DEFAULTS = {
     "fallback_application_name": "converge",
     "target_session_attrs": "read-write",  # of several hosts, the primary
@@ -49,7 +56,7 @@ def parse(url: str, password: str | None, schema: str | None) -> Address:
     if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", schema):
         raise ValueError("the schema must be up to 63 lower-case letters, digits and underscores")
     try:
-        given = {name: str(value) for name, value in conninfo_to_dict(_SCHEMA_IN_URL.sub("", url)).items()}
+        given = {name: str(value) for name, value in conninfo_to_dict(_for_libpq(_SCHEMA_IN_URL.sub("", url))).items()}
     except psycopg.ProgrammingError:
         given = None
     # libpq takes the rest of a password with an @ or a / for the host or the database, and would print it.
@@ -60,7 +67,28 @@ def parse(url: str, password: str | None, schema: str | None) -> Address:
         )
     if password is not None:
         given["password"] = password
-    return Address(_DEFAULTS | _tls_defaults(given) | given, schema)
+    return Address(_DEFAULTS | given | _tls_defaults(given), schema)
+
+
+def _for_libpq(url: str) -> str:
+    """Translate a URL that was written for SQLAlchemy, or by a hosting provider for another driver."""
+    if (parts := _URL.fullmatch(url)) is None:
+        return url
+    options, hosts = [], []
+    for option in filter(None, parts[2].split("&")):
+        name, _, value = option.partition("=")
+        if name in ("ssl", "sslmode"):
+            options.append(f"sslmode={_SSL_MODES.get(value.lower(), value)}")
+        elif name == "host" and (host := re.fullmatch(r"([\w.-]+)(?:(?::|%3A)(\d+))?", value)):
+            hosts.append(host.groups(""))
+        elif name not in _FOREIGN_OPTIONS:
+            options.append(option)
+    if hosts:
+        names, ports = zip(*hosts, strict=True)
+        options.append(f"host={','.join(names)}")
+        if any(ports):
+            options.append(f"port={','.join(ports)}")
+    return f"postgresql://{parts[1]}?{'&'.join(options)}"
 
 
 def _tls_defaults(given: dict[str, str]) -> dict[str, str]:
@@ -70,9 +98,13 @@ def _tls_defaults(given: dict[str, str]) -> dict[str, str]:
         return given.get(name) or os.environ.get(f"PG{name.upper()}", "")
 
     hosts = (setting("hostaddr") or setting("host")).split(",")
-    if setting("sslmode") or (all(map(_is_local, hosts)) and not setting("service")):  # a service may name any host
+    mode, authority = setting("sslmode"), setting("sslrootcert")
+    is_local = all(map(_is_local, hosts)) and not setting("service")  # a service may name any host
+    if mode != "verify-full" and (mode or is_local):
         return {}
-    if setting("sslrootcert") or setting("service") or Path("~/.postgresql/root.crt").expanduser().exists():
+    if authority != "system" and (
+        authority or setting("service") or Path("~/.postgresql/root.crt").expanduser().exists()
+    ):
         return {"sslmode": "verify-full"}
     # The OpenSSL in psycopg's wheel does not know where this system keeps its certificates; Python's does.
     return {"sslmode": "verify-full", "sslrootcert": ssl.get_default_verify_paths().cafile or "system"}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import random
 import re
+import socket
 from typing import TYPE_CHECKING
 
 import psycopg
@@ -29,6 +30,7 @@ _HINTS = {
     "lock timeout": "Another write or a migration holds the lock; check whether a synchronous replica is down",
     "must be owner": "The tables need a migration; write to the store once as their owner",
 }
+_NOT_CONNECTED = ("connection failed", "connection is bad", "connection timeout", "failed to resolve")
 _ATTEMPT = re.compile(r"^- host: '?(.*?)'?, port: '?(.*?)'?, hostaddr: (?:None|'.*?'): (.*)", re.MULTILINE)
 
 
@@ -37,9 +39,24 @@ def store_error(address: Address, error: psycopg.Error) -> StoreError:
     reason = error.diag.message_primary or str(error).partition("\n")[0]
     if attempts := _ATTEMPT.findall(str(error)):
         reason = "; ".join(f"{host}:{port}: {why}" for host, port, why in attempts)
+    if reason.startswith(_NOT_CONNECTED) or attempts:
+        reason = "; ".join(dict.fromkeys([reason, *_unresolved(address)]))
     hints = [hint for words, hint in _HINTS.items() if words in reason]
     kind = StoreUnavailable if is_outage(error) else StoreError
     return kind(f"{address}: {'. '.join([' '.join(reason.split()), *hints[-1:]])}")
+
+
+def _unresolved(address: Address) -> Iterator[str]:
+    """Of several hosts, psycopg skips those whose names it cannot resolve, and does not say so."""
+    hosts = address.parameters.get("host", "").split(",")
+    if len(hosts) == 1 or "hostaddr" in address.parameters:
+        return
+    for host in hosts:
+        try:
+            if host and not host.startswith("/"):
+                socket.getaddrinfo(host, None)
+        except OSError as error:
+            yield f"failed to resolve host {host!r}: {error}"
 
 
 def retry_pauses() -> Iterator[float]:

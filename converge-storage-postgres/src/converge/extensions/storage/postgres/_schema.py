@@ -152,7 +152,8 @@ CREATE INDEX entries_deleted ON {schema}.entries ((-version)) WHERE value IS NUL
 DROP INDEX {schema}.entries_version_idx;
 
 -- What `take` has handed out. A write ends the hold, because it changes the version.
-CREATE UNLOGGED TABLE {schema}.holds (version bigint PRIMARY KEY, until timestamptz NOT NULL);
+CREATE UNLOGGED TABLE {schema}.holds (version bigint PRIMARY KEY, until timestamptz NOT NULL)
+    WITH (vacuum_truncate = off);
 CREATE INDEX ON {schema}.holds (until);
 
 CREATE FUNCTION {schema}.take(place text, prefix bytea, lanes bytea[], wanted bigint, hold_us bigint)

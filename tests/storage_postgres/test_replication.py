@@ -1,0 +1,77 @@
+"""A primary with a real synchronous standby."""
+
+import shutil
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from local_postgres import LocalPostgres
+
+from converge.core.errors import OutcomeUnknown, StoreUnavailable
+from converge.extensions.storage.postgres import PostgresStore
+from tests.e2e.conftest import wait_for
+from tests.storage_postgres.conftest import execute
+
+pytestmark = pytest.mark.soak
+OURS = "FROM pg_stat_activity WHERE application_name = 'converge'"
+
+
+@pytest.fixture
+def primary():
+    with LocalPostgres(synchronous_standby_names="*", synchronous_commit="off") as running:
+        yield running
+
+
+@pytest.fixture
+def standby(primary):
+    with LocalPostgres() as running:
+        running.crash()
+        shutil.rmtree(running.folder / "data")
+        copy = [primary.programs / "pg_basebackup", "-d", primary.url, "-D", "data", "-R", "-N", "-c", "fast"]
+        subprocess.run(copy, check=True, **running._how)
+        running.start()
+        wait_for(lambda: execute(primary, "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"), "the standby")
+        yield running
+
+
+@pytest.fixture
+def store(primary, standby):
+    """A store whose standby has gone down after the first write."""
+    with PostgresStore(
+        f"postgresql://postgres@127.0.0.1:{primary.port},127.0.0.1:{standby.port}/postgres", timeout_sec=2
+    ) as opened:
+        opened.put_many({"result": "replicated", "task": {"_lane": ["ready", 0]}})
+        standby.crash()
+        yield opened
+
+
+def test_what_was_read_survives_a_failover_which_is_logged(primary, standby, store, caplog):
+    with pytest.raises(OutcomeUnknown):
+        store.put("result", "only on the primary")
+    assert store.get("result") == "replicated"
+    primary.crash()
+    standby.start()
+    with pytest.raises(StoreUnavailable, match=f"{primary.port}: .*refused.*{standby.port}: .*read-only"):
+        store.get("result")
+    execute(standby, "SELECT pg_promote()")
+    assert store.get("result") == "replicated"
+    assert store.put_if_absent("next", 1)
+    assert caplog.text.count(f"failed over from 127.0.0.1:{primary.port} to 127.0.0.1:{standby.port}") == 1
+
+
+def test_one_backend_is_left_waiting_while_the_standby_is_down(primary, standby, store):
+    for error in (OutcomeUnknown, StoreUnavailable, StoreUnavailable):
+        with pytest.raises(error, match="whether a synchronous replica is down"):
+            store.put("result", 1)
+    wait_for(lambda: execute(primary, f"SELECT count(*) {OURS}") == [(1,)], "the other backends to end")
+    assert store.lanes("").take(["ready"], 1, 1), "it waits for no flush"
+    standby.start()
+    wait_for(lambda: store.get("result") == 1, "the standby to catch up")
+    assert store.put_if_absent("next", 1)
+
+
+def test_a_cancelled_wait_for_the_standby_is_no_success(primary, store):
+    with ThreadPoolExecutor() as thread:
+        write = thread.submit(store.put, "result", 1)
+        wait_for(lambda: execute(primary, f"SELECT pg_cancel_backend(pid) {OURS} AND wait_event = 'SyncRep'"), "a wait")
+        assert isinstance(write.exception(), OutcomeUnknown)
