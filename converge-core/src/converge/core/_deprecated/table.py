@@ -276,9 +276,10 @@ NAMES = {
     },
     "extensions.storage.sqlite.opening": {
         "extensions.storage.sqlite._opening": (
-            "SCHEMA SCHEMA_VERSION connect make_folder open_lock_file prepare require_sound_wal sync_folder"
+            "connect make_folder open_lock_file prepare require_sound_wal sync_folder"
         ),
         "extensions.storage.sqlite._rows": "TOUCH",
+        "extensions.storage.sqlite._schema": "SCHEMA SCHEMA_VERSION",
     },
     "extensions.storage.sqlite.record": {"extensions.storage.sqlite._rows": "checksum decode floor_checksum"},
     "extensions.storage.sqlite.store": {"extensions.storage.sqlite": "SQLiteOptions SQLiteStore"},
