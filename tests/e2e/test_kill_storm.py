@@ -14,6 +14,7 @@ from local_postgres import LocalPostgres
 from converge.application import named_store
 from converge.core._store.format import FORMAT, format_of
 from converge.core._store.records import Follower
+from converge.network.nodes import NodeDirectory
 from scripts import add_release
 from tests.e2e.conftest import wait_for
 from tests.thorough import THOROUGH
@@ -89,8 +90,7 @@ def test_no_task_is_lost_or_completed_twice(kind, released_python, tmp_path):
 
         def start():
             command = [sys.executable, "-m", "converge.cli", "run", "storm.py"]
-            with (tmp_path / "log").open("a") as log:
-                run = subprocess.Popen(command, stderr=log, start_new_session=True, **place)
+            run = subprocess.Popen(command, start_new_session=True, **place)
             stack.callback(kill, run)
             return run
 
@@ -117,7 +117,7 @@ def test_no_task_is_lost_or_completed_twice(kind, released_python, tmp_path):
             wait_for(lambda wanted=wanted: results.count() >= wanted, "more results")
             kill(runs.pop(0))
             if server and number % 3 == 0:  # a run that finds no server at its start exits
-                wait_for(lambda: f"stop with kill {runs[0].pid}" in (tmp_path / "log").read_text(), "the other run")
+                wait_for(lambda: runs[0].pid in {node.pid for node in NodeDirectory(store).nodes()}, "the other run")
                 restart_server()
             runs.append(start())
         wait_for(lambda: results.count() == TASKS, "all results", 300)
