@@ -117,7 +117,9 @@ def test_no_task_is_lost_or_completed_twice(kind, released_python, tmp_path):
             wait_for(lambda wanted=wanted: results.count() >= wanted, "more results")
             kill(runs.pop(0))
             if server and number % 3 == 0:  # a run that finds no server at its start exits
-                wait_for(lambda: runs[0].pid in {node.pid for node in NodeDirectory(store).nodes()}, "the other run")
+                wait_for(
+                    lambda: runs[0].pid in {node.process_id for node in NodeDirectory(store).nodes()}, "the other run"
+                )
                 restart_server()
             runs.append(start())
         wait_for(lambda: results.count() == TASKS, "all results", 300)
