@@ -8,6 +8,7 @@ import traceback
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,7 +27,7 @@ from converge.core.decisions import ClaimTask, Decision, Delegate, ReportTask, S
 from converge.core.errors import OutcomeUnknown, StoreUnavailable
 from converge.core.message import Message
 from converge.core.plain import Plain
-from converge.core.store import VersionedStore
+from converge.core.store import Lanes, VersionedStore
 from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
 from converge.plugins import default_manager
@@ -47,17 +48,21 @@ class Remote(MemoryStore):
         self.calls: list[str] = []
         self.on_the_loop: list[str] = []
         self.faults: list[Fault] = []
-        for name in METHODS:
-            setattr(self, name, partial(self._call, name))
+        for name in METHODS - {"lanes"}:
+            setattr(self, name, partial(self._call, self.server, name))
 
-    def _call(self, name: str, *args: Any, **kwargs: Any) -> object:
+    def lanes(self, prefix):
+        lanes = self.server.lanes(prefix)
+        return SimpleNamespace(**{name: partial(self._call, lanes, name) for name in Lanes.__abstractmethods__})
+
+    def _call(self, target: object, name: str, *args: Any, **kwargs: Any) -> object:
         if in_event_loop():
             self.on_the_loop.append("".join(traceback.format_stack(limit=6)))
         if name == "may_have_changed":
             return True
         self.calls.append(name)
         time.sleep(self.delay)
-        call = partial(getattr(self.server, name), *args, **kwargs)
+        call = partial(getattr(target, name), *args, **kwargs)
         return self.faults.pop(0)(call) if self.faults else call()
 
 
@@ -112,7 +117,7 @@ async def test_a_run_never_calls_a_slow_store_on_its_event_loop(tmp_path: Path) 
     with plugins.override("store", "remote", connect), plugins.override("agent", "busy", Busy):
         assert await Application(load_config(tmp_path / "converge.toml"), plugins=plugins).run(lambda _: None)
     assert store.on_the_loop == []
-    assert {"notices", "compare_and_set", "close"} <= {*store.calls}
+    assert {"notices_under", "compare_and_set", "close"} <= {*store.calls}
 
 
 async def test_an_app_never_calls_its_store_on_the_event_loop() -> None:
@@ -159,7 +164,7 @@ def test_calls_that_wait_together_share_one_read_and_miss_nothing() -> None:
     store.calls.clear()
     first, second, third = (as_of_now(look) for _ in range(3))
     assert first() == second() == (1, [])
-    assert store.calls == ["changes", "changes"]
+    assert store.calls == ["changes", "read", "get_many", "changes"]  # the feed has no values
     tasks.submit(Task())
     pools.join_pool("anna", "p")
     assert third() == (2, ["p"])

@@ -11,6 +11,7 @@ from converge.coordination._protocols import auction_record
 from converge.coordination._protocols.auction_record import AuctionRecord, AuctionResult, Bid
 from converge.coordination.bidding import AuctionType, BiddingProtocol, StoredAuctions
 from converge.coordination.errors import AuctionExists, AuctionRefused, ForeignRecord, UnknownAuction
+from converge.core._store.format import FORMAT
 from converge.extensions.storage.memory import MemoryStore
 
 if TYPE_CHECKING:
@@ -462,7 +463,7 @@ def test_what_is_no_auction_of_this_version_is_left_alone(change: dict[str, Any]
         BiddingProtocol.open(store, "x")
     with pytest.raises(ForeignRecord, match="auction:x"):
         BiddingProtocol(FIRST, store, auction_id="x")
-    assert store.changes()[0] == 2  # one write is the format number
+    assert store.changes()[0] == 1 + FORMAT  # each migration writes the format number
 
 
 @pytest.mark.parametrize("value", [None, [], "x", 5])

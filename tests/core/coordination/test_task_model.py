@@ -342,8 +342,8 @@ def agent_alone(record: TaskRecord, agent_id: str, attempt: int | None) -> None:
         raise ClaimLost("no", record.id)
 
 
-def without_the_last(tasks, lane):
-    return tasks.lanes.read([lane], 1_000)[:-1]
+def without_the_last(tasks, entries, read=TaskStore.records):
+    return read(tasks, entries)[:-1]
 
 
 MUTANTS = {
@@ -351,7 +351,7 @@ MUTANTS = {
     "a live lease counts as expired": (Timers, "is_due", lambda timers, record: True),
     "attempts are not bounded": (TaskRecord, "max_attempts", 1_000),
     "an end is not final": (TaskRecord, "is_open", True),
-    "an entry is lost": (TaskStore, "entries", without_the_last),
+    "an entry is lost": (TaskStore, "records", without_the_last),
     "a claim is forgotten": (
         ClaimBook,
         "remember",

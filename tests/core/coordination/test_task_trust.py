@@ -127,20 +127,20 @@ def test_a_restart_goes_on_where_it_was_and_a_copied_store_begins_anew() -> None
     first.close()
     remembered = store.get("trust-feed:default")
     assert isinstance(remembered, int)
-    looked: list[int | None] = []
+    looked: list[str] = []
 
     class Watching(MemoryStore):
-        def changes(self, cursor: int | None = None, prefix: str = "") -> Any:
-            if prefix == "task:":
-                looked.append(cursor)
-            return super().changes(cursor, prefix)
+        def get_many(self, keys):
+            found = super().get_many(keys)
+            looked.extend(key for key in found if key.startswith("task:"))
+            return found
 
     copy = Watching()
     for key in store.list():
         copy.put(key, store.get(key))
     copy.put("trust-feed:default", 10_000)
     assert TaskTrust(copy, trust_in(copy)).poll() == 0
-    assert looked == [0]
+    assert looked == ["task:t"]
     other = TaskTrust(store, model)
     claimed(tasks, "u", "a")
     tasks.report("a", "u", 1)

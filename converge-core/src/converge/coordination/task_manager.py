@@ -40,7 +40,7 @@ from converge.coordination._tasks.writer import Change, Changed, TaskWriter, rai
 from converge.coordination.errors import ClaimLost, InvalidTransition, UnknownTask
 from converge.core._deprecated import keep_old_names
 from converge.core._store.memory import MemoryStore
-from converge.core._store.task_layout import HELD, PREFIX, milliseconds
+from converge.core._store.task_layout import HELD, PREFIX, held_lane, milliseconds
 from converge.core.clock import AwakeClock, Clock, SystemClock
 from converge.core.task import Task, TaskState
 from converge.observability.metrics import Sample
@@ -353,7 +353,8 @@ class TaskManager:
         raised here.
         """
         moves = [*moves]
-        if len({move.task_id for move in moves if not isinstance(move, SubmitMove)}) == len(moves) > 0:
+        independent = {move.task_id for move in moves if not (isinstance(move, SubmitMove) and move.task.depends_on)}
+        if moves and len(independent) == len(moves):
             return self._carry_out(moves)
         results: list[MoveResult] = [None] * len(moves)
         waiting = [*range(len(moves))]
@@ -783,16 +784,25 @@ class TaskManager:
     def _as_tasks(self, records: Iterable[TaskRecord]) -> list[Task]:
         return [record.to_task() for record in self._tasks.whole(records)]
 
-    def _offers(self, wanted: Filter, limit: int) -> tuple[list[Task], bool]:
+    def _offers(self, wanted: Filter, limit: int) -> tuple[list[TaskRecord], bool]:
         """Return the first tasks that no other worker was just offered, and whether a later call may find more.
 
-        It knows the lanes as of the last `sync`, which notifies the listeners of a new one.
+        It knows the lanes as of the last `sync`, which notifies the listeners of a new one. `_as_tasks` adds the large
+        inputs, and leaves out a task that has lost them.
         """
         with self._cache.lock:
             if self._cache.cursor is None:
                 self.sync()
-            records, has_more = self._cache.ready.take(wanted, limit)
-        return self._as_tasks(records), has_more
+            return self._cache.ready.take(wanted, limit)
+
+    def _holds_unclaimed(self, agent_id: str) -> bool:
+        """Return whether, as of the last `sync`, the agent has a task that it did not claim here, such as an award."""
+        cache, lane = self._cache, held_lane(agent_id)
+        with cache.lock:
+            own = {claim.task_id for claim in cache.claims.of_agent(agent_id)}
+            others = [entry for entry, _ in cache.heads.first([lane]).get(lane, ()) if id_of(entry) not in own]
+        versions = self._tasks.versions(map(id_of, others))  # most have ended since, and results may be large
+        return any(versions.get(id_of(entry)) == entry.version for entry in others)
 
     def _ended_tasks(self, task_ids: Iterable[str]) -> dict[str, Task | None]:
         """Return those that have ended, without their large inputs, and None for unknown ones. One store call."""
@@ -800,6 +810,10 @@ class TaskManager:
         found = self._tasks.read_many(task_ids)
         ended = {task_id: record.to_task() for task_id, (record, _) in found.items() if not record.is_open}
         return {task_id: ended.get(task_id) for task_id in task_ids if task_id in ended or task_id not in found}
+
+    def _refresh_submitted(self) -> bool:
+        """Update the submitted Task objects without following the store. Return whether any were open."""
+        return self._cache.refresh_submitted()
 
     def _own_records(self, agent_id: str) -> list[TaskRecord]:
         """Return the records of `claims_of`, without their large inputs. Never blocks."""

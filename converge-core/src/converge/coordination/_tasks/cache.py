@@ -120,6 +120,13 @@ class TaskCache:
             self._watched |= {each.id: version for each, version in self._tasks.read_each(unknown) if each.is_open}
             return self._watched.keys() & task_ids
 
+    def refresh_submitted(self) -> bool:
+        """Update the submitted objects by id, without the feed. Return whether there were any."""
+        task_ids = self.mirror.ids()
+        with self.lock:
+            self._refresh(self._tasks.versions(task_ids))
+        return bool(task_ids)
+
     def note_stored(self, record: TaskRecord, version: int) -> None:
         """Update claims and submitted objects after this manager has stored a record."""
         self._note(record, version)

@@ -18,7 +18,7 @@ from converge.core.plain import MAX_INT
 from converge.core.topic import Topic
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from converge.coordination._tasks.heads import LaneHeads
     from converge.coordination._tasks.record import TaskRecord
@@ -78,7 +78,7 @@ ANYTHING = Filter()
 
 
 class ReadyTasks:
-    """Lists and hands out the tasks of the ready lanes, with their inputs. Not thread-safe."""
+    """Lists and hands out the tasks of the ready lanes. Only listings have their large inputs. Not thread-safe."""
 
     def __init__(self, tasks: TaskStore, heads: LaneHeads) -> None:
         self._tasks, self._heads = tasks, heads
@@ -98,14 +98,17 @@ class ReadyTasks:
         """
         lanes = self._lanes(wanted)
         if limit is None or limit > HEAD:
-            return self._first_readable(lanes, limit)
+            known = sorted(entry for head in self._heads.first(lanes, 1).values() for entry, _ in head)
+            if limit is None and all(map(self._heads.is_whole, lanes)):
+                return self._records(known)
+            return self._first_readable(lanes, limit, self._records)
         offset = self._place(lanes, agent_id) % _SPREAD * limit if lanes else 0
         heads = self._heads.first(lanes, offset + limit).values()
         entries = [*islice(merge(*(map(itemgetter(0), head) for head in heads)), min(offset + limit, HEAD))]
         if len(entries) > limit:
             entries = [*islice(_rotated(entries, offset), limit)]
         found = self._records(entries)
-        return found if all(map(self._tasks.is_readable, entries)) else self._first_readable(lanes, limit)
+        return found if all(map(self._is_readable, entries)) else self._first_readable(lanes, limit, self._records)
 
     def arrived_after(self, place: int, cursor: int, wanted: Filter, limit: int | None) -> tuple[list[TaskRecord], int]:
         """Return the tasks that became ready after the version `place`, oldest first, and the version of the last.
@@ -134,23 +137,29 @@ class ReadyTasks:
         try:
             taken = self._tasks.lanes.take(lanes, limit, HOLD_SEC)
         except StoreCorruption:  # reading them one by one reports it
-            return self._first_readable(lanes, limit), True
+            return self._first_readable(lanes, limit, self._tasks.records), True
         if taken:
-            found = self._tasks.whole([record for record, _ in self._tasks.decode(taken).values()])
-            return found or self._first_readable(lanes, limit), True
+            readable = {key: each for key, each in taken.items() if self._tasks.is_readable(key, each[1])}
+            found = [record for record, _ in self._tasks.decode(readable).values()]
+            return found or self._first_readable(lanes, limit, self._tasks.records), True
         offered = {entry.lane for entry in self._tasks.lanes.read(lanes, 1)}
         for lane in {*lanes} - offered:
             self._heads.ready.pop(lane, None)
         return [], bool(offered)
 
+    def _is_readable(self, entry: LaneEntry) -> bool:
+        return self._tasks.is_readable(entry.key, entry.version)
+
     def _records(self, entries: list[LaneEntry]) -> list[TaskRecord]:
         return self._tasks.whole(self._tasks.records(entries))
 
-    def _first_readable(self, lanes: Iterable[str], limit: int | None) -> list[TaskRecord]:
-        entries = filter(self._tasks.is_readable, merge(*map(self._tasks.entries, lanes)))
+    def _first_readable(
+        self, lanes: Iterable[str], limit: int | None, read: Callable[[list[LaneEntry]], list[TaskRecord]]
+    ) -> list[TaskRecord]:
+        entries = filter(self._is_readable, merge(*map(self._tasks.entries, lanes)))
         found: list[TaskRecord] = []
         while some := [*islice(entries, None if limit is None else limit - len(found))]:
-            found += self._records(some)
+            found += read(some)
         return found
 
     def _lanes(self, wanted: Filter) -> tuple[str, ...]:

@@ -200,18 +200,18 @@ class TaskRecord:
             raise ValueError("a task needs an id: a non-empty str")
         if task.topic is not None and not isinstance(task.topic, Topic):
             raise ValueError(f"task {task.id}: topic must be a Topic or None, not {task.topic!r}")
-        given = dict(zip(_GIVEN, _given_values(task), strict=True))
-        if task.topic is not None:
-            given["topic"] = task.topic.to_dict()
-        if task.traceparent is None:
-            given["traceparent"] = traceparent
-        if task.submitted_by is None:
-            given["submitted_by"] = submitted_by
         given = {
             name: value
-            for name, value in unpack_own(pack(given)).items()
-            if value or type(value) is not type(_DEFAULTS[name])
+            for name, kind, value in zip(_GIVEN, _DEFAULT_TYPES, _given_values(task), strict=True)
+            if type(value) is not kind or value
         }
+        if task.topic is not None:
+            given["topic"] = task.topic.to_dict()
+        if traceparent is not None:
+            given.setdefault("traceparent", traceparent)
+        if submitted_by is not None:
+            given.setdefault("submitted_by", submitted_by)
+        given = unpack_own(pack(given))
         given.update(state=_PENDING, submitted_at=now, history=[[now, "submitted", None, 0, None]])
         record = _record(given)
         try:
@@ -744,6 +744,7 @@ _DEFAULTS: dict[str, Any] = {each.name: None for each in fields(TaskRecord)} | {
     **dict.fromkeys(("priority", "attempt", "failures", "not_started", "input_bytes"), 0),
 }
 """The value of each field that is not stored. Records never change, so they can share these."""
+_DEFAULT_TYPES = [type(_DEFAULTS[name]) for name in _GIVEN]
 _FIELDS = frozenset(_DEFAULTS)
 for _name, _value in _DEFAULTS.items():
     setattr(TaskRecord, _name, _value)

@@ -114,9 +114,9 @@ class TaskStore:
                 found |= self.decode({key: (value, version)})
         return found
 
-    def is_readable(self, entry: LaneEntry) -> bool:
+    def is_readable(self, key: str, version: int) -> bool:
         """Return False if reading this task, or its inputs, has failed."""
-        return self._unreadable.get(entry.key) != entry.version
+        return self._unreadable.get(key) != version
 
     def last_known(self, task_id: str) -> tuple[TaskRecord, int] | None:
         """Return the last seen record. It is good enough for trying a write, but not for answering a caller."""
@@ -248,11 +248,11 @@ class TaskStore:
         batch: list[Write] = []
         places: list[tuple[int, TaskRecord]] = []  # in the batch; as stored
         sides: dict[int, tuple[TaskRecord, Collection[str]]] = {}  # by the place of their task
-        stamp = self._clock.stamp()
+        stamp, token = self._clock.stamp(), os.urandom(16).hex()
         for record, version in writes:
             record.__dict__["stamp"] = stamp  # the record is new, and nobody else has it yet
             value: dict[str, Any] = record.to_plain()
-            if not version and (own := layout.split(value, os.urandom(16).hex())):
+            if not version and (own := layout.split(value, f"{token}{len(batch)}")):
                 batch += [Write(key, side, 0) for key, side in own.items()]
                 record = TaskRecord.from_plain(value)
                 sides[len(batch)] = record, own
