@@ -11,7 +11,9 @@ from __future__ import annotations
 import struct
 from typing import TYPE_CHECKING, Any, Final
 
-from converge.core.plain import pack, unpack
+import msgpack
+
+from converge.core.plain import pack, repack
 
 if TYPE_CHECKING:
     import socket
@@ -34,10 +36,16 @@ def encode(value: object) -> bytes:
     return _LENGTH.pack(len(body)) + body
 
 
+def encode_result(packed: bytes, *, is_clean: bool) -> bytes:
+    """Return the frame of a result that was checked when it was packed."""
+    body = repack(("done", packed, is_clean))
+    return _LENGTH.pack(len(body)) + body
+
+
 def take_frame(received: bytearray, maximum: int = MAX_FRAME_BYTES) -> list[Any] | None:
     """Remove the first frame from `received` and decode it, or return None if it is incomplete.
 
-    Raises `FrameError` unless it is a non-empty list of at most `maximum` bytes.
+    Raises `FrameError` unless it is a non-empty list of at most `maximum` bytes. The caller checks its items.
     """
     if len(received) < HEADER_BYTES:
         return None
@@ -50,8 +58,8 @@ def take_frame(received: bytearray, maximum: int = MAX_FRAME_BYTES) -> list[Any]
     body = bytes(memoryview(received)[HEADER_BYTES:end])
     del received[:end]
     try:
-        value = unpack(body)
-    except ValueError as error:
+        value = msgpack.unpackb(body, max_ext_len=0)
+    except (ValueError, msgpack.UnpackException) as error:
         raise FrameError(str(error)) from None
     if not isinstance(value, list) or not value:
         raise FrameError("the body is not a list")

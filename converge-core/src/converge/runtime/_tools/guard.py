@@ -27,7 +27,7 @@ from converge.core._user_code import as_exception, describe
 from converge.core.plain import pack
 from converge.core.tools import FunctionTool, ToolCall, calling
 from converge.plugins._reaper import adopt_orphans, die_with_parent, end_orphans
-from converge.runtime._tools.frames import encode, receive
+from converge.runtime._tools.frames import encode, encode_result, receive
 from converge.runtime._tools.limits import ToolLimits
 from converge.runtime._tools.reference import ToolReference
 
@@ -185,7 +185,7 @@ def _answer(channel: socket.socket, request: list[Any], limits: ToolLimits, tool
             channel.sendall(encode(["loaded"]))
         with calling(call), _span_of(call):
             value = tool.run(params)
-            if inspect.isawaitable(value):
+            if type(value) is not list and inspect.isawaitable(value):  # task functions skip the slow test
                 value = asyncio.run(_awaited(value))
         return _result(value, max_bytes)
     except BaseException as error:  # noqa: BLE001  # reported to the caller
@@ -200,7 +200,7 @@ def _result(value: object, max_bytes: int) -> bytes:
     if len(packed) > max_bytes:
         size = f"the result takes {len(packed)} bytes, and at most {max_bytes} are allowed"
         return _failure(f"ValueError: {size}; store it, and return its key")
-    return encode(["done", packed, _is_clean()])
+    return encode_result(packed, is_clean=_is_clean())
 
 
 def _failure(text: str) -> bytes:

@@ -26,7 +26,7 @@ def can_isolate() -> bool:
     return sys.platform == "linux"
 
 
-@frozen
+@frozen(cache_hash=True)
 class ToolReference:
     """Where a tool is defined. `origin`: `module` is a module's name, or the program's name or path.
 
