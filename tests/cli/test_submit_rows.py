@@ -61,7 +61,9 @@ def inputs(tasks, done):
     return [task.inputs for task in tasks.get_tasks(done.out.split())]
 
 
-@pytest.mark.parametrize(("delimiter", "encoding"), [(",", "utf-8"), (";", "utf-8-sig"), ("\t", "utf-16")])
+@pytest.mark.parametrize(
+    ("delimiter", "encoding"), [(",", "utf-8"), (", ", "utf-8"), (";", "utf-8-sig"), ("\t", "utf-16")]
+)
 def test_cells_get_the_types_of_their_parameters(submit, tasks, delimiter, encoding):
     text = 'code,count,kg,fast,day,price,zone,part\r\n007,7,1.5,TRUE,2030-01-31,1.10,2,"{""size"": 1}"\r\n\r\n'
     text += '" é\n\nb",,,,,,,\r\n'

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 __all__ = ["RowReader"]
 
 _MAX_CHARACTERS: Final = 2**24
-_NOT_TEXT: Final = re.compile("[\0\udc80-\udcff]")
+_NOT_TEXT: Final = re.compile("[\udc80-\udcff]")
 _MAY_BE_THOUSANDS: Final = re.compile(r"\s*-?[1-9]\d{0,2}\.\d{3}\s*")
 _DELIMITERS: Final = ",;\t|"
 
@@ -65,7 +65,8 @@ class RowReader:
         delimiter = max(_DELIMITERS, key=re.sub(r'"[^"]*"', "", first).count)
         if first.strip() == f"sep={delimiter}":  # Excel's declaration
             first = ""
-        records = self._records(chain([first], lines), delimiter)
+        is_spaced = 0 < first.count(delimiter) == first.count(f"{delimiter} ")
+        records = self._records(chain([first], lines), delimiter, is_spaced=is_spaced)
         names = [name.strip() for name in next(records, [])]
         _check_distinct([name for name in names if name])
         header_line, may_warn = self.line, delimiter == ";"
@@ -85,11 +86,11 @@ class RowReader:
                     click.echo(f"Warning: line {self.line}: the point in {cell!r} does not mark thousands.", err=True)
             yield {name: cell for name, cell in zip(names, cells, strict=False) if name}
 
-    def _records(self, lines: Iterator[str], delimiter: str) -> Iterator[list[str]]:
+    def _records(self, lines: Iterator[str], delimiter: str, *, is_spaced: bool) -> Iterator[list[str]]:
         csv.field_size_limit(_MAX_CHARACTERS)
         empty = 0
         try:
-            for cells in csv.reader(lines, delimiter=delimiter, strict=True):
+            for cells in csv.reader(lines, delimiter=delimiter, skipinitialspace=is_spaced, strict=True):
                 if any(cells) or len(cells) == 1:
                     yield cells
                 elif cells:
@@ -111,6 +112,8 @@ class RowReader:
                     self.line = self._lines_read
                 if len(text) > _MAX_CHARACTERS:
                     raise ValueError(f"longer than {_MAX_CHARACTERS:,} characters")
+                if "\0" in text:
+                    raise ValueError("it has a NUL character; remove that or, for UTF-16, add --encoding utf-16-le")
                 if _NOT_TEXT.search(text):
                     raise ValueError(f"not {encoding} text; save it as UTF-8, or add an --encoding, such as cp1252")
                 if not self._is_in_row:
