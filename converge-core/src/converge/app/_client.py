@@ -68,7 +68,7 @@ class Client:
         self._stranded: StrandedTasks | None = None  # of a memory store
         self._opening = threading.Lock()
         self._background = BackgroundLoop()
-        self._background_route = Route(None, self._background.start, self._carry_out)
+        self._background_route = Route(None, self._background.start, self._carry_out, may_block=True)
         self._submitted: dict[str, Write] = {}
         self._exit_pid: int | None = None  # the process that calls `_exit`
         self._missing: set[str] = set()  # capabilities that nobody offered, so that each is logged once

@@ -7,6 +7,7 @@ import concurrent.futures
 import logging
 import os
 import threading
+import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -24,6 +25,8 @@ __all__ = ["BATCH_SIZE", "NotStored", "PendingWrites", "Route", "Write", "names_
 BATCH_SIZE = 1_000
 _STORED_TIMEOUT_SEC = 10.0
 _CLOSE_TIMEOUT_SEC = 5.0
+_BURST = 3  # writes
+_BURST_PAUSE_SEC, _BURST_PAUSES = 0.002, 5
 _MAX_NAMED = 20
 _log = logging.getLogger(__name__)
 
@@ -66,6 +69,7 @@ class Route(NamedTuple):
     key: Hashable
     start: Callable[[Coroutine[Any, Any, None]], concurrent.futures.Future[None]]
     carry_out: Callable[[Callable[[], Sequence[Move]]], Awaitable[list[MoveResult]]]
+    may_block: bool = False
 
 
 class PendingWrites:
@@ -104,7 +108,7 @@ class PendingWrites:
                 return [*batch]
 
         try:
-            job = route.start(self._store(take, route, after))
+            job = route.start(self._store(batch, take, route, after))
         except BaseException:
             self._end(take(), "the write could not start")
             raise
@@ -157,8 +161,12 @@ class PendingWrites:
                     async with asyncio.timeout(seconds):
                         await self.wait(write)
 
-    async def _store(self, take: Callable[[], list[Write]], route: Route, after: Write | None) -> None:
+    async def _store(
+        self, batch: list[Write], take: Callable[[], list[Write]], route: Route, after: Write | None
+    ) -> None:
         await self.wait(after)
+        if route.may_block:
+            _wait_for_burst(batch)
         streak = FailureStreak()
         while left := await self._try(take, route):
             if not streak.failures:
@@ -218,6 +226,16 @@ def names_of(tasks: Sequence[Task]) -> str:
     """List the first of these tasks for a message."""
     names = ", ".join(f"{task.id} ({task.objective!s:.40})" for task in tasks[:_MAX_NAMED])
     return names if len(tasks) <= _MAX_NAMED else f"{names} and {len(tasks) - _MAX_NAMED} more"
+
+
+def _wait_for_burst(batch: list[Write]) -> None:
+    """Wait briefly while a batch that nobody waits for grows, or a loop of `submit` would commit every few tasks."""
+    size = _BURST - 1
+    for _ in range(_BURST_PAUSES):
+        if not size < len(batch) < BATCH_SIZE or batch[0].waiter or batch[-1].waiter:
+            return
+        size = len(batch)
+        time.sleep(_BURST_PAUSE_SEC)  # blocks the loop, so that no later batch overtakes this one
 
 
 def _may_pass(error: Exception | None) -> bool:

@@ -105,7 +105,7 @@ async def _follow_submitted(own: Agent, tasks: TaskManager) -> None:
             written.clear()
             began = loop.time()
             try:
-                has_any = await own.context.node.caller(tasks)(_refresh, tasks)
+                has_any = await own.context.node.caller(tasks)(tasks._refresh_submitted)
             except Exception as error:  # noqa: BLE001  # the store may be down; retry
                 streak.failed()
                 _log.warning("reading the states of submitted tasks failed (%d in a row): %s", streak.failures, error)
@@ -117,13 +117,6 @@ async def _follow_submitted(own: Agent, tasks: TaskManager) -> None:
                 await written.wait()
     finally:
         remove()
-
-
-def _refresh(tasks: TaskManager) -> bool:
-    task_ids = tasks._cache.mirror.ids()
-    with tasks._cache.lock:
-        tasks._cache._refresh(tasks._tasks.versions(task_ids))
-    return bool(task_ids)
 
 
 def _for_this_process(config: ProgramConfig, *, can_end: bool) -> ProgramConfig:
