@@ -72,6 +72,7 @@ async def test_a_change_of_tasks_wakes_only_those_whom_it_may_concern() -> None:
         picture, anything = Task(required_capabilities=["paint"]), Task()
         assert woken_by(lambda: tasks.submit(picture)) == {"paint"}
         assert woken_by(lambda: tasks.submit(anything)) == {"paint", "sing"}
+        assert len(tasks.list_pending_tasks_for_agent(agents["paint"].id, limit=32)) == 2  # as its turn would
         assert woken_by(lambda: tasks.claim(agents["sing"].id, picture.id)) == {"paint", "sing"}
         assert woken_by(lambda: tasks.cancel_task(picture.id)) == {"sing"}, "who held it"
         then = Task(required_capabilities=["paint"], depends_on=[anything.id])

@@ -48,6 +48,8 @@ class Member(Worker):
         self._answers -= done
         return [*(job.result() for job in done), *super().decide(messages, tasks)]
 
+    _standard_decide = decide
+
     def bind(self, context: AgentContext | None) -> None:
         """Set the context like `Worker.bind`, and cancel the answers of an earlier start."""
         super().bind(context)

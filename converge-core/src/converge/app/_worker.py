@@ -18,9 +18,10 @@ from converge.core.errors import ToolFailed
 from converge.core.task import TaskState
 from converge.core.text import shorten_ids
 from converge.observability.tracing import continuing, is_tracing, trace
+from converge.runtime._agent.slots import Slots
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Coroutine, Hashable, Iterable, Iterator, Sequence
+    from collections.abc import Awaitable, Container, Coroutine, Hashable, Iterable, Iterator, Sequence
     from contextlib import AbstractContextManager
 
     from converge.core.capability import Capability
@@ -50,7 +51,6 @@ current_task: ContextVar[Task | None] = ContextVar("converge_current_task", defa
 
 _current_job: ContextVar[asyncio.Task[Any] | None] = ContextVar("converge_current_job", default=None)
 
-_SIGN_OF_WORK_SEC = 60.0  # how often a busy worker is called, so that its runtime does not consider it idle
 _AWAITED_SEC = 0.25  # how often a worker with waiting jobs looks for awaited tasks
 
 
@@ -109,9 +109,12 @@ class BackgroundAgent(Agent):
             self._jobs = {}
 
     async def _run(self, job: Coroutine[Any, Any, Decision]) -> Decision:
+        self._enter_job()
+        return await job
+
+    def _enter_job(self) -> None:
         current_agent.set(self)
         _current_job.set(asyncio.current_task())
-        return await job
 
     def _wake(self, job: asyncio.Task[Decision]) -> None:
         if not job.cancelled() and self._context is not None:
@@ -127,6 +130,9 @@ class Worker(BackgroundAgent):
 
     A job that awaits other tasks keeps its slot. When all slots are taken, waiting jobs lend theirs to tasks that are
     awaited in this process. So any number of tasks can await tasks of the same kind without a deadlock.
+
+    Tasks come oldest first within a priority, and short ones are claimed about 20 ms ahead. A subclass that overrides
+    `decide` or `on_tick` is shown lists of tasks like any agent, which costs more.
     """
 
     concurrency: int = 1
@@ -137,7 +143,16 @@ class Worker(BackgroundAgent):
 
     def __init__(self, identity: Identity) -> None:
         super().__init__(identity)
-        self._reported: set[Hashable] = set()
+        self._task_slots: Slots | None = None
+
+    def bind(self, context: AgentContext | None) -> None:
+        """Set the context like `Agent.bind`. Removing it cancels all jobs."""
+        if self._task_slots is not None:
+            self._task_slots.close()
+        super().bind(context)
+        methods = [getattr(method, "__func__", None) for method in (self.decide, self.on_tick)]
+        takes_offers = methods == [type(self)._standard_decide, Agent.on_tick]
+        self._task_slots = None if context is None else Slots(self, context, takes_offers=takes_offers)
 
     def work(self, task: Task) -> Plain | Awaitable[Plain]:
         """Do `task`, and return its result, which is plain data.
@@ -151,34 +166,42 @@ class Worker(BackgroundAgent):
 
     def decide(self, messages: list[Message], tasks: list[Task]) -> Sequence[Decision]:
         """Report the work that has ended, and claim as many tasks as there is room for."""
-        held = {(task.id, task.attempt): task for task in tasks if task.assigned_to == self.id}
-        for lost in [key for key in self._jobs if key not in held]:
-            self._jobs.pop(lost).cancel()
-        self._reported &= held.keys()
-        for key, task in held.items():
-            if key not in self._jobs and key not in self._reported:
-                self.start_job(key, self._do(task))
-        ended = self.ended_jobs()
-        self._reported |= ended.keys()  # some are held for longer: until a person or the store has taken the report
-        if self._jobs:
-            self.context.call_again(_SIGN_OF_WORK_SEC)
-        pending: Iterable[Task] = (task for task in tasks if task.assigned_to is None)
-        free = self.concurrency - len(self._jobs)
-        if free <= 0 and (waiting := sum(job in self.context.node.awaited for job in self._jobs.values())):
-            pending, free = self._awaited_tasks(), free + waiting
-            self.context.call_again(_AWAITED_SEC)
-        return [*ended.values(), *(ClaimTask(task.id) for task in islice(pending, max(0, free)))]
+        pending = [task.id for task in tasks if task.assigned_to is None]
+        slots, agent_id = self._task_slots, self.id
+        if slots is None:  # called without a runtime
+            return [*map(ClaimTask, pending[: self.concurrency])]
+        slots.hold(task for task in tasks if task.assigned_to == agent_id)
+        free = slots.free
+        wanted = [*pending[:free], *(task_id for task_id in pending[free:] if task_id in slots.ahead.ids)]
+        if not free and (waiting := slots.waiting()):
+            wanted = self._lend(slots, self.concurrency + waiting - len(slots.running))
+        return [*slots.results(), *map(ClaimTask, wanted)]
 
-    def _awaited_tasks(self) -> Iterator[Task]:
+    _standard_decide = decide
+
+    def _lend(self, slots: Slots, count: int) -> list[str]:
+        """Give `count` slots of waiting jobs to awaited tasks. Return the ids of those that must be claimed first."""
+        self.context.call_again(_AWAITED_SEC)
+        wanted = []
+        for task in islice(self._awaited_tasks(slots.ahead.queue), max(0, count)):
+            if task.id in slots.ahead.queue:
+                slots.start_queued(task.id, asyncio.get_running_loop().time())
+            else:
+                slots.ahead.ids.discard(task.id)
+                wanted.append(task.id)
+        return wanted
+
+    def _awaited_tasks(self, queued: Container[str]) -> Iterator[Task]:
         """Yield the tasks awaited in this process that this worker could run, newest first."""
-        for awaited in reversed(self.context.node.awaited.values()):
+        for awaited in reversed([*self.context.node.awaited.values()]):
             for task in awaited.values():
-                if task.state is TaskState.PENDING and all(
+                if (task.state is TaskState.PENDING or task.id in queued) and all(
                     name in self.capabilities for name in task.required_capabilities
                 ):
                     yield task
 
     async def _do(self, task: Task) -> Decision:
+        self._enter_job()
         current_task.set(task)
         try:
             with _span(task):

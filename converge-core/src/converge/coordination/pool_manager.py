@@ -128,6 +128,11 @@ class PoolManager:
             self._sync()
             return sorted(self._pools_of.get(agent_id, ()))
 
+    def _last_known_pools(self, agent_id: str) -> list[str]:
+        """Like `get_pools_for_agent`, as of the last read of the store."""
+        with self._lock:
+            return sorted(self._pools_of.get(agent_id, ()))
+
     def accepts(self, pool_id: str, task: Task) -> bool:
         """Return whether the pool accepts tasks of this type, which is the namespace of the task's topic.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
+import math
 import threading
 from collections import deque
 from contextlib import suppress
@@ -13,9 +14,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from converge.coordination.retention import Retention, Sweeper
 from converge.coordination.task_manager import TaskBatcher
 from converge.core._store.notices import POLL_INTERVAL_SEC, Pace, as_of_now
+from converge.core._store.task_layout import READY
 from converge.core._user_code import FailureStreak, as_exception, describe
 from converge.core.clock import backoff
 from converge.observability.logging import logged_agent
+from converge.runtime._poll_budget import PollBudget
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -23,13 +26,18 @@ if TYPE_CHECKING:
     from converge.coordination.approvals import Approvals
     from converge.coordination.task_manager import TaskChanges, TaskManager
     from converge.core.agent import Agent
+    from converge.core.store import Notices
 
 _CLAIM_CHECK_SEC = 30.0  # for claims that an agent made by itself, in a `decide` that goes on
+_FLOOD_WRITES = 200  # between two polls
+_FLOOD_SEC = 0.5  # between polls then, if workers here take part in it
+_LANE_CHECK_SEC = 0.125
 _MAX_PAUSE_SEC = 1.0  # between tries while the task store is down
 _APPROVAL_INTERVAL_SEC = 0.25  # how often the store is asked whether somebody has answered
 _MAX_APPROVAL_PAUSE_SEC = 5.0
 _SWEEP_INTERVAL_SEC = 60.0
 _SWEEP_PAUSE_SEC = 0.05  # between steps while there is more to delete: the store is for the agents
+_is_worker_commit = contextvars.ContextVar("converge_is_worker_commit", default=False)
 _log = logging.getLogger("converge.runtime.node")  # the public name that users configure
 
 
@@ -51,10 +59,17 @@ class TaskService:
     ) -> None:
         self._sweeper = Sweeper(tasks.store, retention, tasks=tasks)
         self.batcher = TaskBatcher(tasks, on_store)
+        self._worker_batcher = TaskBatcher(tasks, self._commit_for_workers)
         self._tasks, self._on_store = tasks, on_store
+        self._workers: dict[str, Callable[[bool, bool], None]] = {}  # the members that take offers
+        self._budget = PollBudget()
+        self._committed = asyncio.Event()  # by workers, since the last poll
+        self._has_woken_lister = False  # the last poll concerned an agent that is shown lists
+        self._has_woken = False  # somebody for new tasks, since the last poll began
+        self._has_exact_notices = False
         self._members: dict[str, _Member] = {}
         self._loop, self._thread_id = asyncio.get_running_loop(), threading.get_ident()
-        self._changes: deque[TaskChanges] = deque()  # about which the agents are not woken yet
+        self._changes: deque[tuple[TaskChanges, set[str]]] = deque()  # not passed on yet; with the awarded workers
         self._place = 0  # of the latest of them
         self._told = False  # a wake is on its way from another thread
         self._written, self._claimed = asyncio.Event(), asyncio.Event()
@@ -81,8 +96,13 @@ class TaskService:
     def _watch(self) -> None:
         if not self._is_watching:  # many agents may have asked at once
             self._sweeper.save()
-            self._pace.watch(self._tasks.notices)
+            self._pace.watch(self._open_notices)
             self._is_watching = True
+
+    def _open_notices(self) -> Notices | None:
+        notices = self._tasks.notices()
+        self._has_exact_notices = notices is not None and notices.is_after_commit
+        return notices
 
     async def close(self) -> None:
         """Cancel the background jobs and wait for them."""
@@ -103,6 +123,7 @@ class TaskService:
     def remove(self, agent_id: str) -> None:
         """Undo `add`; an unknown id is ignored."""
         self._members.pop(agent_id, None)
+        self._workers.pop(agent_id, None)
         self._due.pop(agent_id, None)
 
     def look_at_claims(self, agent_id: str) -> None:
@@ -110,12 +131,45 @@ class TaskService:
         self._due[agent_id] = 0.0
         self._claimed.set()
 
+    # -- workers that take offers
+
+    def _add_worker(self, agent_id: str, notice: Callable[[bool, bool], None]) -> None:
+        """Before this member is woken, tell `notice` whether tasks may be ready, and whether it was awarded one."""
+        self._workers[agent_id] = notice
+
+    def _look_at_claims_in(self, agent_id: str, seconds: float) -> None:
+        if (when := self._loop.time() + seconds) < self._due.get(agent_id, math.inf):
+            self._due[agent_id] = when
+            self._claimed.set()
+
+    def _batcher_of(self, agent_id: str) -> TaskBatcher:
+        return self._worker_batcher if agent_id in self._workers else self.batcher
+
+    async def _commit_for_workers(self, commit: Callable[..., object], *args: object) -> object:
+        """Commit without reading the changes back: workers know what they wrote, and the next poll tells others."""
+
+        def quietly() -> object:
+            token = _is_worker_commit.set(True)
+            try:
+                return commit(*args)
+            finally:
+                _is_worker_commit.reset(token)
+
+        try:
+            return await self._on_store(quietly)
+        finally:
+            self._committed.set()
+
     # -- waking
 
     def _changed(self) -> None:
         """Called by the manager, from any thread. What this fails to read, `_follow` finds."""
-        changes, self._place = self._tasks.changes_after(self._place)
-        self._changes.append(changes)
+        if _is_worker_commit.get():
+            return
+        changes, place = self._tasks.changes_after(self._place)
+        awarded = {each for each in changes.holders if each in self._workers and self._tasks._holds_unclaimed(each)}
+        self._place = place
+        self._changes.append((changes, awarded))
         if self._thread_id == threading.get_ident():
             self._wake()
         elif not self._told:
@@ -126,9 +180,15 @@ class TaskService:
     def _wake(self) -> None:
         self._told = False
         while self._changes:
-            changes = self._changes.popleft()
+            changes, awarded = self._changes.popleft()
             for agent, wake, _ in [*self._members.values()]:
                 if changes.concern(agent.id, agent.capabilities):
+                    if (notice := self._workers.get(agent.id)) is None:
+                        self._has_woken = self._has_woken_lister = True
+                    else:
+                        is_ready = changes.concern("", agent.capabilities)
+                        self._has_woken |= is_ready
+                        notice(is_ready, agent.id in awarded)
                     try:
                         wake()
                     except Exception:  # noqa: BLE001  # the scheduler may be the user's own; the others are woken
@@ -138,7 +198,7 @@ class TaskService:
         """Poll the store for changes, so that the manager notifies its listeners."""
         failures, changed = 0, True
         while True:
-            pause = pace.pause(changed=changed)
+            pause = pace.pause(changed=changed and not self._has_exact_notices)
             if failures:
                 pause = backoff(failures, _MAX_PAUSE_SEC)
             elif (due_in := self._tasks.due_in()) is not None:
@@ -147,11 +207,50 @@ class TaskService:
             self._tasks.tick()
             try:
                 cursor = self._tasks.cursor
-                await self._on_store(as_of_now(self._tasks.poll))
+                self._has_woken = self._has_woken_lister = False
+                has_news = await self._on_store(as_of_now(self._tasks.poll))
                 failures, changed = 0, self._tasks.cursor != cursor
+                if changed:
+                    await self._rest((self._tasks.cursor or 0) - (cursor or 0), has_news=has_news)
             except Exception:  # noqa: BLE001  # the store may be down; retry with backoff
                 failures += 1
                 _log.exception("following the task store failed (%d in a row)", failures)
+
+    async def _rest(self, writes: int, *, has_news: bool) -> None:
+        """Pause after a poll that found about so many `writes` in the store; `has_news` if some were of tasks."""
+        # Whoever keeps the object of a submitted task may be waiting for it.
+        is_followed = self._has_woken_lister or len(self._tasks._cache.mirror) > 0
+        is_busy = self._committed.is_set()
+        self._committed.clear()
+        if is_followed:
+            self._budget.refill()
+        elif is_busy and writes >= _FLOOD_WRITES:
+            await self._wait_for_new_lane()
+            return
+        elif has_news:
+            self._budget.spend(self._loop.time(), is_busy=is_busy)
+        if self._has_woken or (self._has_exact_notices and (is_followed or not has_news)):
+            await asyncio.sleep(POLL_INTERVAL_SEC)  # meanwhile the store thread is for those who were woken
+            if not self._has_exact_notices:
+                self._written.set()  # this was the pause before the next poll
+        if pause := self._at_most_until_due(self._budget.pause(self._loop.time())):
+            await asyncio.sleep(pause)
+
+    async def _wait_for_new_lane(self) -> None:
+        """Leave a flood of changes unread for a while, unless tasks of another kind appear: that is cheap to see."""
+        known = {*self._tasks._cache.heads.ready}
+        until = self._loop.time() + self._at_most_until_due(_FLOOD_SEC)
+        while (left := until - self._loop.time()) > _LANE_CHECK_SEC:
+            await asyncio.sleep(_LANE_CHECK_SEC)
+            lanes = {*await self._on_store(self._tasks._tasks.lanes.names, READY)}
+            if not lanes or not lanes <= known:
+                return
+            known = lanes
+        await asyncio.sleep(left)
+
+    def _at_most_until_due(self, seconds: float) -> float:
+        due_in = self._tasks.due_in()
+        return seconds if due_in is None else min(seconds, due_in)
 
     async def _sweep(self) -> None:
         """Delete what ended long ago, a little every minute."""

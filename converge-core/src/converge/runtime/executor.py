@@ -52,6 +52,7 @@ from converge.core.errors import OutcomeUnknown, StoreError, ToolFailed
 from converge.core.task import Task
 from converge.core.tools import Isolation
 from converge.policy.safety import ActionPolicy, ResourceLimits, validate_safety
+from converge.runtime._agent.decisions import NOT_CLAIMABLE
 from converge.runtime._agent.protocol_handlers import ProtocolHandlers
 from converge.runtime._agent.tracing import MoveTrace, trace_tool_call
 from converge.runtime._tools.calls import DEFAULT_TOOL_TIMEOUT_SEC, ToolCalls
@@ -226,6 +227,7 @@ class StandardExecutor:
             else node.caller(task_manager, pool_manager, self._ballots, self._protocols, approvals, limits)
         )
         self._custom_handlers = dict(custom_handlers or {})
+        self._filters: dict[bool, Filter] = {}  # shared by the claims of one commit
         self._found: dict[type, _Route] = {}  # by the exact class of a decision
 
     async def close(self) -> None:
@@ -252,8 +254,9 @@ class StandardExecutor:
             else:
                 outcomes += [await self._execute_one(decision) for decision in neighbours]
         if self._metrics is not None:
-            for outcome in outcomes:
-                self._metrics.inc(f"converge_decisions_{outcome.status}_total")
+            statuses = [outcome.status for outcome in outcomes]
+            for status in dict.fromkeys(statuses):
+                self._metrics.inc(f"converge_decisions_{status}_total", statuses.count(status))
         return outcomes
 
     @cached_property
@@ -305,31 +308,33 @@ class StandardExecutor:
             return _failure(decision, error)
 
     def _execute_on_store(self, decisions: Iterable[Decision]) -> list[Outcome]:
-        outcomes = []
-        for decision in decisions:
-            outcome = self._refusal(decision)
-            if outcome is None:
-                try:
-                    outcome = Outcome(decision, "done", self._route(decision).handler(decision))
-                except BaseException as error:  # noqa: BLE001  # becomes the outcome; nothing awaits here
-                    outcome = _failure(decision, as_exception(error), by_store=True)
-            outcomes.append(outcome)
-        return outcomes
+        handled = ((decision, self._handle(decision)) for decision in decisions)
+        return [each if isinstance(each, Outcome) else Outcome(decision, "done", each) for decision, each in handled]
+
+    def _handle(self, decision: Decision) -> Any:  # noqa: ANN401  # depends on the handler
+        """Return what a built-in handler returns, or the outcome if the decision is refused or fails."""
+        if (refusal := self._refusal(decision)) is not None:
+            return refusal
+        try:
+            return self._route(decision).handler(decision)
+        except BaseException as error:  # noqa: BLE001  # becomes the outcome; nothing awaits here
+            return _failure(decision, as_exception(error), by_store=True)
 
     async def _move_tasks(self, decisions: Sequence[Decision]) -> list[Outcome]:
         """Submit, claim and end tasks: one commit, shared with the other agents of the node that wait for theirs."""
         trace, asked = MoveTrace(decisions), list[Move | Outcome]()
 
         def moves() -> list[Move]:
-            for index, outcome in enumerate(self._execute_on_store(decisions)):
-                move: Any = outcome.value  # what the handler returned
+            self._filters = {}
+            for index, decision in enumerate(decisions):
+                move = self._handle(decision)
                 if isinstance(move, SubmitMove):
                     move = move._replace(traceparent=trace.traceparent(index))
-                asked.append(move if outcome.status == "done" else outcome)
+                asked.append(move)
             return [each for each in asked if not isinstance(each, Outcome)]
 
         if self._node is not None and self._tasks is not None:
-            results = await self._node.tasks(self._tasks).batcher.carry_out(as_of_now(moves))
+            results = await self._node.tasks(self._tasks)._batcher_of(self.agent_id).carry_out(as_of_now(moves))
         else:
             wanted = moves()
             results = [] if self._tasks is None else self._tasks.carry_out(wanted)
@@ -466,10 +471,14 @@ class StandardExecutor:
             return True
 
     def _claim(self, decision: ClaimTask) -> Move:
-        self._task_manager()
-        pools = None if self._pools is None else self._pools.get_pools_for_agent(self.agent_id)
-        capabilities = None if self._capabilities is None else self._capabilities()
-        return ClaimMove(self.agent_id, decision.task_id, Filter(pools, capabilities))
+        known = self._task_manager()._tasks.last_known(decision.task_id)
+        needs_pools = known is None or known[0].pool_id is not None  # reading them costs a round trip
+        if needs_pools not in self._filters:
+            pools: Collection[str] | None = None
+            if self._pools is not None:
+                pools = self._pools.get_pools_for_agent(self.agent_id) if needs_pools else ()
+            self._filters[needs_pools] = Filter(pools, None if self._capabilities is None else self._capabilities())
+        return ClaimMove(self.agent_id, decision.task_id, self._filters[needs_pools])
 
     def _report(self, decision: ReportTask) -> Move:
         self._task_manager()
@@ -533,12 +542,7 @@ def _move_outcome(decision: Decision, result: MoveResult) -> Outcome:
     if isinstance(result, Exception):
         return _failure(decision, result, by_store=True)
     if result is False and isinstance(decision, ClaimTask):
-        return Outcome(
-            decision,
-            "refused",
-            error=f"task {decision.task_id} cannot be claimed: it is held, has ended or is unknown, belongs to another "
-            "pool, or needs a capability that this agent does not have",
-        )
+        return Outcome(decision, "refused", error=f"task {decision.task_id} {NOT_CLAIMABLE}")
     if result is False:
         return Outcome(decision, "refused", error=f"task {decision.task_id} has ended or does not exist")  # type: ignore[attr-defined]  # of CancelTask
     return Outcome(decision, "done", result)

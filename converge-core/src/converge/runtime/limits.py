@@ -38,6 +38,7 @@ class DecisionLimits:
         )
         self._shared = tuple(each for each in self._limiters if isinstance(each, SharedLimiter))
         self._in_turn = 0
+        self._claim_waits: dict[str, float] = {}  # seconds, by the task of each claim refused in this turn
         self._failed: Exception | None = None
 
     @property
@@ -53,6 +54,7 @@ class DecisionLimits:
     def begin_turn(self) -> None:
         """Reset the per-turn count for a new call of `decide`."""
         self._in_turn = 0
+        self._claim_waits = {}
 
     def reserve(self, decisions: Iterable[object]) -> None:
         """Reserve quota for `decisions` from the shared limits. If that fails, all of them are refused."""
@@ -75,6 +77,8 @@ class DecisionLimits:
         else:
             if exceeded is None:
                 return None
+            if isinstance(decision, ClaimTask):
+                self._claim_waits[str(decision.task_id)] = exceeded.wait_sec
             text, limit, scope = str(exceeded), exceeded.limit, exceeded.scope
         if metrics is not None:
             metrics.inc(LIMITED, labels={"limit": limit, "scope": scope})

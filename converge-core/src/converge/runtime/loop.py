@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     from converge.observability.replay import ReplayLog
     from converge.policy.approval import ApprovalPolicy
     from converge.runtime.lifecycle import Lifecycle
+    from converge.runtime.limits import DecisionLimits
 
 __all__ = ["STOP_TIMEOUT_SEC", "AgentRuntime", "Inbox"]
 
@@ -97,6 +98,7 @@ class _Options(NamedTuple):
     idle_timeout: float
     on_last_turn: Callable[[], object] | None
     keep_claims: bool
+    limits: DecisionLimits | None
 
 
 class AgentRuntime:
@@ -188,6 +190,7 @@ class AgentRuntime:
             idle_timeout=idle_timeout_sec,
             on_last_turn=on_last_turn,
             keep_claims=keep_claims,
+            limits=(executor_kwargs or {}).get("limits"),
         )
         self._tasks = task_manager
         self._reporter = Reporter(agent, metrics_collector, lifecycle)
@@ -247,6 +250,7 @@ class AgentRuntime:
             executor=self._executor,
             tasks=self._tasks,
             gate=self._gate,
+            limits=self._options.limits,
             run=self._run,
             reporter=self._reporter,
             on_store=self._on_store,
@@ -483,7 +487,8 @@ class AgentRuntime:
             await call_user_code(service.watch)
             undo.append((self._leave_tasks, self._tasks, service))
             service.add(agent, self._held.tasks_changed, self._reporter.renewal_failed)
-            undo.append((self._step, "storing what is left", self._decisions.save_at_last))
+            self._held.open()
+            undo.append((self._step, "storing what is left", self._held.save_at_last))
             if not self._options.keep_claims:
                 await self._on_store(as_of_now(self._tasks.release_orphans), agent.id)
         self._dead_letters.adopt(await self._on_store(self._dead_letters.stored))
@@ -523,6 +528,7 @@ class AgentRuntime:
             await asyncio.wait(self._run.jobs[:1], timeout=_FINISH_SEC)
         await cancel_all(self._run.jobs, _LOOP_END_SEC)
         self._run.jobs = []
+        self._held.close()
         self._intake.close()
 
     async def _step(self, what: str, call: Callable[..., object], *args: object) -> None:
@@ -599,7 +605,7 @@ class AgentRuntime:
         for due_in in (self._intake.backlog.due_in(), self._held.view.due_in()):
             if due_in is not None:
                 patience = min(patience, due_in)
-        for at in (self._decisions.save_at, self._wished_at, self._held.idle_at()):
+        for at in (self._decisions.save_at, self._wished_at, self._held.idle_at(), self._held.offers_due_at()):
             if at is not None:
                 patience = min(patience, at - loop_time())
         return max(patience, 0.0)
@@ -695,7 +701,9 @@ class AgentRuntime:
         agent.outcomes = await self._decisions.carry_out(decisions)
         if tasks:
             self._held.view.decided(tasks, decisions)
-            self._held.view.claimed(tasks, agent.outcomes)
+            self._held.claimed(tasks, agent.outcomes)
+            if self._takes_turns():
+                self._held.start_claimed()
         if self._tasks is not None and has_outcome(agent.outcomes, JoinPool):
             self._scheduler.notify()  # the pool may have tasks, and nothing about them has changed
 

@@ -19,13 +19,20 @@ from converge.observability.logging import log_with_details
 from converge.runtime._inbox import loop_time
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
     from converge.coordination.task_manager import TaskManager
     from converge.runtime._agent.approvals import ApprovalGate
     from converge.runtime._agent.reporter import Reporter
     from converge.runtime._agent.run_state import RunState
     from converge.runtime.executor import Executor
+    from converge.runtime.limits import DecisionLimits
+
+NOT_CLAIMABLE = (
+    "cannot be claimed: it is held, has ended or is unknown, belongs to another pool, or needs a capability that this "
+    "agent does not have"
+)
+"""How the error of a claim ends that policies allowed and the task manager refused."""
 
 _MAX_PAUSE_SEC = 30.0  # between retries of a decision that could not be stored
 _ENDINGS = (ReportTask, FailTask, ReleaseTask)
@@ -45,6 +52,7 @@ class DecisionRunner:
         executor: Executor,
         tasks: TaskManager | None,
         gate: ApprovalGate | None,
+        limits: DecisionLimits | None,
         run: RunState,
         reporter: Reporter,
         on_store: Callable[..., Awaitable[Any]],
@@ -54,6 +62,7 @@ class DecisionRunner:
         self._executor = executor
         self._tasks = tasks
         self._gate = gate
+        self._limits = limits
         self._run = run
         self._reporter = reporter
         self._on_store = on_store
@@ -124,12 +133,17 @@ class DecisionRunner:
             self._unsaved = decisions  # for the last try, when the agent stops
             raise
 
-    async def save_at_last(self) -> None:
-        """Retry one last time. Decisions that still cannot be stored are logged and lost."""
+    async def save_at_last(self, more: Iterable[Decision]) -> None:
+        """Retry one last time, and execute `more`. Decisions that still cannot be stored are logged and lost."""
+        self._unsaved += more
         if self._unsaved:
             await self.save_again()
         for decision in self._unsaved:
             _log.error("%s stops, and the store could not take %.200r", self._agent.name, decision)
+
+    def claim_waits(self) -> Mapping[str, float]:
+        """Return the seconds until limits allow the claims that they have just refused, by task id."""
+        return {} if self._limits is None else self._limits._claim_waits
 
     def unsaved_endings(self) -> set[str]:
         """Return the ids of the tasks that the agent is done with, although the store does not say so yet."""

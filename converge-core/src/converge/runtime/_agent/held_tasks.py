@@ -5,12 +5,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from operator import attrgetter, is_
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from converge.core._store.notices import as_of_now
 from converge.core._user_code import GRACE_SEC, describe, wait_cancelled
 from converge.core.clock import backoff
 from converge.core.decisions import ClaimTask, Decision, SubmitTask
+from converge.runtime._agent.decisions import NOT_CLAIMABLE
+from converge.runtime._agent.offers import Offers
+from converge.runtime._agent.slots import Slots
 from converge.runtime._inbox import loop_time
 
 if TYPE_CHECKING:
@@ -35,6 +39,7 @@ _MAX_CALM_SEC = 30.0  # between calls of an agent that answers tasks with more t
 _MAX_LEFT = 1024
 _BUSY_PAGE_SEC = 0.25  # before a busy agent that skipped a full page of tasks is shown the next one
 _Signature: TypeAlias = "tuple[tuple[str, TaskState, int], ...]"
+_identity = attrgetter("id", "state", "attempt")
 _log = logging.getLogger("converge.runtime.loop")  # the public name that users configure
 
 
@@ -86,20 +91,121 @@ class HeldTasks:
         self.worked_at: dict[str, float] = {}  # when the agent has last shown that it works on each task it holds
         self._active_at = 0.0  # when it has last asked to be called, which is such a sign for all of them
         self.pool_ids: Sequence[str] = ()
+        self._offers: Offers | None = None
+        self._needs_listing = True  # a worker may hold tasks that it did not claim here, such as awards
+        self._last_results: Sequence[Decision] = ()
+
+    def open(self) -> None:
+        """Use offers instead of lists if the agent, which is bound by now, is a worker that takes them."""
+        slots = getattr(self._agent, "_task_slots", None)
+        if self._tasks is not None and isinstance(slots, Slots) and slots.takes_offers:
+            self._offers = Offers(
+                self._agent,
+                slots,
+                tasks=self._tasks,
+                pools=self._pools,
+                node=self._node,
+                on_store=self._on_store,
+                claims_ahead=self._tasks.blocking and self._gate is None,
+            )
+            self._node.tasks(self._tasks)._add_worker(self._agent.id, self._notice)
+
+    def close(self) -> None:
+        """Start no more jobs, after the last turn."""
+        if self._offers is not None:
+            self._last_results = self._offers.slots.close()
+
+    async def save_at_last(self) -> None:
+        """Store the results that are left, and release the tasks that were claimed ahead."""
+        await self._decisions.save_at_last(self._last_results)
+        if self._offers is not None:
+            await self._offers.release_ahead()
 
     async def look(self) -> tuple[list[Task], bool]:
         """Return the tasks to show, those that the agent holds first; and whether there is something new among them."""
         if self._tasks is None:
             return self.view.look([], [])
+        if (offers := self._offers) is not None:
+            if offers.slots.ahead.overdue_at <= loop_time():
+                await offers.release_ahead()
+                self._needs_listing = True  # those that could not be released are queued again
+            # An offer would keep a task that this worker may not claim from those that may, so it pages instead.
+            if not self.view.hides_tasks:
+                return await self._look_at_offers(self._tasks, offers)
+            offers.is_noticed = self._needs_listing = True
         held, pending, place = await self._on_store(as_of_now(self._list_tasks), self._tasks)
+        self._note_listed(self._tasks, held)
+        if held:
+            await self._take_idle_tasks()
+        return self.view.look(self._held, pending, place)
+
+    async def _look_at_offers(self, tasks: TaskManager, offers: Offers) -> tuple[list[Task], bool]:
+        self.start_claimed()
+        if self._needs_listing:
+            self._needs_listing = False  # before the read, during which another award may be noticed
+            try:
+                self._note_listed(tasks, await self._on_store(as_of_now(self._list_held), tasks))
+            except BaseException:
+                self._needs_listing = True
+                raise
+            self._needs_listing |= len(self.claims_among(self._held)) < len(self._held)
+            offers.slots.hold(self._held)
+        if self._decisions.save_at is None:  # else claims may still be retried
+            offers.slots.ahead.ids.intersection_update(offers.slots.ahead.queue)
+        await self._take_idle_tasks()
+        pending = await offers.pending()
+        self.pool_ids = offers.pool_ids or ()
+        shown, is_new = self.view.look(self._held, pending)
+        return shown, is_new or bool(pending) or offers.slots.waiting() > 0
+
+    def start_claimed(self) -> None:
+        """Give a worker that takes offers the tasks that it holds, if they are known without the store."""
+        if self._offers is None or self._needs_listing:
+            return
+        held = self._offers.held(self._held, self._decisions.unsaved_endings())
+        if held is None:
+            self._needs_listing = True
+            self._scheduler.notify()
+        elif len(held) != len(self._held) or not all(map(is_, held, self._held)):
+            self._note_held(held)
+            self._offers.slots.hold(held)
+
+    def offers_due_at(self) -> float | None:
+        """Return the loop time at which a worker needs a turn without a notice; None for other agents."""
+        if self._offers is None:
+            return None
+        return self._offers.slots.ahead.overdue_at if self.view.hides_tasks else self._offers.due_at()
+
+    def claimed(self, tasks: Sequence[Task], outcomes: Sequence[Outcome]) -> None:
+        """Note the outcomes of the claims on `tasks`. A limit that refuses one says nothing about its task."""
+        claims = {str(each.decision.task_id): each for each in outcomes if isinstance(each.decision, ClaimTask)}
+        waits = self._decisions.claim_waits() if claims else {}
+        refused = {task_id: each for task_id, each in claims.items() if each.status != "done"}
+        if self._offers is not None and not self.view.hides_tasks:
+            self._offers.note_claims(len(claims), waits)
+            refused = {key: each for key, each in refused.items() if not str(each.error).endswith(NOT_CLAIMABLE)}
+        elif waits := {task_id: wait for task_id, wait in waits.items() if wait < math.inf}:
+            self.view.refresh_in(max(waits.values()))
+        if refused:
+            self.view.claimed(tasks, [each for task_id, each in refused.items() if task_id not in waits])
+        if self._offers is not None and self._needs_listing and any(each.status == "done" for each in outcomes):
+            self._scheduler.notify()  # the commits of workers wake nobody
+
+    def _notice(self, is_ready: bool, is_awarded: bool) -> None:
+        assert self._offers is not None  # only registered with them
+        self._offers.is_noticed |= is_ready
+        self._needs_listing |= is_awarded
+
+    def _note_listed(self, tasks: TaskManager, held: list[Task]) -> None:
         if not {(task.id, task.attempt) for task in held} <= {(task.id, task.attempt) for task in self._held}:
-            self._node.tasks(self._tasks).look_at_claims(self._agent.id)
+            self._node.tasks(tasks).look_at_claims(self._agent.id)
+        self._note_held(held)
+
+    def _note_held(self, held: list[Task]) -> None:
         if held or self._held:
             now = loop_time()
             self._held, self.worked_at = held, {task.id: self.worked_at.get(task.id, now) for task in held}
             self._node.notice()
-            await self._take_idle_tasks()
-        return self.view.look(self._held, pending, place)
 
     def _list_tasks(self, tasks: TaskManager) -> tuple[list[Task], list[Task], int]:
         """Return the held tasks, the claimable ones and their list position, in one hop to the store thread."""
@@ -112,8 +218,11 @@ class HeldTasks:
             newer, passed = tasks.list_new_tasks(*wanted, after=view.passed)
             if newer:
                 pending, place = newer, passed
+        return self._list_held(tasks), pending, place
+
+    def _list_held(self, tasks: TaskManager) -> list[Task]:
         done = self._decisions.unsaved_endings()
-        return [task for task in tasks.list_held_tasks(agent.id) if task.id not in done], pending, place
+        return [task for task in tasks.list_held_tasks(self._agent.id) if task.id not in done]
 
     async def task_failed(self, task: Task, error: Exception, details: str) -> bool:
         """Like `DecisionRunner.fail_task`; a task that the agent does not hold is not shown to it for a while."""
@@ -151,13 +260,16 @@ class HeldTasks:
         about = {getattr(decision, "task_id", None) for decision in decisions}
         if None in about and len(self.worked_at) == 1:  # a message, say, or a new task
             about |= self.worked_at.keys()
+        now = loop_time()
         for task_id, at in self.worked_at.items():
-            self.worked_at[task_id] = loop_time() if task_id in about else at + seconds
+            self.worked_at[task_id] = now if task_id in about else at + seconds
 
     async def _take_idle_tasks(self) -> None:
         """Fail the held tasks that the agent is not working on, unless it is waiting for approval."""
         since = loop_time() - self._idle_timeout
-        idle = [task for task in self._held if max(self.worked_at[task.id], self._active_at) <= since]
+        if self._active_at > since:
+            return
+        idle = [task for task in self._held if self.worked_at[task.id] <= since]
         if not idle:
             return
         if self._gate is not None and await self._on_store(self._gate.is_waiting):
@@ -251,6 +363,7 @@ class TaskView:
         self._resume_at, self._has_seen_all = 0, False  # the place to go on from after a refresh
         self._page_at = 0.0  # when a busy agent is shown what is behind
         self._look_at = 0.0  # after a refused claim, which changes no task and so wakes nobody
+        self._refresh_at = 0.0  # when a limit allows claims again
         self._passed_while_busy = False
         self._may_have_more = self._is_full = False
         self._news: list[Task] = []  # what was new at the last look
@@ -263,12 +376,21 @@ class TaskView:
         """Whether to check again immediately, without waiting for a change."""
         return self._known is None or self._may_have_more or bool(self._trials)
 
+    @property
+    def hides_tasks(self) -> bool:
+        """Whether some pending tasks are not to be shown for now."""
+        return bool(self._skipped)
+
+    def refresh_in(self, seconds: float) -> None:
+        """Show the tasks once more after `seconds`, even if they are the same."""
+        self._refresh_at = self._clock() + max(seconds, 0.001)
+
     def due_in(self) -> float | None:
         """Return the seconds until the view may change without any task changing, or None if it cannot."""
-        if not (self._skipped or self._calm_until or self._page_at):
+        if not (self._skipped or self._calm_until or self._page_at or self._refresh_at):
             return None
         times = [until for _, until in self._skipped.values()]
-        times += [at for at in (self._calm_until, self._page_at, self._look_at) if at]
+        times += [at for at in (self._calm_until, self._page_at, self._look_at, self._refresh_at) if at]
         return max(min(times) - self._clock(), 0.0)
 
     def refresh(self) -> None:
@@ -300,13 +422,15 @@ class TaskView:
             self.is_trial = self._may_have_more = False
             return [], is_new
         now, self._look_at = self._clock(), 0.0
+        if self._refresh_at and now >= self._refresh_at:
+            self._refresh_at, self._known = 0.0, None
         self._may_have_more, self._is_full, self._place = False, len(pending) >= MAX_TASKS_SHOWN, place
         if self._skipped:
             self._skipped = {task_id: skipped for task_id, skipped in self._skipped.items() if skipped[1] > now}
         if now >= self._calm_until:
             self._calm_until = 0.0
         shown = [task for task in pending if not self._is_skipped(task)]
-        if place and not shown:
+        if place and all(task.id in self._left for task in shown):
             self.passed, self._may_have_more = place, True
         self._has_seen_all = not place and self.has_left(pending)
         if self._passed_while_busy and not {each[0] for each in self._known_held} <= {task.id for task in held}:
@@ -416,7 +540,9 @@ class TaskView:
         return task.id in self._skipped and self._skipped[task.id][0] == task.attempt
 
     def _signature(self, tasks: Iterable[Task]) -> _Signature:
-        return tuple((task.id, task.state, task.attempt) for task in tasks if not self._is_ignored(task))
+        if self._left or self._ignores_own:
+            tasks = (task for task in tasks if not self._is_ignored(task))
+        return tuple(map(_identity, tasks))
 
     def _is_ignored(self, task: Task) -> bool:
         if task.assigned_to == self._agent_id:

@@ -1,0 +1,93 @@
+"""The short tasks that a worker claims before it has a slot for them. No I/O; times are given.
+
+Without them, a worker with two slots pays for a commit every two tasks: see the plain functions in docs/capacity.md.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.core.task import Task
+
+AHEAD_SEC = 0.02
+"""How much work is claimed ahead. A job that takes less than this is short."""
+
+MAX_WAIT_SEC = 0.5
+"""Tasks that have waited this long for a slot are released."""
+
+MAX_AHEAD = 100
+_HICCUP_SEC = 0.1  # a busy host delays any job this long now and then, which must not reset the estimate
+_MAX_INPUT_BYTES = 16_384
+_WARM_UP, _MAX_WARM_UP = 16, 4_096  # short jobs before anything is claimed ahead
+
+
+def can_wait(record: TaskRecord) -> bool:
+    """Return whether a pending task may be claimed ahead.
+
+    After a crash nobody knows whether it ran, so it must have an attempt to spare, and is claimed ahead only once.
+    """
+    retries = record.constraints.get("max_retries")
+    return (
+        not record.attempt
+        and record.max_attempts > 1 + (retries if isinstance(retries, int) else 0)
+        and record.deadline == math.inf
+        and record.lease_sec >= 2 * MAX_WAIT_SEC
+        and record.input_bytes <= _MAX_INPUT_BYTES
+    )
+
+
+class ClaimsAhead:
+    """The tasks that wait for a slot of one worker, and how many there should be."""
+
+    def __init__(self) -> None:
+        self.ids: set[str] = set()
+        """The tasks that are claimed ahead, or are about to be, and have not started."""
+        self.queue: dict[str, tuple[Task, float]] = {}
+        """Those whose claim is stored, oldest first, each with the time at which it is overdue."""
+        self._busy_sec = 0.0  # a clock that runs only while a job does, so that waits for the store do not count
+        self._ends: list[float] = []  # of the latest short jobs, by that clock
+        self._ended_at = -math.inf
+        self._short_jobs = 0
+        self._warm_up = _WARM_UP
+
+    @property
+    def is_stocked(self) -> bool:
+        """Whether more than a quarter of the wanted tasks are still there."""
+        return 4 * len(self.queue) > len(self._ends)
+
+    @property
+    def overdue_at(self) -> float:
+        """When the oldest task will have waited too long; infinite without one."""
+        return next(iter(self.queue.values()))[1] if self.queue else math.inf
+
+    def room(self, now: float) -> int:
+        """Return how many more tasks to claim ahead."""
+        if self._short_jobs < self._warm_up or now - self._ended_at > MAX_WAIT_SEC:
+            return 0
+        return max(0, len(self._ends) - len(self.queue))
+
+    def note_job(self, began_at: float, now: float) -> None:
+        """Record that a job has ended."""
+        seconds = now - max(began_at, self._ended_at)
+        is_hiccup = AHEAD_SEC <= seconds < _HICCUP_SEC
+        self._busy_sec += AHEAD_SEC / 4 if is_hiccup else seconds
+        self._ended_at = now
+        if now - began_at < AHEAD_SEC:
+            self._short_jobs += 1
+            self._ends.append(self._busy_sec)
+        del self._ends[: max(bisect_left(self._ends, self._busy_sec - AHEAD_SEC), len(self._ends) - MAX_AHEAD)]
+
+    def pop(self, task_id: str) -> Task:
+        """Remove and return a task that starts, or is lost."""
+        self.ids.discard(task_id)
+        return self.queue.pop(task_id)[0]
+
+    def give_up(self) -> None:
+        """Empty the queue, and wait longer before claiming ahead again: a released task loses its place in line."""
+        self.queue.clear()
+        self._short_jobs = 0
+        self._warm_up = min(4 * self._warm_up, _MAX_WARM_UP)

@@ -1,0 +1,177 @@
+"""The tasks of a worker that takes whatever comes next: it is offered as many as it has room for."""
+
+from __future__ import annotations
+
+import logging
+import math
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any
+
+from converge.coordination._tasks.ready import HOLD_SEC
+from converge.coordination.errors import TaskError
+from converge.coordination.task_manager import Filter, ReleaseMove
+from converge.runtime._agent.ahead import can_wait
+from converge.runtime._inbox import loop_time
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
+
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination.pool_manager import PoolManager
+    from converge.coordination.task_manager import TaskManager
+    from converge.core.agent import Agent
+    from converge.core.task import Task
+    from converge.runtime._agent.slots import Slots
+    from converge.runtime.node import Node
+
+_MAX_LIMITED_SEC = 60.0  # an operator may reset a budget that would never refill
+_log = logging.getLogger("converge.runtime.loop")  # the public name that users configure
+
+
+class Offers:
+    """Gets the next tasks for one run of a worker, and asks the store only when there is room and may be work."""
+
+    def __init__(
+        self,
+        agent: Agent,
+        slots: Slots,
+        *,
+        tasks: TaskManager,
+        pools: PoolManager | None,
+        node: Node,
+        on_store: Callable[..., Awaitable[Any]],
+        claims_ahead: bool,
+    ) -> None:
+        self._agent = agent
+        self.slots = slots
+        self._tasks = tasks
+        self._pools = pools
+        self._node = node
+        self._on_store = on_store
+        self._claims_ahead = claims_ahead
+        self.pool_ids: Sequence[str] | None = None
+        self._pools_until = -math.inf
+        self.is_noticed = True
+        """Whether tasks may have become ready since the store was last asked."""
+        self._has_backlog = False  # the store gave all that it was asked for
+        self._asks_again = False  # at `_held_until`: others may not claim what they were offered
+        self._held_until = -math.inf  # when the latest offers expire
+        self._spare: list[TaskRecord] = []  # offered, but waiting for a slot or for a limit
+        self._shown: dict[str, tuple[TaskRecord, Task]] = {}
+        self._limited_until = -math.inf
+        self._allowance = math.inf  # claims in one turn; lowered by limits, so that few offers are kept from others
+
+    def due_at(self) -> float:
+        """Return the loop time at which there is something to do without a notice; infinite for never."""
+        at = math.inf
+        if any(self._room()):
+            if self.is_noticed or self._has_backlog or self._spare:
+                at = self._limited_until
+            elif self._asks_again:
+                at = max(self._held_until, self._limited_until)
+        return min(at, self.slots.ahead.overdue_at)
+
+    def held(self, known: Iterable[Task], done: Container[str]) -> list[Task] | None:
+        """Return the tasks claimed here and not `done`, reusing `known` objects. None if that needs the store."""
+        by_id = {task.id: task for task in known}
+        held, lease_sec = [], math.inf
+        for record in self._tasks._own_records(self._agent.id):
+            if record.id in done:
+                continue
+            task = by_id.get(record.id)
+            if task is None or task.attempt != record.attempt:
+                offer = self._shown.pop(record.id, None)
+                if offer is not None and offer[0].submitted_at == record.submitted_at:  # else its id was used again
+                    record.mirror_into(task := offer[1])
+                elif record.input_bytes:
+                    return None
+                else:
+                    task = record.to_task()
+                lease_sec = min(lease_sec, record.lease_sec)
+            held.append(task)
+        self._shown.clear()
+        if lease_sec < math.inf:
+            self._node.tasks(self._tasks)._look_at_claims_in(self._agent.id, lease_sec / 4)
+        return held
+
+    async def pending(self) -> list[Task]:
+        """Return the tasks to claim now, oldest first. Store errors propagate."""
+        now = loop_time()
+        is_expired = now >= self._held_until
+        if is_expired and self._spare:
+            self._spare, self._has_backlog = [], True
+        free, ahead = self._room()
+        may_find = self.is_noticed or self._has_backlog or self._spare or is_expired
+        self._asks_again = True
+        if not (free or ahead) or not may_find or now < self._limited_until:
+            return []
+        most = int(min(free + ahead, self._allowance))
+        tasks = [] if self._spare else await self._ask(free, most)
+        if self._spare and not tasks:
+            tasks = await self._on_store(self._choose, free, most)
+        self.slots.ahead.ids.update(task.id for task in tasks[free:])
+        return tasks
+
+    def note_claims(self, count: int, limited: Mapping[str, float]) -> None:
+        """Record that of `count` claims, limits refused those in `limited`, each for so many seconds."""
+        if limited:
+            self._spare[:0] = [record for record, _ in self._shown.values() if record.id in limited]
+            self._limited_until = loop_time() + min(max(limited.values()), _MAX_LIMITED_SEC)
+            self._allowance = max(1.0, float(count - len(limited)))
+        elif count >= self._allowance:
+            self._allowance *= 2
+
+    async def release_ahead(self) -> None:
+        """Release the tasks that wait for a slot. This is no decision of the agent, and uses up no attempt."""
+        self.slots.ahead.give_up()
+        if self.slots.ahead.ids:
+            await self._on_store(self._release, {*self.slots.ahead.ids})
+
+    def _room(self) -> tuple[int, int]:
+        """Return how many tasks could start now, and how many more could wait."""
+        is_blocked = self._spare and not can_wait(self._spare[0])
+        return self.slots.free, self.slots.room_ahead() if self._claims_ahead and not is_blocked else 0
+
+    async def _ask(self, free: int, most: int) -> list[Task]:
+        was_idle = not self._has_backlog
+        self.is_noticed, self._has_backlog = False, True  # so that it asks again after an error
+        tasks: list[Task] = await self._on_store(self._take, free, most, loop_time())
+        self._held_until = loop_time() + HOLD_SEC
+        if tasks and was_idle:
+            self._node.tasks(self._tasks)._budget.refill()
+        return tasks
+
+    # -- in the store thread, while the turn waits
+
+    def _take(self, free: int, most: int, now: float) -> list[Task]:
+        if is_fresh := now >= self._pools_until:
+            self._read_pools(now)
+        self._spare, self._asks_again = self._tasks._offers(self._wanted(), most)
+        if not self._spare and not is_fresh and self._read_pools(now):
+            self._spare, self._asks_again = self._tasks._offers(self._wanted(), most)
+        self._has_backlog = len(self._spare) >= most
+        return self._choose(free, most)
+
+    def _choose(self, free: int, most: int) -> list[Task]:
+        first = self._spare[:most]
+        chosen = {record.id: record for record in (*first[:free], *takewhile(can_wait, first[free:]))}
+        tasks = self._tasks._as_tasks(chosen.values())
+        del self._spare[: len(chosen)]
+        self._shown = {task.id: (chosen[task.id], task) for task in tasks}
+        return tasks
+
+    def _wanted(self) -> Filter:
+        if self._pools is not None:  # each claim of a task in a pool has brought them up to date
+            self.pool_ids = self._pools._last_known_pools(self._agent.id)
+        return Filter(self.pool_ids, self._agent.capabilities.names(), self._agent.topics or None)
+
+    def _read_pools(self, now: float) -> bool:
+        """Return whether the pools of the agent have changed."""
+        self._pools_until = now + HOLD_SEC
+        return self._pools is not None and self._pools.get_pools_for_agent(self._agent.id) != self.pool_ids
+
+    def _release(self, task_ids: Container[str]) -> None:
+        claims = [claim for claim in self._tasks.claims_of(self._agent.id) if claim.task_id in task_ids]
+        results = self._tasks.carry_out(ReleaseMove(each.agent_id, each.task_id, claim=each) for each in claims)
+        if errors := [each for each in results if isinstance(each, Exception) and not isinstance(each, TaskError)]:
+            _log.warning("%s: %d waiting tasks could not be released: %s", self._agent.name, len(errors), errors[0])
