@@ -17,7 +17,7 @@ from converge.core.store import as_of_now
 from converge.core.task import Task, TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Collection, Iterable
 
     from converge.coordination.task_manager import Claim, TaskManager
 
@@ -56,7 +56,7 @@ def why_lost(tasks: TaskManager, claim: ClaimName) -> str | None:
 
 
 def first_free(
-    tasks: TaskManager, agent_id: str, candidates: Callable[[], list[Task]], tried: Collection[str] = ()
+    tasks: TaskManager, agent_id: str, candidates: Callable[[], Iterable[Task]], tried: Collection[str] = ()
 ) -> Task | None:
     """Return the first of `candidates()` that overlaps with no held task, except those `tried`."""
     held = _held(tasks)

@@ -10,7 +10,7 @@ import shlex
 import time
 from collections import Counter, deque
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
-from itertools import count
+from itertools import chain, count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -47,6 +47,7 @@ MAX_HELD: Final = 16  # enough for subagents; a model in a loop cannot take the 
 MAX_UNREAD: Final = 200
 MAX_MESSAGE_BYTES: Final = 16_000
 _MAX_LISTED: Final = 20  # of colleagues and ballots: every answer takes room in the model's context
+_FIRST_PAGE: Final = 16
 _MAX_REFUSALS: Final = 8  # in one look at the list: a limit would refuse every task on it
 _LOOK_INTERVAL_SEC: Final = 1.0
 _NAME: Final = "worker-name:"
@@ -252,7 +253,7 @@ class Worker(RelayAgent):
                     break
         if obstacle is not None:
             return {"task": None, **also, "note": _describe(obstacle)}
-        blocked = len(await self.context.run(as_of_now(self._candidates)))
+        blocked = await self.context.run(as_of_now(lambda: sum(1 for _ in self._candidates())))
         note = {"note": f"{blocked} more wait for paths that are being worked on. Call again with wait_sec."}
         return {"task": None, **also, **(note if blocked else {})}
 
@@ -381,18 +382,30 @@ class Worker(RelayAgent):
         now = self.tasks.get_task(task.id)
         return now is not None and (now.state, now.attempt) == (task.state, task.attempt)
 
-    def _candidates(self) -> list[Task]:
-        """Return held tasks that this client has not seen (awards, earlier sessions), then pending ones."""
+    def _candidates(self) -> Iterator[Task]:
+        """Yield held tasks that this client has not seen (awards, earlier sessions), then pending ones."""
         pools = self._team.pools
         joined = {self._team.pool_id}.intersection(pools.get_pools_for_agent(self.id))
-        held = self.tasks.list_held_tasks(self.id)
-        pending = self.tasks.list_pending_tasks_for_agent(self.id, joined, self.capabilities.names())
-        pending = sorted(pending, key=lambda task: self._refusals[task.id])
-        return [
-            task
-            for task in (*(each for each in held if (each.id, each.attempt) not in self._given), *pending)
-            if task.pool_id is None or (task.pool_id in joined and pools.accepts(task.pool_id, task))
-        ]
+        held = (each for each in self.tasks.list_held_tasks(self.id) if (each.id, each.attempt) not in self._given)
+        for task in chain(held, self._pending_tasks(joined)):
+            if task.pool_id is None or (task.pool_id in joined and pools.accepts(task.pool_id, task)):
+                yield task
+
+    def _pending_tasks(self, pool_ids: set[str]) -> Iterator[Task]:
+        """Yield the pending tasks, refused ones last. Reads further only when the caller has passed over the first."""
+        seen, refused, limit = set[str](), [], _FIRST_PAGE
+        while True:
+            page = self.tasks.list_pending_tasks_for_agent("", pool_ids, self.capabilities.names(), limit=limit)
+            for task in (each for each in page if each.id not in seen):
+                seen.add(task.id)
+                if self._refusals[task.id]:
+                    refused.append(task)
+                else:
+                    yield task
+            if len(page) < limit:
+                break
+            limit *= 4
+        yield from sorted(refused, key=lambda task: self._refusals[task.id])
 
     def _give(self, task: Task) -> dict[str, Any]:
         claim = ClaimName(task.id, task.attempt)
