@@ -20,7 +20,7 @@ def source_of(package: str) -> str:
 
 def metrics_in_the_code() -> set[str]:
     templates = {
-        "decisions_{outcome.status}_total": get_args(get_type_hints(Outcome)["status"]),
+        "decisions_{status}_total": get_args(get_type_hints(Outcome)["status"]),
         "hub_{name}": _GAUGES,
         "llm_{name}_total": re.findall(r'counts\.add\(\s*"(\w+)"', source_of("converge.extensions.llm")),
         "otel_spans_{result}_total": get_args(SpanResult),

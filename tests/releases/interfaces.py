@@ -82,6 +82,8 @@ def commands(command=cli, path="converge", parent=None):
     for parameter in command.get_params(context):
         if parameter in arguments:
             spellings = [f"<{arguments.index(parameter) + 1}>"]
+        elif "--help" in parameter.opts:  # click caches this option, and another test may have run the command alone
+            spellings = command.get_help_option_names(context)
         else:
             spellings = [*parameter.opts, *parameter.secondary_opts]
         choices = [f"{spellings[0]}={choice}" for choice in getattr(parameter.type, "choices", ())]

@@ -12,7 +12,6 @@ from converge.extensions.storage.postgres import PostgresStore
 from tests.e2e.conftest import wait_for
 from tests.storage_postgres.conftest import execute
 
-pytestmark = pytest.mark.soak
 OURS = "FROM pg_stat_activity WHERE application_name = 'converge'"
 
 
@@ -59,6 +58,7 @@ def test_what_was_read_survives_a_failover_which_is_logged(primary, standby, sto
     assert caplog.text.count(f"failed over from 127.0.0.1:{primary.port} to 127.0.0.1:{standby.port}") == 1
 
 
+@pytest.mark.soak
 def test_one_backend_is_left_waiting_while_the_standby_is_down(primary, standby, store):
     for error in (OutcomeUnknown, StoreUnavailable, StoreUnavailable):
         with pytest.raises(error, match="whether a synchronous replica is down"):
@@ -70,6 +70,7 @@ def test_one_backend_is_left_waiting_while_the_standby_is_down(primary, standby,
     assert store.put_if_absent("next", 1)
 
 
+@pytest.mark.soak
 def test_a_cancelled_wait_for_the_standby_is_no_success(primary, store):
     with ThreadPoolExecutor() as thread:
         write = thread.submit(store.put, "result", 1)

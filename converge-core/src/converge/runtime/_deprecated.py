@@ -115,7 +115,8 @@ class _ThreadAsNode:
 
     def tasks(self, manager: TaskManager) -> object:
         carry_out = partial(TaskDesk.of(manager).carry_out, in_thread=self.run)
-        return SimpleNamespace(batcher=SimpleNamespace(carry_out=carry_out))
+        batcher = SimpleNamespace(carry_out=carry_out)
+        return SimpleNamespace(batcher=batcher, _batcher_of=lambda _agent_id: batcher)
 
 
 def store_thread(thread: StoreThread | Node) -> object:
