@@ -199,7 +199,7 @@ async def test_take_over_claims_what_another_process_held():
 
 
 def test_an_override_of_an_old_method_is_called_once_under_either_name():
-    message, released = Message().sign(Identity.generate()), []
+    released = []
     with deprecated("ReplayWindow.forget"):
 
         class Window(ReplayWindow):
@@ -211,7 +211,9 @@ def test_an_override_of_an_old_method_is_called_once_under_either_name():
             def release(self, message):
                 self.forget(message)
 
-        for window in (Window(), Alias(), ReplayWindow()):
+        windows = Window(), Alias(), ReplayWindow()
+        message = Message().sign(Identity.generate())  # a window refuses what was signed before it
+        for window in windows:
             for forget in (window.forget, window.release):
                 assert window.refusal(message) is None
                 forget(message)
