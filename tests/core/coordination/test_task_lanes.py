@@ -431,3 +431,10 @@ def test_tasks_that_an_older_release_writes_after_the_migration_are_found(manage
 def test_a_time_in_a_record_hides_nothing_that_is_not_plain(odd):
     with pytest.raises(TypeError):
         pack([1_700_000_000.5, odd])
+
+
+def test_a_listing_for_no_agent_starts_at_the_oldest_whoever_listed_before():
+    tasks = TaskManager()
+    tasks.submit_many(Task(f"t{n}") for n in range(20))
+    firsts = [tasks.list_pending_tasks_for_agent(agent, limit=4)[0].id for agent in ("a", "", "b", "")]
+    assert firsts == ["t0", "t0", "t4", "t0"]

@@ -198,6 +198,7 @@ class TaskManager:
 
         None does not filter; an empty collection selects the tasks that require nothing. A task's topic fits when it
         `matches` one of `topics`. With `limit`, the agents of one manager start at different tasks of a priority.
+        An empty `agent_id` always starts at the oldest.
         """
         if limit is not None and limit < 0:
             raise ValueError(f"a limit must be 0 or more, not {limit}")

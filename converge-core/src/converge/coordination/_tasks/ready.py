@@ -102,7 +102,7 @@ class ReadyTasks:
             if limit is None and all(map(self._heads.is_whole, lanes)):
                 return self._records(known)
             return self._first_readable(lanes, limit, self._records)
-        offset = self._place(lanes, agent_id) % _SPREAD * limit if lanes else 0
+        offset = self._place(lanes, agent_id) % _SPREAD * limit if lanes and agent_id else 0
         heads = self._heads.first(lanes, offset + limit).values()
         entries = [*islice(merge(*(map(itemgetter(0), head) for head in heads)), min(offset + limit, HEAD))]
         if len(entries) > limit:
