@@ -1,0 +1,172 @@
+"""Progress out of a task, and events into it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING, Any, cast
+
+from converge.app._attempt import current_attempt, replay_id
+from converge.app._background import running_loop
+from converge.core._typed_values import _encode_custom
+from converge.core._user_code import call_in_thread
+from converge.core.plain import check, copied
+from converge.core.task import Task
+from converge.runtime._emitting import NO_TASK, StreamWriter, current_writer, to_runtime
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
+
+    from converge.app._client import Client
+    from converge.coordination._streams import TaskStream
+    from converge.core.plain import Plain
+
+__all__ = ["Stream", "attempt_writer", "emit", "send", "stream"]
+
+
+async def _nothing() -> None:
+    pass
+
+
+class _Done:
+    """The result of a call that has had its effect, so that awaiting it is optional."""
+
+    def __init__(self, then: Callable[[], Awaitable[None]] = _nothing) -> None:
+        self._then = then
+
+    def __await__(self) -> Generator[Any, None, None]:
+        return self._then().__await__()
+
+
+def emit(item: object) -> Awaitable[None]:
+    """Add `item` to the stream of the running task, for `Handle.stream`. Await it in a coroutine.
+
+    Items are stored about every 50 ms, and before the task ends; this waits only when the store falls behind. A typed
+    value, such as a dataclass, becomes plain data. The body of a durable task stores an item once, however often it
+    is replayed.
+
+    Raises `RuntimeError` outside a task, `TypeError` for an item that cannot be stored, and `ValueError` for one over
+    256 KiB. Beyond 1,000,000 items or 64 MiB, later calls raise `ValueError` and the attempt fails.
+    """
+    value = _to_plain(item, "the item")
+    if (forward := to_runtime.get()) is not None:
+        forward(value)
+        return _Done()
+    of_tool, attempt = current_writer.get(), current_attempt.get()
+    if of_tool is not None:
+        loop, once = of_tool.loop, None
+    elif attempt is not None:
+        loop, once = attempt.context.node.loop, replay_id("emit", value)
+    else:
+        raise RuntimeError(NO_TASK)
+
+    def add() -> _Done:
+        writer = of_tool or attempt_writer()
+        assert writer is not None  # there is an attempt
+        writer.add(value, once)
+        return _Done(writer.drain)
+
+    async def add_and_drain() -> None:
+        await add()
+
+    if running_loop() is loop:
+        return add()
+    asyncio.run_coroutine_threadsafe(add_and_drain(), loop).result()
+    return _Done()
+
+
+def attempt_writer() -> StreamWriter | None:
+    """Return the writer of the current attempt, if there is an attempt. Call it on its event loop."""
+    attempt = current_attempt.get()
+    if attempt is None or (tasks := attempt.context.tasks) is None:
+        return None
+    if attempt.stream is None:
+        attempt.stream = StreamWriter(tasks, attempt.task.id, attempt.task.attempt, attempt.context.node.caller(tasks))
+    return cast("StreamWriter", attempt.stream)
+
+
+def send(
+    client: Client,
+    task_id: str,
+    name: str,
+    value: object,
+    key: str | None,
+    *,
+    ready: Callable[[], Awaitable[object]] = _nothing,
+) -> Awaitable[None]:
+    """Send an event: at once without an event loop, or else when the result is awaited, after `ready`."""
+    from converge.coordination._events import check_event, send_event  # worker processes import this module, too
+
+    plain = _to_plain(value, f"the event {name!r}")
+    check_event(name, plain, key)
+    key = key or replay_id("send", [task_id, name, plain])
+
+    def write() -> None:
+        send_event(client._tasks_here(), task_id, name, plain, key=key)
+
+    async def send_when_ready() -> None:
+        await ready()
+        await call_in_thread("converge-send", write)
+
+    if running_loop() is not None:
+        return send_when_ready()
+    write()
+    return _Done()
+
+
+class Stream:
+    """The items of a task as (position, item), until it ends. Use `async for` in a coroutine, and `for` elsewhere."""
+
+    def __init__(self, client: Client, task_id: str, after: int, ready: Callable[[], Awaitable[object]]) -> None:
+        self._client, self._task_id, self._after, self._ready = client, task_id, after, ready
+
+    def __iter__(self) -> Iterator[tuple[int, Any]]:
+        if running_loop() is not None:
+            raise RuntimeError("`for` over a stream would block the event loop; write `async for` instead")
+        reader = self._open()
+        while (items := self._read(reader)) is not None:
+            yield from items
+            time.sleep(reader._pause_sec)
+
+    async def __aiter__(self) -> AsyncIterator[tuple[int, Any]]:
+        await self._ready()
+        reader = await call_in_thread("converge-stream", self._open)
+        while (items := await call_in_thread("converge-stream", self._read, reader)) is not None:
+            for item in items:
+                yield item
+            await asyncio.sleep(reader._pause_sec)
+
+    def _open(self) -> TaskStream:
+        from converge.coordination._streams import TaskStream  # as above
+
+        return TaskStream(self._client._tasks_here(), self._task_id, after=self._after)
+
+    def _read(self, reader: TaskStream) -> list[tuple[int, Plain]] | None:
+        items = reader.read()
+        if items == [] and self._client._lacks_workers():
+            self._client._ended_without_workers(Task(self._task_id))  # raises instead of waiting forever
+        return items
+
+
+def stream(
+    client: Client, task_id: str, after: int | str | None, *, ready: Callable[[], Awaitable[object]] = _nothing
+) -> Stream:
+    """Return the stream of a task after a position. Raises `ValueError` for an invalid one."""
+    from converge.coordination._streams import position_of  # as above
+
+    return Stream(client, task_id, position_of(after), ready)
+
+
+def _to_plain(value: object, what: str) -> Plain:
+    """Return a copy of `value` as plain data, converted like an argument with a type hint."""
+    try:
+        check(value)
+    except TypeError:
+        import msgspec
+
+        try:
+            value = msgspec.to_builtins(value, builtin_types=(bytes,), str_keys=True, enc_hook=_encode_custom)
+            check(value)
+        except (TypeError, RecursionError) as error:
+            raise TypeError(f"{what} must be plain data or a typed value, such as a dataclass: {error}") from None
+    return copied(cast("Plain", value))

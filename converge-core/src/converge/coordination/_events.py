@@ -1,0 +1,103 @@
+"""Events for a task: a numbered record for each, by name, which a sender takes by compare-and-set.
+
+Before it writes an event with a key, the first sender records how many events there were. Every sender of that key goes
+through the events from there on, until it finds the key or a free number. So a race or a crash stores none twice.
+"""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final, cast
+from uuid import uuid4
+
+from converge.coordination._streams import checked_size, first_number
+from converge.coordination.errors import InvalidTransition, TaskConflict
+from converge.core._lineage import digest, journal_id
+from converge.core._store import task_layout as layout
+from converge.core._store.updates import resolve
+from converge.core.errors import OutcomeUnknown
+from converge.core.store import Write
+
+if TYPE_CHECKING:
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination.task_manager import TaskManager
+    from converge.core.plain import Plain
+    from converge.core.store import Store, VersionedStore
+
+__all__ = ["check_event", "read_event", "send_event"]
+
+MAX_EVENTS: Final = 10_000
+MAX_NAME_LENGTH: Final = 200
+
+
+def send_event(tasks: TaskManager, task_id: str, name: str, value: Plain, *, key: str | None = None) -> None:
+    """Store an event for a task, or for its latest retry, and wake the task. Thread-safe.
+
+    The task receives the events of one `name` in order, even those sent before it asks. Calls with the same `name` and
+    `key` send one event, and repeating one succeeds even after the task has ended.
+
+    Raises `UnknownTask`, `InvalidTransition` if the task has ended, `TaskConflict` if the key was used for another
+    value, `TypeError` unless `value` is plain data, and `ValueError` beyond 256 KiB or 10,000 events of one name.
+    """
+    check_event(name, value, key)
+    record, _ = tasks._tasks.read_existing(tasks._latest_copy(task_id))
+    store, prefix = tasks._tasks.store, layout.owned(layout.EVENTS, journal_id(record.id, record.constraints))
+    named, event_id = f"{prefix}{digest(name)}:", uuid4().hex if key is None else digest(key)
+    marker: dict[str, Plain] = {prefix + "0": {}}  # has the events deleted with their task
+    start = first_number(lambda number: not store.versions_of([f"{named}{number}"]))
+    if key is not None:
+        if record.is_open and start < MAX_EVENTS:
+            _create(store, marker | {f"{named}key:{event_id}": {"start": start}})
+        start = (_get(store, f"{named}key:{event_id}") or {"start": start})["start"]
+    for number in count(start):
+        while (event := _get(store, f"{named}{number}")) is None:
+            _check_room(record, name, number)
+            new: Plain = {"id": event_id, "name": name, "value": value, "at": tasks._clock.time()}
+            if f"{named}{number}" in _create(store, marker | {f"{named}{number}": new} | _wake_up(record)):
+                return
+        if event["id"] == event_id:
+            if digest(event["value"]) != digest(value):
+                raise TaskConflict(f"the key {key!r} was used for a different {name!r}; choose a new one", task_id)
+            if record.is_open:  # a store without commits may have lost the first wake-up
+                _create(store, _wake_up(record))
+            return
+
+
+def read_event(store: Store, journal_id: str, name: str, index: int) -> tuple[Plain, float] | None:
+    """Return the value of an event and the Unix time when it was sent, or None. Each name counts from 0."""
+    event = _get(store, f"{layout.owned(layout.EVENTS, journal_id)}{digest(name)}:{index}")
+    return None if event is None else (event["value"], event["at"])
+
+
+def check_event(name: object, value: object, key: object) -> None:
+    """Raise `TypeError` or `ValueError` for an event that cannot be sent."""
+    if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_LENGTH:
+        raise ValueError(f"the name of an event must be a str of 1 to {MAX_NAME_LENGTH} characters, not {name!r:.80}")
+    if key is not None and (not isinstance(key, str) or not key):
+        raise ValueError(f"the key of an event must be a str that is not empty, not {key!r:.80}")
+    checked_size(value, f"the event {name!r}")
+
+
+def _check_room(record: TaskRecord, name: str, number: int) -> None:
+    if not record.is_open:
+        raise InvalidTransition(f"cannot send {name!r}: task {record.id} has already ended ({record.state})", record.id)
+    if number >= MAX_EVENTS:
+        raise ValueError(f"task {record.id} has the maximum of {MAX_EVENTS} events {name!r}; continue in a new task")
+
+
+def _wake_up(record: TaskRecord) -> dict[str, Plain]:
+    return dict([layout.wake_up(record.id)])
+
+
+def _get(store: Store, key: str) -> dict[str, Any] | None:
+    return cast("dict[str, Any] | None", store.get(key))
+
+
+def _create(store: VersionedStore, values: dict[str, Plain]) -> set[str]:
+    """Write those of the keys that do not exist, and return them."""
+    writes = [Write(key, value, 0) for key, value in values.items()]
+    try:
+        versions = store.compare_and_set_many(writes)
+    except OutcomeUnknown as unknown:
+        versions = resolve(store, writes, unknown)
+    return {key for key, version in zip(values, versions, strict=True) if version is not None}

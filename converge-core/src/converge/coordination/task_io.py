@@ -1,0 +1,6 @@
+"""Send events to a task and read what it emits, without importing its function."""
+
+from converge.coordination._events import send_event
+from converge.coordination._streams import TaskStream
+
+__all__ = ["TaskStream", "send_event"]

@@ -1,0 +1,117 @@
+"""Where emitted items go: to a writer that stores them in batches or, in a worker process, to its runtime."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from contextlib import suppress
+from contextvars import Context, ContextVar
+from typing import TYPE_CHECKING, Any
+from uuid import uuid4
+
+from converge.core.errors import OutcomeUnknown, StoreUnavailable
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from converge.coordination._streams import Item
+    from converge.coordination.task_manager import TaskManager
+    from converge.core.plain import Plain
+
+__all__ = ["NO_TASK", "StreamWriter", "current_writer", "to_runtime"]
+
+NO_TASK = (
+    "emit() needs a running task; call it in a submitted task, or in one of its steps or tools. "
+    "Start a thread with asyncio.to_thread or contextvars.copy_context().run"
+)
+
+current_writer: ContextVar[StreamWriter | None] = ContextVar("converge_stream_writer", default=None)
+"""The writer for the tool or the worker process that is being called."""
+
+to_runtime: ContextVar[Callable[[Plain], None] | None] = ContextVar("converge_to_runtime", default=None)
+"""In a worker process: passes an item to the `current_writer` of its caller."""
+
+_BATCH_SEC = 0.05
+_BATCH_ITEMS = 1_000
+_BATCH_BYTES = 256 * 1024
+_RETRY_SEC = 0.5
+_log = logging.getLogger(__name__)
+
+
+class StreamWriter:
+    """Stores the items of one attempt in the background. `run` calls the store. Use it from `loop`.
+
+    It waits for a store that is not available. Any other error is raised by each later call.
+    """
+
+    def __init__(self, tasks: TaskManager, task_id: str, attempt: int, run: Callable[..., Awaitable[Any]]) -> None:
+        from converge.coordination._streams import Appender  # worker processes import this module, too
+
+        self.loop = asyncio.get_running_loop()
+        self._appender, self._run = Appender(tasks, task_id, attempt), run
+        self._items: deque[Item] = deque()
+        self._bytes = 0
+        self._is_due = asyncio.Event()
+        self._writing: asyncio.Task[None] | None = None
+        self._error: Exception | None = None
+
+    def add(self, value: Plain, replay_id: str | None = None) -> None:
+        """Queue an item. Raises `ValueError` if it is too large."""
+        from converge.coordination._streams import Item, checked_size  # as above
+
+        if self._error is not None:
+            raise self._error.with_traceback(None)
+        size = checked_size(value, "the item")
+        self._items.append(Item(value, size, replay_id))
+        self._bytes += size
+        if self._writing is None or self._writing.done():
+            self._is_due.clear()
+            self._writing = self.loop.create_task(self._write(), context=Context())
+
+    async def drain(self) -> None:
+        """Let the writer run, and wait for it if a whole batch is queued."""
+        if self._writing is not None and (len(self._items) >= _BATCH_ITEMS or self._bytes >= _BATCH_BYTES):
+            self._is_due.set()
+            await asyncio.wait([self._writing])
+        else:
+            await asyncio.sleep(0)
+
+    async def flush(self) -> None:
+        """Store what is queued, unless the attempt is over. Cancelling this stops the writer."""
+        from converge.coordination.errors import ClaimLost  # as above
+
+        if self._writing is not None and not self._writing.done():
+            self._is_due.set()
+            await self._writing
+        if self._error is not None and not isinstance(self._error, ClaimLost):
+            raise self._error
+
+    async def _write(self) -> None:
+        try:
+            while self._items:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_BATCH_SEC):
+                        await self._is_due.wait()
+                await self._append(self._take())
+        except Exception as error:  # noqa: BLE001  # raised in the task
+            self._error = error
+
+    def _take(self) -> list[Item]:
+        items: list[Item] = []
+        before = self._bytes
+        while self._items and len(items) < _BATCH_ITEMS and before - self._bytes < _BATCH_BYTES:
+            items.append(self._items.popleft())
+            self._bytes -= items[-1].size
+        return items
+
+    async def _append(self, items: list[Item]) -> None:
+        batch = uuid4().hex
+        while True:
+            try:
+                await self._run(self._appender.append, batch, items)
+            except (OutcomeUnknown, StoreUnavailable) as error:
+                _log.debug("emitted items wait for the store: %s", error)
+                await asyncio.sleep(_RETRY_SEC)
+            else:
+                return
