@@ -13,6 +13,8 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from cronsim import CronSim, CronSimError
 
 from converge.coordination.errors import TaskConflict
+from converge.core.errors import VersionConflict
+from converge.core.store import versioned
 from converge.core.task import TaskState
 
 if TYPE_CHECKING:
@@ -82,35 +84,46 @@ class Timetable:
 
     Every process with a worker for the function does this. The id of a task comes from its period, so that there is one
     for each, and the store keeps the last period: periods missed during downtime result in one catch-up task. While a
-    task waits for a worker, no further one is submitted.
+    task waits for a worker, no further one is submitted; without `overlaps`, none until it has ended.
 
     `make_task` returns the task for an idempotency key.
     """
 
-    def __init__(self, name: str, schedule: Schedule, make_task: Callable[[str], Task]) -> None:
+    def __init__(
+        self, name: str, schedule: Schedule, make_task: Callable[[str], Task], *, overlaps: bool = True
+    ) -> None:
         self.name, self._schedule, self._make_task = name, schedule, make_task
+        self._overlaps = overlaps
 
     def submit_due(self, tasks: TaskManager, store: Store, now: float) -> None:
         """Submit the task of the current period, unless that was done. May wait for the store."""
         key, due = f"schedule:{self.name}", self._schedule.latest(now)
         period = {"at": due, "next": self._schedule.following(now)}  # `next` is for `converge tasks`
-        last: Any = store.get(key)
+        store = versioned(store)
+        found: Any = store.get_versioned(key)
+        last, version = found or (None, 0)
         if last is None:
             store.put(key, {**period, "task": "", "era": 0})  # a new schedule begins with its next period
             return
         era = last["era"]
         if last["at"] > now + _MAX_CLOCK_SKEW_SEC:  # the clock was set back, and the same times come once more
-            store.put(key, {**last, **period, "task": "", "era": era + 1})
+            store.put(key, {**last, **period, "era": era + 1})
             return
         if due <= last["at"]:
             return
         before = tasks.get_task(str(last["task"]))
-        if before is not None and before.state is TaskState.PENDING:
+        if before is not None and (before.state is TaskState.PENDING if self._overlaps else not before.state.is_final):
             return
-        task = self._make_task(f"{self.name} at {due:.0f}" + (f" ({era})" if era else ""))
-        with suppress(TaskConflict):  # another version of the function has submitted it
-            tasks.submit(task)
-        store.put(key, {**last, **period, "task": task.id, "era": era})
+        begun = last.pop("submitting", None)  # by a process that has died, or is about to store that task
+        task_key = f"{self.name} at {due:.0f}" + (f" ({era})" if era else "")
+        task = self._make_task(begun if begun and before is None else task_key)
+        last["task"] = task.id
+        with suppress(VersionConflict):  # another process is ahead
+            if not self._overlaps:  # so that no task exists that the next period does not know of
+                version = store.compare_and_set(key, {**last, "submitting": task.idempotency_key}, version)
+            with suppress(TaskConflict):  # another version of the function has submitted it
+                tasks.submit(task)
+            store.compare_and_set(key, {**last, **period}, version)
 
     async def follow(self, context: AgentContext) -> NoReturn:
         """Submit each task when it is due, until cancelled."""
