@@ -21,6 +21,7 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.observability import _http
 from converge.observability._http import MAX_BODY_BYTES, Address, HttpServer
 from converge.runtime.errors import ConfigError
+from tests.core.coordination.test_task_io import append, events
 from tests.core.runtime.conftest import until
 
 if TYPE_CHECKING:
@@ -174,3 +175,49 @@ async def test_a_client_that_disconnects_frees_its_slot(url: str, tasks: TaskMan
         assert (await asyncio.wait_for(reader.read(), 60)).startswith(b"HTTP/1.1 202")
         writer.close()
     assert tasks.progress().pending == 4
+
+
+async def open_stream(url: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    reader, writer = await asyncio.open_connection(*Address.parse(url.removeprefix("http://")))
+    writer.write(f"GET /tasks/t/stream HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {TOKEN}\r\n\r\n".encode())
+    assert b"text/event-stream" in await reader.readuntil(b"\r\n\r\n")
+    return reader, writer
+
+
+async def test_a_stream_is_live_resumes_and_ends_with_the_task(url: str, tasks: TaskManager) -> None:
+    tasks.claim("a", tasks.submit(Task("t")))
+    reader, writer = await open_stream(url)
+    append(tasks, "a\nb", 2)
+    assert await reader.readuntil(b"\n\n") == b'id: 1\ndata: "a\\nb"\n\n'
+    assert await call(url, "GET /tasks/t/stream?wait=0&after=0", Last_Event_ID="1") == (200, b"id: 2\ndata: 2\n\n")
+    append(tasks, 3)
+    tasks.report("a", "t", "done")
+    rest, end = (await reader.read()).split(b"event: end\ndata: ")
+    writer.close()
+    assert (rest, json.loads(end)["result"], end[-2:]) == (b"id: 2\ndata: 2\n\nid: 3\ndata: 3\n\n", "done", b"\n\n")
+    assert (await call(url, "GET /tasks/t/stream", Authorization=""))[0] == 401
+    assert (await call(url, "GET /tasks/t/stream?after=-1"))[0] == 400
+    assert (await call(url, "GET /tasks/other/stream"))[0] == 404
+
+
+async def test_streams_have_their_own_slots_until_their_clients_leave(url: str, tasks: TaskManager) -> None:
+    tasks.submit(Task("t"))
+    streams = [await open_stream(url) for _ in range(3)]
+    assert [(await call(url, f"GET /tasks/{path}"))[0] for path in ("t/stream", "t")] == [503, 202]
+    for reader, writer in streams:
+        writer.write_eof()
+        await reader.read()
+        writer.close()
+    assert await call(url, "GET /tasks/t/stream?wait=0") == (200, b"")
+
+
+async def test_an_event_is_sent_once_or_refused(url: str, tasks: TaskManager) -> None:
+    request = "POST /tasks/t/events/e"
+    assert (await call(url, request))[0] == 404
+    tasks.submit(Task("t"))
+    bodies = "true", "true", "false", "yes", json.dumps("x" * 300_000)
+    assert [(await call(url, request, body, Idempotency_Key="k"))[0] for body in bodies] == [202, 202, 409, 400, 400]
+    assert (await call(url, request, Authorization=""))[0] == 401
+    tasks.cancel_task("t")
+    assert await call(url, request) == (409, {"error": "cannot send 'e': task t has already ended (cancelled)"})
+    assert events(tasks) == [True]

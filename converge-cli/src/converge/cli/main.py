@@ -20,6 +20,7 @@ _COMMANDS = {
     "cancel": "Cancel tasks.",
     "completion": "Print the completion script for a shell.",
     "doctor": "Find what is wrong with this installation.",
+    "event": "Send an event to a task.",
     "forget": "Delete tasks that have ended.",
     "init": "Create a project to start from.",
     "plugins": "List and check the plugins, or create one.",
@@ -36,7 +37,7 @@ _COMMANDS = {
     "why": "Explain the state of a task.",
 }
 _MODULES = {
-    **dict.fromkeys(("cancel", "forget", "release", "retry", "submit"), "tasks"),
+    **dict.fromkeys(("cancel", "event", "forget", "release", "retry", "submit"), "tasks"),
     **dict.fromkeys(("agents", "pools", "task", "tasks", "top", "why"), "status"),
 }
 """The module of each command that has no module of its own."""

@@ -7,6 +7,7 @@ import time
 from typing import TYPE_CHECKING, Any, cast
 
 from converge.app._attempt import current_attempt, replay_id
+
 from converge.app._background import running_loop
 from converge.core._typed_values import _encode_custom
 from converge.core._user_code import call_in_thread
@@ -50,6 +51,9 @@ def emit(item: object) -> Awaitable[None]:
     """
     value = _to_plain(item, "the item")
     if (forward := to_runtime.get()) is not None:
+        from converge.coordination._streams import checked_size  # most worker processes never need it
+
+        checked_size(value, "the item")
         forward(value)
         return _Done()
     of_tool, attempt = current_writer.get(), current_attempt.get()
@@ -95,7 +99,7 @@ def send(
     ready: Callable[[], Awaitable[object]] = _nothing,
 ) -> Awaitable[None]:
     """Send an event: at once without an event loop, or else when the result is awaited, after `ready`."""
-    from converge.coordination._events import check_event, send_event  # worker processes import this module, too
+    from converge.coordination._events import check_event, send_event  # as above
 
     plain = _to_plain(value, f"the event {name!r}")
     check_event(name, plain, key)

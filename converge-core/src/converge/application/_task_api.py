@@ -11,7 +11,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
-from converge.coordination.errors import TaskConflict, UnknownTask
+from converge.coordination.errors import InvalidTransition, TaskConflict, UnknownTask
+from converge.coordination.task_io import TaskStream, send_event
 from converge.coordination.task_manager import TaskManager
 from converge.core._footprint import has_too_many_values
 from converge.core._user_code import call_in_thread
@@ -21,6 +22,9 @@ from converge.inspection import StoreView, TaskSubmitter
 from converge.observability._http import Response
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
+    from converge.core.plain import Plain
     from converge.core.store import Store
     from converge.observability._http import Request
 
@@ -28,16 +32,18 @@ __all__ = ["MAX_REQUESTS", "MAX_WAIT_SEC", "TaskApi"]
 
 MAX_WAIT_SEC: Final = 300
 MAX_REQUESTS: Final = 100
-"""How many requests may be in progress, including those that wait for a result."""
+"""How many requests may be in progress, including those that wait for a result; and as many streams."""
 
 _MAX_VALUES: Final = 50_000
 _STORE_TIMEOUT_SEC: Final = 30.0
-_PARAMETERS: Final = {"GET": ("wait",), "POST": ("wait", "pool", "priority")}
+_KEEP_ALIVE_SEC: Final = 15.0
+_STREAM, _EVENT = "a stream", "an event"
+_PARAMETERS: Final = {"GET": ("wait",), "POST": ("wait", "pool", "priority"), _STREAM: ("wait", "after"), _EVENT: ()}
 _log = logging.getLogger(__name__)
 
 
 class TaskApi:
-    """`POST /tasks/NAME` and `GET /tasks/ID` on `store`, for clients that have `token`. Use it from one event loop."""
+    """The routes below `/tasks/` on `store`, for clients that have `token`. Use it from one event loop."""
 
     def __init__(self, store: Store, token: str) -> None:
         self._tasks = TaskManager(store)
@@ -45,67 +51,92 @@ class TaskApi:
         self._view, self._view_lock = StoreView(store), threading.Lock()
         self._token = token.encode()
         self._slots = asyncio.Semaphore(MAX_REQUESTS)
+        self._stream_slots = asyncio.Semaphore(MAX_REQUESTS)  # so that readers cannot lock out submitters
 
-    async def handle(self, request: Request) -> Response:
-        """Handle a request whose path is a task name or id."""
+    async def handle(self, request: Request) -> Response | None:
+        """Handle a request whose path starts with a task name or id."""
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
         if scheme.lower() != "bearer" or not hmac.compare_digest(token.encode(), self._token):
             return _error(401, "send the header Authorization: Bearer TOKEN", ("WWW-Authenticate", "Bearer"))
-        if request.method not in _PARAMETERS:
+        if (operation := _operation_of(request)) is None:
             return _error(405, "use POST /tasks/NAME or GET /tasks/ID", ("Allow", "GET, POST"))
-        if self._slots.locked():
+        slots = self._stream_slots if operation == _STREAM else self._slots
+        if slots.locked():
             return _error(503, f"{MAX_REQUESTS} requests are in progress; try again", ("Retry-After", "1"))
-        async with self._slots:
-            return await self._answer(request, await request.read_body())
+        async with slots:
+            return await self._answer(operation, request, await request.read_body())
 
-    async def _answer(self, request: Request, body: bytes) -> Response:
+    async def _answer(self, operation: str, request: Request, body: bytes) -> Response | None:
         if has_too_many_values(body, _MAX_VALUES):
             return _error(400, f"the body has more than {_MAX_VALUES} values; put them into a file, and pass its name")
         try:
-            wait = _wait_of(request)
-            async with asyncio.timeout(wait + _STORE_TIMEOUT_SEC):
-                task_id = request.path
-                if request.method == "POST":
-                    task_id = await call_in_thread("converge-http", self._submit, request, body)
-                if wait:
-                    await self._wait(request, task_id, wait)
-                return await call_in_thread("converge-http", self._show, task_id)
+            return await self._carry_out(operation, request, body)
         except (StoreError, OSError) as error:
-            _log.warning("cannot answer %s /tasks/%r: %r", request.method, request.path, error)
+            _log.warning("cannot answer %s /tasks/%r: %r", request.method, "/".join(request.segments), error)
             return _error(503, "the store is not available; try again", ("Retry-After", "1"))
         except UnknownTask:
             return _error(404, "task not found; use the whole id that POST /tasks/NAME returned")
-        except TaskConflict:
-            return _error(409, "this Idempotency-Key was used for a different task; choose a new one")
+        except (InvalidTransition, TaskConflict) as error:
+            conflict = "this Idempotency-Key was used for a different task; choose a new one"
+            return _error(409, str(error) if operation == _EVENT else conflict)
         except (TypeError, ValueError) as error:
             return _error(400, str(error))
 
-    async def _wait(self, request: Request, task_id: str, seconds: float) -> None:
-        """Wait for the task to end, but only while the client is connected: it holds a slot."""
-        ended = asyncio.ensure_future(self._tasks.wait_async(task_id, seconds))
-        closed = asyncio.ensure_future(request.wait_closed())
+    async def _carry_out(self, operation: str, request: Request, body: bytes) -> Response | None:
+        wait = _wait_of(operation, request)
+        if operation == _STREAM:
+            await _while_connected(request, self._stream(request, wait))
+            return None
+        async with asyncio.timeout(wait + _STORE_TIMEOUT_SEC):
+            if operation == _EVENT:
+                return await call_in_thread("converge-http", self._send, request, body)
+            task_id = "/".join(request.segments)
+            if request.method == "POST":
+                task_id = await call_in_thread("converge-http", self._submit, request, body)
+            if wait:
+                with suppress(TimeoutError):
+                    await _while_connected(request, self._tasks.wait_async(task_id, wait))
+            return await call_in_thread("converge-http", self._show, task_id)
+
+    async def _stream(self, request: Request, seconds: float) -> None:
+        """Send a task's items as server-sent events, until it ends or the time is up. Only the first read raises."""
+        task_id, now = request.segments[0], asyncio.get_running_loop().time
+        after = request.headers.get("last-event-id") or request.query.get("after")
+        reader, sent_at, until = TaskStream(self._tasks, task_id, after=after), now(), now() + seconds
+        async with asyncio.timeout(_STORE_TIMEOUT_SEC):
+            items = await call_in_thread("converge-http", reader.read)
+        send = request.start_stream("text/event-stream")
         try:
-            await asyncio.wait((ended, closed), return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            ended.cancel()
-            closed.cancel()
-            await asyncio.gather(ended, closed, return_exceptions=True)
-        if not ended.cancelled():
-            with suppress(TimeoutError):
-                ended.result()
+            async with asyncio.timeout(seconds + _STORE_TIMEOUT_SEC):
+                while items is not None:
+                    if not items and now() >= until:
+                        return
+                    if items or now() >= sent_at + _KEEP_ALIVE_SEC:
+                        events = (f"id: {position}\ndata: {json.dumps(to_json(item))}\n\n" for position, item in items)
+                        await send("".join(events) or ":\n\n")
+                        sent_at = now()
+                    await asyncio.sleep(reader._pause_sec)
+                    items = await call_in_thread("converge-http", reader.read)
+                ended = await call_in_thread("converge-http", self._show, task_id)
+                await send(f"event: end\ndata: {ended.body}\n")
+        except (StoreError, OSError, ValueError) as error:  # the client resumes, and then gets the error as a status
+            _log.debug("the stream of task %r was cut short: %r", task_id, error)
+
+    def _send(self, request: Request, body: bytes) -> Response:
+        task_id, _, name = request.segments
+        key = request.headers.get("idempotency-key") or None
+        send_event(self._tasks, task_id, name, _parsed(body or b"null"), key=key)
+        return _json(202, {})
 
     def _submit(self, request: Request, body: bytes) -> str:
-        try:
-            inputs = from_json(json.loads(body or b"{}"))
-        except (ValueError, RecursionError) as error:
-            raise ValueError(f"the body is not JSON: {error}") from None
+        inputs = _parsed(body or b"{}")
         if not isinstance(inputs, dict):
             raise ValueError('the body must be a JSON object with the inputs by name, such as {"a": 2, "b": 3}')
         priority = request.query.get("priority", "0")
         if not priority.removeprefix("-").isdecimal():
             raise ValueError(f"priority must be an integer, not {priority!r}")
         return self._submitter.submit(
-            request.path,
+            "/".join(request.segments),
             inputs,
             pool=request.query.get("pool"),
             priority=int(priority),
@@ -127,13 +158,43 @@ class TaskApi:
         return _json(200, _openapi())
 
 
-def _wait_of(request: Request) -> float:
+def _operation_of(request: Request) -> str | None:
+    match request.method, request.segments:
+        case "GET", [_, "stream"]:
+            return _STREAM
+        case "POST", [_, "events", _]:
+            return _EVENT
+    return request.method if request.method in _PARAMETERS else None
+
+
+async def _while_connected(request: Request, work: Awaitable[object]) -> None:
+    """Await `work`, but only while the client is connected: it holds a slot."""
+    ended = asyncio.ensure_future(work)
+    closed = asyncio.ensure_future(request.wait_closed())
+    try:
+        await asyncio.wait((ended, closed), return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        ended.cancel()
+        closed.cancel()
+        await asyncio.gather(ended, closed, return_exceptions=True)
+    if not ended.cancelled():
+        ended.result()
+
+
+def _parsed(body: bytes) -> Plain:
+    try:
+        return from_json(json.loads(body))
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"the body is not JSON: {error}") from None
+
+
+def _wait_of(operation: str, request: Request) -> float:
     """Return the seconds to wait for the result. Raises `ValueError` for a parameter that is wrong or unknown."""
-    known = _PARAMETERS[request.method]
+    known, default = _PARAMETERS[operation], MAX_WAIT_SEC if operation == _STREAM else 0
     if unknown := request.query.keys() - known:
-        raise ValueError(f"unknown parameter {min(unknown)!r}; {request.method} takes {', '.join(known)}")
+        raise ValueError(f"unknown parameter {min(unknown)!r}; {operation} takes {', '.join(known) or 'none'}")
     with suppress(ValueError):
-        if 0 <= (wait := float(request.query.get("wait", 0))) <= MAX_WAIT_SEC:
+        if 0 <= (wait := float(request.query.get("wait", default))) <= MAX_WAIT_SEC:
             return wait
     raise ValueError(f"wait must be a number of seconds from 0 to {MAX_WAIT_SEC}")
 
@@ -193,17 +254,51 @@ def _openapi() -> dict[str, Any]:
             "413": {"description": "The body is larger than 1 MiB."},
         },
     }
+    task_id = parameter("path", "task", "The id of the task.", type="string")
+    errors = {status: each for status, each in responses.items() if status >= "400"}
+    errors["404"] = response("There is no such task.")
     get = {
         "operationId": "getTask",
         "summary": "Get a task",
-        "parameters": [parameter("path", "task", "The id of the task.", type="string"), wait],
-        "responses": {**responses, "404": response("There is no such task.")},
+        "parameters": [task_id, wait],
+        "responses": responses | errors,
+    }
+    events = "An event for each item, with its position as the id, then the event `end` with the task."
+    stream = {
+        "operationId": "streamTask",
+        "summary": "Read what a task emits, as server-sent events",
+        "parameters": [
+            task_id,
+            {**wait, "description": f"Seconds to wait for new items. Default: {MAX_WAIT_SEC}."},
+            parameter("query", "after", "Only the items after this position.", type="integer", minimum=0),
+            parameter("header", "Last-Event-ID", "Like `after`, and overrides it.", type="string"),
+        ],
+        "responses": {"200": {"description": events, "content": {"text/event-stream": {"schema": text}}}, **errors},
+    }
+    send = {
+        "operationId": "sendEvent",
+        "summary": "Send an event to a task",
+        "parameters": [
+            task_id,
+            parameter("path", "event", "The name of the event.", type="string"),
+            parameter("header", "Idempotency-Key", "Requests with the same key send one event.", type="string"),
+        ],
+        "requestBody": {"description": "The value.", "content": {"application/json": {"schema": {}}}},
+        "responses": {
+            "202": {"description": "The event is stored."},
+            "409": response("The task has ended, or the key was used for a different value."),
+            **errors,
+        },
     }
     return {
         "openapi": "3.1.0",
         "info": {"title": "Converge tasks", "version": "1"},
         "security": [{"token": []}],
-        "paths": {"/tasks/{task}": {"post": submit, "get": get}},  # OpenAPI forbids two paths of the same shape
+        "paths": {
+            "/tasks/{task}": {"post": submit, "get": get},  # OpenAPI forbids two paths of the same shape
+            "/tasks/{task}/stream": {"get": stream},
+            "/tasks/{task}/events/{event}": {"post": send},
+        },
         "components": {
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
             "schemas": {

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypedDict, cast
 
 from converge.coordination.errors import ClaimLost, UnknownTask
 from converge.core._store import task_layout as layout
-from converge.core.errors import VersionConflict
+from converge.core.errors import ForeignRecord, VersionConflict
 from converge.core.plain import pack
 from converge.core.store import versioned
 
@@ -85,9 +85,12 @@ class _Pages:
         keys = [f"{self._prefix}{number}" for number in range(start, start + count)]
         found, pages = self._store.get_many(keys), []
         for key in keys:
-            if key not in found:
+            if not found:
                 break
-            pages.append(cast("Page", found[key][0]))
+            page, _ = found.pop(key, None) or self._store.get_versioned(key) or (None, 0)  # it may be just written
+            if not isinstance(page, dict) or not page.keys() >= Page.__required_keys__:
+                raise ForeignRecord(key, "this page of a stream is missing or invalid")
+            pages.append(cast("Page", page))
         return pages
 
     def find(self, after: float) -> int:

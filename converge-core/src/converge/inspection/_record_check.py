@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import time
 from contextlib import suppress
 from functools import partial
@@ -14,6 +15,7 @@ from converge.coordination._protocols.auction_record import AuctionRecord
 from converge.coordination._protocols.ballot_record import Ballot
 from converge.coordination._protocols.delegation_record import DelegationRecord
 from converge.coordination._protocols.negotiation_record import NegotiationSession
+from converge.coordination._streams import Page
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination.contract_net import Contract
 from converge.coordination.retention import Retention
@@ -67,6 +69,32 @@ class _Votes(TypedDict):
     votes: dict[str, Any]
 
 
+class _JournalPage(TypedDict):
+    by: tuple[str, int]
+    calls: list[tuple[str, dict[str, Any]]]
+
+
+class _Event(TypedDict):
+    id: str
+    value: Any
+    at: float
+
+
+class _EventKey(TypedDict):
+    start: int
+
+
+def _event(key: str, value: Plain) -> None:
+    if key.count(":") > 2:  # else it only marks that the task has events
+        _shape(_EventKey if ":key:" in key else _Event, key, value)
+
+
+def _owned(read: Callable[[str, Plain], None], key: str, value: Plain) -> None:
+    """Read a record that belongs to a task. Programs may have keys of their own under these common words."""
+    if re.match(r"[a-z]+:[0-9a-f]{32}:", key):
+        read(key, value)
+
+
 def _record(from_plain: Callable[[Plain], Any], key: str, value: Plain) -> None:
     decoded(key, key[: key.index(":") + 1], value, from_plain)
 
@@ -91,6 +119,8 @@ _READERS: dict[str, Callable[[str, Any], object]] = {
     "conversation:": partial(_shape, _Conversation),
     "dead-letter:": lambda _, value: DeadLetter.from_plain(value),
     "delegation:": partial(_record, DelegationRecord.from_plain),
+    "event:": partial(_owned, _event),
+    "journal:": partial(_owned, partial(_shape, _JournalPage)),
     "limits:": partial(_shape, dict[str, Any]),
     "negotiation:": partial(_record, NegotiationSession.from_plain),
     "node:": partial(_record, NodeRecord.from_plain),
@@ -98,6 +128,7 @@ _READERS: dict[str, Callable[[str, Any], object]] = {
     "pool:": partial(_record, PoolRecord.from_plain),
     "retention:times": lambda _, value: Retention(**known_fields(Retention, value)),
     "schedule:": partial(_shape, _Schedule),
+    "stream:": partial(_owned, partial(_shape, Page)),
     "task:": partial(_record, TaskRecord.from_plain),
     "trust:": read_standing,
     "vote:": partial(_record, Ballot.from_plain),

@@ -63,22 +63,24 @@ class Response(NamedTuple):
 
 
 class Request(NamedTuple):
-    """A request. `path` is the decoded part after the handler's prefix, and header names are in lower case.
+    """A request. `segments` are the decoded parts of the path after the handler's prefix; header names are lower case.
 
     The body is not read before `read_body` is called. Let its errors pass: the server turns them into responses.
     After that, `wait_closed` returns when the client has closed its side of the connection.
+    `start_stream` begins a response of the given content type, and returns a function that sends a part of it.
     """
 
     method: str
-    path: str
+    segments: list[str]
     query: dict[str, str]
     headers: dict[str, str]
     read_body: Callable[[], Awaitable[bytes]]
     wait_closed: Callable[[], Awaitable[None]]
+    start_stream: Callable[[str], Callable[[str], Awaitable[None]]]
 
 
-Handler: TypeAlias = "Callable[[Request], Awaitable[Response]]"
-"""Answers any method below a prefix. It has to limit how many requests it handles, and for how long."""
+Handler: TypeAlias = "Callable[[Request], Awaitable[Response | None]]"
+"""Answers any method below a prefix; None ends a stream. It has to limit its requests in number and in time."""
 
 Route: TypeAlias = "Callable[[], Awaitable[Response]]"
 """Returns the response for its path. An exception is logged and becomes a 500 without details."""
@@ -221,18 +223,10 @@ class HttpServer:
 
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_REQUEST_BYTES)
         response, head = await self._response(connection, reader, writer)
-        body = response.body.encode()
-        headers = [
-            ("Content-Type", response.content_type),
-            ("Content-Length", str(len(body))),
-            ("Cache-Control", "no-store"),
-            ("Connection", "close"),
-            *response.headers,
-        ]
-        head_bytes = f"HTTP/1.1 {response.status} {HTTPStatus(response.status).phrase}\r\n".encode() + b"".join(
-            f"{name}: {value}\r\n".encode() for name, value in headers
-        )
-        writer.write(head_bytes + b"\r\n" + (b"" if head else body))
+        if response is not None:
+            body = response.body.encode()
+            headers = ("Content-Length", str(len(body))), *response.headers
+            writer.write(_head(response.status, response.content_type, *headers) + (b"" if head else body))
         async with self._responses.start():
             await writer.drain()
             writer.write_eof()
@@ -240,7 +234,7 @@ class HttpServer:
 
     async def _response(
         self, connection: h11.Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> tuple[Response, bool]:
+    ) -> tuple[Response | None, bool]:
         """Return the response, and whether to omit its body."""
         import h11
 
@@ -250,24 +244,29 @@ class HttpServer:
             if request is None:
                 raise ConnectionResetError("connection closed before a request arrived")
             read_body = partial(_body, connection, reader, writer)
-            return await self._dispatch(request, reader, read_body), request.method == b"HEAD"
+            return await self._dispatch(request, reader, writer, read_body), request.method == b"HEAD"
         except TimeoutError:
             return _error(408), False
         except h11.RemoteProtocolError as error:
             return _error(error.error_status_hint if error.error_status_hint in (413, 431) else 400), False
 
     async def _dispatch(
-        self, request: h11.Request, reader: asyncio.StreamReader, read_body: Callable[[], Awaitable[bytes]]
-    ) -> Response:
+        self,
+        request: h11.Request,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        read_body: Callable[[], Awaitable[bytes]],
+    ) -> Response | None:
         headers = {name.decode(): value.decode(errors="replace") for name, value in request.headers}
         if not self._public and not all(_is_local(headers[name]) for name in ("host", "origin") if name in headers):
             return Response("Host or Origin is not this machine; use 127.0.0.1, or make the server public\n", 403)
         method, (path, _, query) = request.method.decode(), request.target.decode(errors="replace").partition("?")
         for prefix, handler in self._mounts.items():
-            if path.startswith(prefix) and (rest := unquote(path.removeprefix(prefix))):
+            if path.startswith(prefix) and (rest := path.removeprefix(prefix)):
+                segments = [unquote(each) for each in rest.split("/")]
                 parameters = dict(parse_qsl(query, keep_blank_values=True))
-                wait_closed = partial(_wait_closed, reader)
-                return await handler(Request(method, rest, parameters, headers, read_body, wait_closed))
+                wait_closed, start = partial(_wait_closed, reader), partial(_start_stream, writer)
+                return await handler(Request(method, segments, parameters, headers, read_body, wait_closed, start))
         route = self._routes.get(path)
         if route is None:
             return Response(f"not found; try {', '.join(sorted(self._routes))}\n", 404)
@@ -277,6 +276,21 @@ class HttpServer:
             return _error(503)
         async with self._route_slots:
             return await _routed(path, route)
+
+
+def _head(status: int, content_type: str, *headers: tuple[str, str]) -> bytes:
+    headers = ("Content-Type", content_type), *headers, ("Cache-Control", "no-store"), ("Connection", "close")
+    lines = "".join(f"{name}: {value}\r\n" for name, value in headers)
+    return f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\n{lines}\r\n".encode()
+
+
+def _start_stream(writer: asyncio.StreamWriter, content_type: str) -> Callable[[str], Awaitable[None]]:
+    async def send(text: str) -> None:
+        writer.write(text.encode())
+        await writer.drain()
+
+    writer.write(_head(200, content_type, ("X-Accel-Buffering", "no")))  # or nginx holds the parts back
+    return send
 
 
 def _is_local(host_or_origin: str) -> bool:

@@ -5,21 +5,22 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from contextvars import Context, ContextVar
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
 from converge.core.errors import OutcomeUnknown, StoreUnavailable
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
-    from converge.coordination._streams import Item
+    from converge.coordination._streams import Appender, Item
     from converge.coordination.task_manager import TaskManager
     from converge.core.plain import Plain
 
-__all__ = ["NO_TASK", "StreamWriter", "current_writer", "to_runtime"]
+__all__ = ["NO_TASK", "StreamWriter", "current_writer", "emitting", "to_runtime"]
 
 NO_TASK = (
     "emit() needs a running task; call it in a submitted task, or in one of its steps or tools. "
@@ -46,15 +47,19 @@ class StreamWriter:
     """
 
     def __init__(self, tasks: TaskManager, task_id: str, attempt: int, run: Callable[..., Awaitable[Any]]) -> None:
-        from converge.coordination._streams import Appender  # worker processes import this module, too
-
         self.loop = asyncio.get_running_loop()
-        self._appender, self._run = Appender(tasks, task_id, attempt), run
+        self._tasks, self._task_id, self._attempt, self._run = tasks, task_id, attempt, run
         self._items: deque[Item] = deque()
         self._bytes = 0
         self._is_due = asyncio.Event()
         self._writing: asyncio.Task[None] | None = None
         self._error: Exception | None = None
+
+    @cached_property
+    def _appender(self) -> Appender:
+        from converge.coordination._streams import Appender  # worker processes import this module, too
+
+        return Appender(self._tasks, self._task_id, self._attempt)
 
     def add(self, value: Plain, replay_id: str | None = None) -> None:
         """Queue an item. Raises `ValueError` if it is too large."""
@@ -79,13 +84,14 @@ class StreamWriter:
 
     async def flush(self) -> None:
         """Store what is queued, unless the attempt is over. Cancelling this stops the writer."""
-        from converge.coordination.errors import ClaimLost  # as above
-
         if self._writing is not None and not self._writing.done():
             self._is_due.set()
             await self._writing
-        if self._error is not None and not isinstance(self._error, ClaimLost):
-            raise self._error
+        if self._error is not None:
+            from converge.coordination.errors import ClaimLost  # as above
+
+            if not isinstance(self._error, ClaimLost):
+                raise self._error
 
     async def _write(self) -> None:
         try:
@@ -115,3 +121,17 @@ class StreamWriter:
                 await asyncio.sleep(_RETRY_SEC)
             else:
                 return
+
+
+@asynccontextmanager
+async def emitting(writer: StreamWriter) -> AsyncIterator[None]:
+    """Give `writer` what is emitted during the block, and flush it unless the block is cancelled."""
+    token = current_writer.set(writer)
+    try:
+        yield
+    except Exception:
+        await writer.flush()
+        raise
+    finally:
+        current_writer.reset(token)
+    await writer.flush()

@@ -42,6 +42,8 @@ def send(agent: str, payload: tuple[str, ...], wait: float | None, store: str | 
 
     With --wait, the payload of the answer is printed instead. The exit code is 1 when that is only an "error", and 124
     on a timeout.
+
+    To send an event to a task, use `converge event`.
     """
     given, named, identity = json_object(payload, f"send {agent}"), chosen_store(store), Identity.generate()
     with open_store(named) as opened:

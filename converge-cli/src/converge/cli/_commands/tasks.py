@@ -1,11 +1,12 @@
-"""`converge submit`, `retry`, `cancel`, `release` and `forget`: the commands that change tasks."""
+"""`converge submit`, `event`, `retry`, `cancel`, `release` and `forget`: the commands that change tasks."""
 
 from __future__ import annotations
 
+import json
 import re
 import sys
 import time
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -23,9 +24,10 @@ from converge.cli._options import (
     wait_option,
 )
 from converge.cli._output import EXIT_INTERRUPTED, EXIT_TIMED_OUT, counted, fail, print_json, printable
-from converge.coordination.errors import InvalidTransition, TaskError
+from converge.coordination.errors import InvalidTransition, TaskConflict, TaskError
+from converge.coordination.task_io import TaskStream, send_event
 from converge.coordination.task_manager import TaskManager
-from converge.core.plain import to_json
+from converge.core.plain import from_json, to_json
 from converge.core.task import TaskState
 from converge.core.text import did_you_mean, shorten_ids
 from converge.inspection import StoreView, TaskSubmitter, current_user
@@ -35,8 +37,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from converge.core.store import Store
+    from converge.core.task import Task
 
-__all__ = ["cancel", "forget", "release", "retry", "submit"]
+__all__ = ["cancel", "event", "forget", "release", "retry", "submit"]
 
 _STARTING_SEC: Final = 5.0
 _POLL_INTERVAL_SEC: Final = 0.1
@@ -92,7 +95,7 @@ def submit(
     any is stored. The first row of a CSV file names the parameters.
 
     With --wait, the result is printed as JSON instead. The exit code is 1 when the task fails, and 124 on a timeout.
-    Neither a timeout nor Ctrl-C cancels the task.
+    Neither a timeout nor Ctrl-C cancels the task. What a single task emits goes to standard error, an item a line.
     """
     for what, value in (("NAME", name), ("--pool", pool)):
         if value == "":
@@ -165,11 +168,43 @@ def _submit_rows(
 
 
 @click.command()
+@click.argument("task_id", metavar="ID", shell_complete=complete_id)
+@click.argument("name")
+@click.argument("value", default="null")
+@click.option("--key", help="Send it only once, however often this is called with this key.")
+@store_option
+def event(task_id: str, name: str, value: str, key: str | None, store: str | None) -> None:
+    """Send the event NAME to a task, or to its latest retry. The event is kept until the task receives it.
+
+    VALUE is JSON, such as true or '"some text"', or @FILE, or - for standard input. The default is null. The exit code
+    is 1 when the task has already ended.
+    """
+    try:
+        if value == "-":
+            value = sys.stdin.read()
+        elif value.startswith("@"):
+            value = Path(value[1:]).read_text(encoding="utf-8")
+        given = from_json(json.loads(value))
+    except OSError as error:
+        raise click.UsageError(f"Cannot read the value from {error.filename}: {error.strerror}") from None
+    except (ValueError, RecursionError) as error:
+        raise click.UsageError(f"""The value is not JSON ({error}); write true, 5 or '"some text"'.""") from None
+    with _manager(store) as manager:
+        task_id = full_id(manager, task_id)
+        try:
+            send_event(manager, task_id, name, given, key=key)
+        except (TypeError, ValueError) as error:
+            fail(str(error))
+    click.echo(printable(f"Sent {name} to {shorten_ids(task_id)}."))
+
+
+@click.command()
 @_task_ids
+@click.option("--fresh", is_flag=True, help="Start over: repeat finished steps and subtasks, under new once keys.")
 @wait_option
 @store_option
-def retry(task_ids: tuple[str, ...], wait: float | None, store: str | None) -> None:
-    """Submit failed or cancelled tasks again, and print the ids of the new ones.
+def retry(task_ids: tuple[str, ...], fresh: bool, wait: float | None, store: str | None) -> None:
+    """Submit failed or cancelled tasks again, and print the ids of the new ones. A durable task resumes.
 
     With --wait and one ID, the result is printed instead, as by `converge submit`.
     """
@@ -178,10 +213,14 @@ def retry(task_ids: tuple[str, ...], wait: float | None, store: str | None) -> N
 
     def act(manager: TaskManager, task_id: str) -> None:
         latest = StoreView(manager.store).latest_retry(task_id)
-        copy_id = manager.requeue(task_id, by=current_user())  # submits nothing if there is a copy
         if latest is not None and latest.state in ("failed", "cancelled"):
             text = f"task {task_id} was already retried without success; run `converge retry {latest.id}`"
             raise InvalidTransition(shorten_ids(text), task_id)
+        try:
+            copy_id = manager.requeue(task_id, by=current_user(), fresh=fresh)  # submits nothing if there is a copy
+        except TaskConflict:
+            text = f"task {task_id} was already retried with other options; see `converge why {task_id}`"
+            raise TaskConflict(shorten_ids(text), task_id) from None
         _report(manager, copy_id if latest is None else latest.id, wait)
 
     _for_each(task_ids, store, act)
@@ -294,7 +333,7 @@ def _report(manager: TaskManager, task_id: str, wait: float | None) -> None:
         click.echo(printable(task_id))
         return
     try:
-        task = manager.wait(task_id, None if wait == float("inf") else wait)
+        task = _follow(manager, task_id, wait)
     except TimeoutError:
         fail(f"timed out after {wait:g} s; {_cancel_hint(task_id)}", EXIT_TIMED_OUT)
     except KeyboardInterrupt:
@@ -304,6 +343,21 @@ def _report(manager: TaskManager, task_id: str, wait: float | None) -> None:
     if task.state is TaskState.CANCELLED:
         fail(f"the task was {task.error}")
     print_json(to_json(task.result))
+
+
+def _follow(manager: TaskManager, task_id: str, seconds: float) -> Task:
+    """Wait for a task like `TaskManager.wait`, and print what it emits to standard error."""
+    stream, deadline = TaskStream(manager, task_id), time.monotonic() + seconds
+    while (items := stream.read()) is not None:
+        for _, item in items:
+            text = item if isinstance(item, str) else json.dumps(to_json(item), ensure_ascii=False)
+            click.echo(printable(text), err=True)
+        if (left := deadline - time.monotonic()) <= 0:
+            manager.wait(task_id, 0)  # times out, unless only items are left
+        elif not items:
+            with suppress(TimeoutError):
+                manager.wait(task_id, min(left, _POLL_INTERVAL_SEC))
+    return manager.wait(task_id, 0)
 
 
 def _cancel_hint(task_id: str) -> str:

@@ -1,0 +1,54 @@
+"""Passing the items that a worker process emits to its runtime, over the channel of the call."""
+
+from __future__ import annotations
+
+import os
+import threading
+from typing import TYPE_CHECKING
+
+from converge.runtime._emitting import NO_TASK, current_writer, to_runtime
+from converge.runtime._tools.frames import encode, receive
+
+if TYPE_CHECKING:
+    import socket
+
+    from converge.core.plain import Plain
+
+__all__ = ["ItemSender", "accept_item"]
+
+
+class ItemSender:
+    """In a worker: sends what is emitted during a `with` block, and raises the runtime's refusals. Thread-safe."""
+
+    def __init__(self, channel: socket.socket) -> None:
+        self._channel = channel
+        self._lock = threading.Lock()
+        self._process: int | None = os.getpid()
+
+    def __enter__(self) -> None:
+        to_runtime.set(self._send)
+
+    def __exit__(self, *_: object) -> None:
+        with self._lock:
+            self._process = None
+
+    def _send(self, item: Plain) -> None:
+        with self._lock:
+            if self._process != os.getpid():  # a fork, or a thread that outlives its call, would garble the channel
+                raise RuntimeError(NO_TASK)
+            self._channel.sendall(encode(["emit", item]))
+            match receive(self._channel):
+                case [kind, text]:
+                    raise ValueError(text) if kind == "invalid" else RuntimeError(text)
+
+
+async def accept_item(item: Plain) -> bytes:
+    """In the runtime: queue the item of a worker, and return the frame of the reply."""
+    if (writer := current_writer.get()) is None:
+        return encode(["failed", NO_TASK])
+    try:
+        writer.add(item)
+    except Exception as error:  # noqa: BLE001  # raised in the worker
+        return encode(["invalid" if isinstance(error, ValueError) else "failed", str(error)])
+    await writer.drain()
+    return encode(["ok"])
