@@ -179,7 +179,7 @@ def test_a_requeued_task_asks_for_the_same_and_the_first_stays_as_it_ended(manag
     again = manager.get_task("t~2")
     assert again is not None
     assert (again.objective, again.inputs, again.priority) == ("o", {"n": [1]}, 3)
-    assert again.constraints == {"deadline": None, "cpu": 0.5}
+    assert again.constraints == {"deadline": None, "cpu": 0.5, "resumes": "t"}
     assert (again.state, again.attempt, again.error, again.result) == (TaskState.PENDING, 0, None, None)
     assert manager.get_task("t").state is TaskState.FAILED  # type: ignore[union-attr]  # it is there
     assert dead(manager) == []

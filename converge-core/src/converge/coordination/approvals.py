@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import math
 import threading
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
 from attrs import evolve
@@ -21,6 +22,7 @@ from converge.coordination._protocols.checks import bounded, check_agent
 from converge.coordination._protocols.deadlines import Deadlines
 from converge.coordination.errors import ApprovalRefused, ForeignRecord, UnknownApproval
 from converge.core._store.records import Follower, Records
+from converge.core._store.task_layout import wake_up
 from converge.core.clock import Clock, SystemClock
 from converge.core.store import DELETED
 
@@ -50,6 +52,7 @@ MAX_DECISION_BYTES = 262_144
 """The maximum encoded size of a decision."""
 
 _PREFIX = "approval:"
+_OF_TASK = "task:"  # begins the agent id of a request that belongs to a step, whichever worker runs it
 _MAX_ABOUT = 200
 _log = logging.getLogger(__name__)
 
@@ -127,10 +130,39 @@ class Approvals:
         if not 0 < timeout_sec < float("inf"):
             raise ValueError(f"timeout_sec must be a finite number above 0, not {timeout_sec!r}")
         approval_id = str(uuid4())
-        data = bounded(decision_to_plain(decision), MAX_DECISION_BYTES, "the decision")
-        assert isinstance(data, dict)  # a copy of one
         if len([one for one in self.of_agent(agent_id) if one.standing is ApprovalState.WAITING]) >= MAX_WAITING:
             raise ApprovalRefused(f"{MAX_WAITING} decisions of {agent_id!r} already wait for approval", approval_id)
+        self._create(approval_id, agent_id, decision, about, timeout_sec, needs=needs, task_id=task_id, attempt=attempt)
+        return approval_id
+
+    def _ask_for_step(self, approval_id: str, task_id: str, decision: Decision, timeout_sec: float, needs: int) -> None:
+        """Like `ask`, once for each id. The answer wakes the task."""
+        self._create(approval_id, (_OF_TASK + task_id)[:250], decision, None, timeout_sec, needs=needs, task_id=task_id)
+
+    def _close(self, approval_id: str, why: str) -> None:
+        """End the request of a step, if it exists. `why` is the reason if it is still open."""
+        with suppress(UnknownApproval, ForeignRecord):
+            self._records.change(
+                approval_id, lambda one: one if one.told else evolve(one.withdrawn(why, self._clock.time()), told=True)
+            )
+
+    def _take_answer(self, approval_id: str) -> ApprovalRecord:
+        """Return the request of a step, and end it if it is answered or overdue. DONE means that the step may run."""
+
+        def taken(record: ApprovalRecord) -> ApprovalRecord:
+            now, owner = self._clock.time(), record.agent_id
+            record = record.expired(now)
+            if record.standing is ApprovalState.APPROVED:
+                return record.started(owner, now).done(owner, "done", None, now)
+            return record if record.is_open or record.told else record.told_to(owner)
+
+        return self._records.change(approval_id, taken)
+
+    def _create(
+        self, approval_id: str, agent_id: str, decision: Decision, about: str | None, timeout_sec: float, **fields: Any
+    ) -> None:
+        data = bounded(decision_to_plain(decision), MAX_DECISION_BYTES, "the decision")
+        assert isinstance(data, dict)  # a copy of one
         now = self._clock.time()
         record = ApprovalRecord(
             id=approval_id,
@@ -139,15 +171,12 @@ class Approvals:
             about="",
             asked_at=now,
             deadline=now + timeout_sec,
-            task_id=task_id,
-            attempt=attempt,
-            needs=needs,
+            **fields,
         )
         about = record.text if about is None else about
         if len(about) > _MAX_ABOUT:
             about = f"{about[:_MAX_ABOUT]}… (cut: {len(about)} characters in all)"
         self._records.create(evolve(record, about=about))
-        return approval_id
 
     def of_agent(self, agent_id: str) -> list[ApprovalRecord]:
         """Return the agent's requests that are open or whose result it has not seen yet, oldest first."""
@@ -192,10 +221,13 @@ class Approvals:
         return self._records.change(approval_id, lambda record: record.told_to(agent_id))
 
     def _answer(self, approval_id: str, *, approve: bool, by: str, reason: str | None) -> ApprovalRecord:
-        return self._records.change(
-            approval_id,
-            lambda record: record.answered(approve=approve, by=by, reason=reason, now=self._clock.time()),
-        )
+        def answered(record: ApprovalRecord) -> ApprovalRecord:
+            return record.answered(approve=approve, by=by, reason=reason, now=self._clock.time())
+
+        record = self._records.change(approval_id, answered)
+        if record.agent_id.startswith(_OF_TASK) and record.task_id is not None:
+            self._records.store.put(*wake_up(record.task_id))  # after a crash here, the task looks within an hour
+        return record
 
     def _follow(self) -> None:
         emptied, changes = self._follower.poll()

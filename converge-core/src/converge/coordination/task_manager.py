@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Literal, cast
 
 from converge.coordination._tasks.batcher import MAX_TOGETHER, TaskBatcher
 from converge.coordination._tasks.cache import TaskCache, TaskChanges
-from converge.coordination._tasks.dependents import Dependents
+from converge.coordination._tasks.dependents import Dependents, has_ended_attempt
+from converge.coordination._tasks.family import Family
 from converge.coordination._tasks.kinds import oldest_by_kind
 from converge.coordination._tasks.maintenance import TaskMaintenance
 from converge.coordination._tasks.moves import (
@@ -39,6 +40,7 @@ from converge.coordination._tasks.store import TaskStore, id_of
 from converge.coordination._tasks.writer import Change, Changed, TaskWriter, raised
 from converge.coordination.errors import ClaimLost, InvalidTransition, UnknownTask
 from converge.core._deprecated import keep_old_names
+from converge.core._lineage import journal_id, parent_of
 from converge.core._store.memory import MemoryStore
 from converge.core._store.task_layout import HELD, PREFIX, held_lane, milliseconds
 from converge.core.clock import AwakeClock, Clock, SystemClock
@@ -77,6 +79,7 @@ __all__ = [
 
 _POLL_SEC, _MAX_POLL_SEC = 0.005, 0.1  # how often a waiting caller reads its task: at first, and after a few seconds
 _FORGOTTEN_AT_ONCE = 100
+_SPARED_SEC = 3_600.0
 _FOLLOWED_SEC = 2.0
 _OLDEST_READ = 100  # of each lane
 _NO_LOCK = nullcontext()
@@ -105,6 +108,8 @@ class TaskManager:
         self._writer = TaskWriter(self._tasks, self._cache, self._clock)
         self._dependents = Dependents(self._tasks, self._cache, self._writer, self._clock)
         self._maintenance = TaskMaintenance(self._tasks, self._cache, self._writer, self._dependents, self._clock)
+        self._family = Family(self._tasks)
+        self._spared: dict[str, tuple[tuple[int, int], float]] = {}  # by lane: where retention goes on, and until when
         self._progress = ProgressCounter(self._tasks)
         self._claiming = threading.RLock()
         self._lock = threading.Lock()  # of counters and listeners
@@ -140,6 +145,7 @@ class TaskManager:
         """
         tasks = [*tasks]
         new = self._planner.new_records(tasks, get_current_traceparent())
+        self._cancel_replaced(new.values())
         self._cache.mirror.begin_submit(tasks)
         try:
             stored = self._writer.apply([self._planner.submission(record) for record in new.values()], as_one=True)
@@ -411,7 +417,7 @@ class TaskManager:
         self._change(task_id, TaskRecord.revoke, by, attempt)
 
     def cancel_task(self, task_id: str, reason: str | None = None, *, agent_id: str | None = None) -> bool:
-        """Cancel the task and return True, or False if it has already ended or does not exist.
+        """Cancel the task and its subtasks, and return True, or False if it has already ended or does not exist.
 
         `reason` and `agent_id`, the agent or person that cancels it, are kept in its history and in `error`.
         """
@@ -563,12 +569,21 @@ class TaskManager:
         self._tasks.format.migrate()
         return [task for task in self.get_tasks(self._tasks.dead_ids()) if pool_id in (None, task.pool_id)]
 
-    def requeue(self, task_id: str, *, constraints: Mapping[str, Plain] | None = None, by: str | None = None) -> str:
+    def requeue(
+        self,
+        task_id: str,
+        *,
+        constraints: Mapping[str, Plain] | None = None,
+        by: str | None = None,
+        fresh: bool = False,
+    ) -> str:
         """Submit a copy of a FAILED or CANCELLED task, and return the copy's id: `<id>~2`, then `~3`, ….
 
         The old task stays as it is. The copy has the same request, with `constraints` merged into its own, and depends
         on the latest copies of its dependencies. Calling this twice, or in two processes, creates one copy.
         `by` becomes its `submitted_by`. Raises `InvalidTransition` when the task has not failed.
+
+        The copy resumes the journal of a durable task and keeps its `once_key`, unless it is `fresh`.
         """
         self._tasks.format.migrate()
         record, version = self._tasks.read_existing(task_id)
@@ -577,6 +592,13 @@ class TaskManager:
                 f"task {task_id} is {record.state}; only a failed or cancelled one can be retried", task_id
             )
         copy = self._tasks.one_whole(record).to_first_task(retry_id(task_id))
+        self._dependents.settle([task_id])  # or the copy could attach to subtasks that are about to be cancelled
+        copy.constraints["resumes"] = journal_id(task_id, record.constraints)
+        if fresh:
+            del copy.constraints["resumes"]
+            copy.constraints.pop("once_key", None)
+        if copy.parent_id is not None:
+            copy.constraints["detached"] = True  # its parent may have ended
         copy.constraints |= constraints or {}
         copy.submitted_by = by
         existing = self._tasks.versions(copy.depends_on)
@@ -613,7 +635,8 @@ class TaskManager:
     def forget_ended(self, older_than_sec: float, *, state: TaskState | None = None, limit: int | None = None) -> int:
         """Delete tasks that ended over `older_than_sec` seconds ago, in `state` if given, and return the count.
 
-        With `limit`, it stops after that many; they are deleted 100 at a time.
+        With `limit`, it stops after that many; they are deleted 100 at a time. Subtasks stay while their parent
+        may need them.
         `converge.coordination.retention` calls this regularly.
         """
         return self._forget_ended(-math.inf, older_than_sec, state, limit)
@@ -624,13 +647,19 @@ class TaskManager:
         before, forgotten = milliseconds(self._clock.time() - older_than_sec), 0
         states = [each.value for each in TaskState if each.is_final and state in (None, each)]
         for lane in (lane for each in states for lane in self._tasks.lanes_of(each)):
-            entries = self._tasks.entries(lane, (milliseconds(after) + 1, 0), _FORGOTTEN_AT_ONCE)
+            start, until = self._spared.get(lane, ((0, 0), -math.inf))
+            if limit is None or self._clock.monotonic() >= until:
+                start, until = (milliseconds(after) + 1, 0), self._clock.monotonic() + _SPARED_SEC
+            entries = self._tasks.entries(lane, start, _FORGOTTEN_AT_ONCE)
             old = takewhile(lambda entry: entry.rank <= before, entries)
             while (limit is None or forgotten < limit) and (some := [*islice(old, _FORGOTTEN_AT_ONCE)]):
                 versions = {id_of(entry): entry.version for entry in some}
                 self._dependents.settle(versions)
-                found = self._tasks.read_each([*versions])
-                forgotten += self._tasks.forget((record, versions[record.id]) for record, _ in found)
+                found = [record.relabelled(result=None) for record, _ in self._tasks.read_each([*versions])]
+                needed = self._family.still_needed(found)
+                forgotten += self._tasks.forget((each, versions[each.id]) for each in found if each.id not in needed)
+                if len(needed) == _FORGOTTEN_AT_ONCE:  # a large tree is not read again at each step
+                    self._spared[lane] = (some[-1].rank, some[-1].version), until
         return forgotten
 
     def find_ended(self) -> Iterator[None]:
@@ -731,6 +760,7 @@ class TaskManager:
             elif isinstance(move, SubmitMove):
                 submitted.append(move.task)
         if submitted:
+            self._cancel_replaced(change.new for change in changes if change.new is not None)
             self._cache.mirror.begin_submit(submitted)
         try:
             with lock:
@@ -742,6 +772,15 @@ class TaskManager:
                 self._cache.mirror.end_submit(submitted)
         self._finish(changed)
         return results
+
+    def _cancel_replaced(self, new: Iterable[TaskRecord]) -> None:
+        """Cancel the subtasks that these ones replace. Never raises."""
+        arguments = TaskState.CANCELLED, "cancelled, as its parent has submitted it again"
+        try:
+            if replaced := self._family.replaced_by(new):
+                self._commit([Change(task_id, TaskRecord.end, arguments) for task_id in replaced])
+        except Exception as error:  # noqa: BLE001  # the submission reports a store that is down
+            _log.warning("could not cancel the subtasks of an earlier attempt: %s", error)
 
     def _change(self, task_id: str, transition: Callable[..., TaskRecord], *arguments: object) -> TaskRecord:
         """Apply one change and return the record. Errors of the transition and the store propagate."""
@@ -760,7 +799,9 @@ class TaskManager:
         for result in results:
             if isinstance(result, Changed) and result.stored:
                 record, has_changed = result.record, True
-                if not record.is_open:
+                if not record.attempt and (parent := parent_of(record.constraints)) is not None:
+                    ended[parent.id] = None
+                if not record.is_open or has_ended_attempt(record):
                     ended[record.id] = None
                 elif record.depends_on and not record.attempt:
                     ended |= dict.fromkeys(record.depends_on)

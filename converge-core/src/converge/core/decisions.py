@@ -108,10 +108,13 @@ class ReleaseTask(Decision):
     """Release a task that the agent holds. It is PENDING again, for any agent, after `after_sec` seconds.
 
     This is neither a failure nor an attempt. Each release without `after_sec` pauses the task for longer.
+
+    With `waits_for`, a text for people, the task is parked: an event or an answered approval ends the pause early.
     """
 
     task_id: str
     after_sec: float = field(default=0.0, kw_only=True)
+    waits_for: str | None = field(default=None, kw_only=True, repr=False)
 
 
 @frozen

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, cast
 from attrs import define, field
 
 from converge.core._budgets import budgets_of, check_budget, inherit_budgets
+from converge.core._lineage import parent_of
 from converge.core.capability import Capability
 from converge.core.plain import Plain
 from converge.core.topic import Topic
@@ -67,7 +68,9 @@ class Task:
     renewed; default 300), `max_retries` (further attempts after the claimant failed it; default 0), `retry_backoff_sec`
     (the pause after the first failure, doubled with each further one; default 0), `max_attempts` (claims in all),
     `award_only` (it can be awarded but not claimed), `cpu`, `memory_mb` (checked against the agent's `ResourceLimits`),
-    `budget` (the `requests`, `tokens` and `money` that language models may spend on this task and its subtasks).
+    `budget` (the `requests`, `tokens` and `money` that language models may spend on this task and its subtasks),
+    `delay_sec` (how long after its submission it may start). `converge.app` sets `parent`, `detached` and `once_key`
+    for subtasks, and `TaskManager.requeue` sets `resumes`.
 
     `priority`: higher values are listed first. `depends_on`: ids of tasks that have to be COMPLETED before anybody may
     claim this one; when one of them ends otherwise, this one is FAILED. `idempotency_key`: tasks with the same key have
@@ -107,6 +110,12 @@ class Task:
             raise ValueError(f"the idempotency key {self.idempotency_key!r} gives the id {derived}, not {given!r}")
         if given is None:
             self.id = derived or _random_id()
+
+    @property
+    def parent_id(self) -> str | None:
+        """The id of the task that submitted this one, if any."""
+        parent = parent_of(self.constraints)
+        return None if parent is None else parent.id
 
     def budgets(self) -> dict[str, Plain]:
         """Return the budgets that this task spends from, by the id of the task that owns each.

@@ -6,6 +6,7 @@ import functools
 import inspect
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from itertools import count
 from types import MethodType
 from typing import (
     TYPE_CHECKING,
@@ -22,8 +23,9 @@ from typing import (
     runtime_checkable,
 )
 
-from attrs import field, frozen
+from attrs import Factory, field, frozen
 
+from converge.core._lineage import digest
 from converge.core._tool_schema import Documentation, ToolSchema, documentation_of, is_simple, schema_of
 from converge.core._typed_values import check_parameters
 from converge.core._value_schema import value_schema, value_validator
@@ -329,6 +331,9 @@ class ToolCall:
     so a service that knows it can refuse an older one. `timeout_sec` is how long the call may take (None: no limit).
     `traceparent` is the span of the call, for propagation (W3C Trace Context). `budgets` are those that the task passes
     on to its subtasks.
+
+    `once_key` is the key for paying once. Unlike `idempotency_key`, it stays the same when the call is repeated after a
+    crash, a deploy or a retry, also of a parent task, provided that its arguments are the same.
     """
 
     tool: str
@@ -339,6 +344,13 @@ class ToolCall:
     timeout_sec: float | None = None
     traceparent: str | None = None
     budgets: dict[str, Plain] | None = field(default=None, eq=False, repr=False)
+    once_key: str = field(default=Factory(lambda call: call.idempotency_key, takes_self=True), eq=False, repr=False)
+    _made: dict[str, count[int]] = field(factory=dict, init=False, eq=False, repr=False)
+
+    def _next_key(self, name: str, arguments: Plain) -> str:
+        """Return the `once_key` of the next call that this one makes. Thread-safe."""
+        call = digest(name, arguments)
+        return digest(self.once_key, call, next(self._made.setdefault(call, count())))
 
 
 _current: ContextVar[ToolCall | None] = ContextVar("converge_tool_call", default=None)

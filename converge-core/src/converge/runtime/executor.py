@@ -490,7 +490,7 @@ class StandardExecutor:
 
     def _release(self, decision: ReleaseTask) -> Move:
         self._task_manager()
-        return ReleaseMove(self.agent_id, decision.task_id, decision.after_sec)
+        return ReleaseMove(self.agent_id, decision.task_id, decision.after_sec, waits_for=decision.waits_for)
 
     def _cancel(self, decision: CancelTask) -> Move:
         self._task_manager()

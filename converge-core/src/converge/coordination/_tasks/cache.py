@@ -18,7 +18,7 @@ from converge.coordination._tasks.mirror import TaskMirror
 from converge.coordination._tasks.ready import ReadyTasks
 from converge.coordination._tasks.sightings import Sightings
 from converge.coordination._tasks.timers import Timers
-from converge.core._store.task_layout import ENDED, HELD, LATER, NEEDS, READY, TASK
+from converge.core._store.task_layout import ENDED, HELD, LATER, NEEDS, READY, TASK, WAKE_UPS
 from converge.core.errors import CursorExpired, StoreUnavailable
 from converge.core.plain import MAX_INT
 
@@ -68,6 +68,7 @@ class TaskCache:
         self.first_cursor = 0
         self.generation = 0  # grows with each sync that found a change
         self.edges_seen = 0  # grows whenever a dependency may have been added
+        self.wake_ups_seen = 0  # grows whenever a wake-up may have been written
         self.unlabelled_seen = 0  # grows whenever an older release may have written a task
         self._unconfirmed: dict[str, TaskRecord] = {}  # claims whose write has an unknown outcome, by task
         self._read_to = 0  # like `cursor`, but set before the changes are applied
@@ -180,6 +181,8 @@ class TaskCache:
                     del self._watched[task_id]
             elif lane.startswith(NEEDS):
                 self.edges_seen += 1
+            elif lane == WAKE_UPS:
+                self.wake_ups_seen += 1
         self._refresh(versions)
         self._concern(self.heads.apply(changes))
 
@@ -188,6 +191,7 @@ class TaskCache:
         self._read_to = cursor
         self.edges_seen += 1
         self.unlabelled_seen += 1
+        self.wake_ups_seen += 1
         own = sorted({*self.mirror.ids(), *self.claims.task_ids(), *self._unconfirmed})
         versions = self._tasks.versions([*own, *self._watched])
         self._refresh({task_id: versions.get(task_id, MAX_INT) for task_id in own})

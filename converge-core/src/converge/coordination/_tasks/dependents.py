@@ -1,4 +1,4 @@
-"""Releasing or failing the tasks that depend on one that has ended."""
+"""What follows when a task or an attempt ends: dependents move, subtasks are cancelled, parents wake."""
 
 from __future__ import annotations
 
@@ -8,11 +8,14 @@ from typing import TYPE_CHECKING, Any
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.writer import Change, raised
 from converge.coordination.errors import UnknownTask
-from converge.core._store.task_layout import NEEDS, SUBMITTING_SEC, edge_keys
+from converge.core._lineage import digest, parent_of
+from converge.core._store.task_layout import EDGE, NEEDS, SUBMITTING_SEC, edge, edge_keys, rank_of_attempt, wake_up
 from converge.core.errors import ForeignRecord
+from converge.core.store import Write
+from converge.core.task import TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterable
 
     from converge.coordination._tasks.cache import TaskCache
     from converge.coordination._tasks.store import TaskStore
@@ -20,7 +23,7 @@ if TYPE_CHECKING:
     from converge.core.clock import AwakeClock
     from converge.core.store import LaneEntry
 
-__all__ = ["Dependents"]
+__all__ = ["Dependents", "has_ended_attempt"]
 
 _AT_ONCE = 200
 _MAX_DEFERRED = 10_000
@@ -31,6 +34,9 @@ class Dependents:
 
     The process that ends a task, or submits a dependent one, calls `settle` after its write, so one of two such
     processes sees both writes. An edge is deleted last, so `sweep` finds what a crash has left undone.
+
+    An edge without `then` is a dependency. The others say "cancel" (a subtask, if its parent is cancelled), "abandon"
+    (a subtask, unless its parent has completed), "wake" (a parked parent) or "withdraw" (an approval).
     """
 
     def __init__(self, tasks: TaskStore, cache: TaskCache, writer: TaskWriter, clock: AwakeClock) -> None:
@@ -59,6 +65,15 @@ class Dependents:
         """Return what `defer` has left. Call it before a sync, with the lock of the cache."""
         return [self._deferred.popleft() for _ in range(len(self._deferred))]
 
+    def add(self, action: str, pairs: Iterable[tuple[str, str]], attempt: int | None = None) -> None:
+        """For each task id and target, apply `action` when that task has ended, or at once if it has. Repeatable."""
+        pairs, now = [*pairs], self._clock.time()
+        self._tasks.store.compare_and_set_many(
+            Write(EDGE + digest(needed, action, target, attempt), edge(needed, action, target, now, attempt), 0)
+            for needed, target in pairs
+        )
+        self.settle(dict.fromkeys(needed for needed, _ in pairs))
+
     def settle(self, task_ids: Collection[str]) -> list[TaskRecord]:
         """Move the direct and indirect dependents of those of these tasks that have ended. Return the moved ones."""
         if not task_ids or not self._lanes("", 1):
@@ -67,12 +82,16 @@ class Dependents:
         waiting = deque(task_ids)
         while waiting:
             lanes = [NEEDS + waiting.popleft() for _ in range(min(len(waiting), _AT_ONCE))]
-            needed = [entry.lane.removeprefix(NEEDS) for entry in self._tasks.lanes.read(lanes, 1)]
-            states = {record.id: record.state for record, _ in self._tasks.read_each(needed)}
-            ended = [NEEDS + each for each in needed if states.get(each) not in ("pending", "assigned")]
-            after = None
+            first = {entry.lane: entry.rank for entry in self._tasks.lanes.read(lanes, 1)}
+            states, due_up_to = dict[str, str](), dict.fromkeys(first, 0)
+            for record, _ in self._tasks.read_each([lane.removeprefix(NEEDS) for lane in first]):
+                states[record.id] = record.state
+                if record.is_open:
+                    due_up_to[NEEDS + record.id] = rank_of_attempt(record.attempt - record.is_assigned)
+            ended, after = [lane for lane, rank in first.items() if rank <= due_up_to[lane]], None
             while ended and (edges := self._tasks.lanes.read(ended, _AT_ONCE, after=after)[:_AT_ONCE]):
-                changed = self._follow(edges, states)
+                changed = self._follow([each for each in edges if each.rank <= due_up_to[each.lane]], states)
+                ended = [lane for lane in ended if edges[-1].rank <= due_up_to[lane]]
                 waiting += [record.id for record in changed if record.has_failed]
                 moved += changed
                 after = edges[-1].rank, edges[-1].version
@@ -85,7 +104,7 @@ class Dependents:
         still_open = {
             task_id
             for task_id, version in self._tasks.versions(needed).items()
-            if (known := self._tasks.last_known(task_id)) and known[1] == version
+            if (known := self._tasks.last_known(task_id)) and known[1] == version and not has_ended_attempt(known[0])
         }
         moved = self.settle([task_id for task_id in needed if task_id not in still_open])
         self.swept_to = lanes[-1] if len(lanes) == _AT_ONCE else ""
@@ -99,14 +118,25 @@ class Dependents:
         return lanes
 
     def _follow(self, edges: list[LaneEntry], states: dict[str, str]) -> list[TaskRecord]:
-        values: dict[str, Any] = self._tasks.store.get_many(edge.key for edge in edges)
+        values: dict[str, Any] = self._tasks.store.get_many(each.key for each in edges)
         changes: dict[str, Change] = {}
-        for edge in (each for each in edges if each.key in values):
-            task_id, needed = values[edge.key][0]["task"], edge.lane.removeprefix(NEEDS)
-            if (state := states.get(needed, "completed")) != "completed":  # a forgotten task counts as completed
-                changes[task_id] = Change(task_id, _fail, (needed, state))
-            elif task_id not in changes:
-                changes[task_id] = Change(task_id, self._release)
+        woken: set[str] = set()
+        for entry in (each for each in edges if each.key in values):
+            value, needed = values[entry.key][0], entry.lane.removeprefix(NEEDS)
+            target, action = value["task"], value.get("then")
+            state = states.get(needed, "completed")  # a forgotten task counts as completed
+            if action == "wake":
+                woken.add(target)
+            elif action == "withdraw":
+                self._withdraw(target, f"its task is {state}")
+            elif action is None and state == "completed":
+                changes.setdefault(target, Change(target, self._release))
+            elif action is None:
+                changes[target] = Change(target, _fail, (needed, state))
+            elif state != "completed" and (action != "cancel" or state == "cancelled"):
+                changes[target] = Change(target, _cancel, (needed, state))
+        if woken:
+            self._tasks.store.put_many(dict(map(wake_up, sorted(woken))))
         moved, missing = list[TaskRecord](), set[str]()
         for task_id, result in zip(changes, self._writer.apply([*changes.values()]), strict=True):
             if isinstance(result, UnknownTask | ForeignRecord):
@@ -114,9 +144,14 @@ class Dependents:
             elif (changed := raised(result)).stored:
                 moved.append(changed.record)
         recently = self._clock.time() - SUBMITTING_SEC
-        done = [key for key, (edge, _) in values.items() if edge["task"] not in missing or edge["at"] < recently]
+        done = [key for key, (each, _) in values.items() if each["task"] not in missing or each["at"] < recently]
         self._tasks.remove_sides(done)
         return moved
+
+    def _withdraw(self, approval_id: str, why: str) -> None:
+        from converge.coordination.approvals import Approvals  # few tasks have any
+
+        Approvals(self._tasks.store, clock=self._clock)._close(approval_id, why)
 
     def _release(self, record: TaskRecord, now: float) -> TaskRecord:
         if not record.blocked or not record.is_pending:
@@ -128,6 +163,19 @@ class Dependents:
             if self._tasks.store.versions_of([edge_keys(str(record.token), record.depends_on)[needed.id]]):
                 return record if needed.is_open else record.miss_dependency(needed.id, needed.state, now)
         return record.relabelled(blocked=None)
+
+
+def has_ended_attempt(record: TaskRecord) -> bool:
+    """Return whether an open task was worked on before its present attempt, if any."""
+    return record.attempt > record.is_assigned
+
+
+def _cancel(record: TaskRecord, parent_id: str, state: str, now: float) -> TaskRecord:
+    parent = parent_of(record.constraints)
+    if not record.is_open or parent is None or parent.id != parent_id:
+        return record
+    ended = f"is {state}" if TaskState(state).is_final else "starts again"
+    return record.end(TaskState.CANCELLED, f"cancelled, as its parent {parent_id} {ended}", now)
 
 
 def _fail(record: TaskRecord, needed: str, state: str, now: float) -> TaskRecord:

@@ -7,6 +7,7 @@ import math
 from typing import TYPE_CHECKING
 
 from converge.coordination._tasks.timers import is_same_lease
+from converge.coordination._tasks.wakeups import WakeUps
 from converge.coordination._tasks.writer import Change, stored_ids
 from converge.coordination.errors import UnknownTask
 from converge.core._store.migrations import label_hinted_tasks
@@ -34,6 +35,7 @@ class TaskMaintenance:
         self, tasks: TaskStore, cache: TaskCache, writer: TaskWriter, dependents: Dependents, clock: AwakeClock
     ) -> None:
         self._tasks, self._cache, self._writer, self._dependents, self._clock = tasks, cache, writer, dependents, clock
+        self._wake_ups = WakeUps(tasks, cache, writer)
         self._repair_at = -math.inf
         self._repaired = -1  # the generation of the cache at which the last round of repairs began
         self._labelled = 0  # its `unlabelled_seen` then
@@ -51,6 +53,8 @@ class TaskMaintenance:
                     self._repair_at = now + _REPAIR_EVERY_SEC
                     if self._repair()[0]:
                         changed |= cache.sync()
+                if self._wake_ups.deliver():
+                    changed |= cache.sync()
                 while rested := cache.timers.rested(now):
                     self._apply([Change(each.id, _wake, (each,)) for each in rested])
                     if not cache.sync():
@@ -111,7 +115,7 @@ class TaskMaintenance:
 
 def _wake(record: TaskRecord, due: TaskRecord, _now: float) -> TaskRecord:
     is_same = is_same_lease(record, due) and record.not_before == due.not_before
-    return record.relabelled(not_before=None) if is_same else record
+    return record.relabelled(not_before=None, waits_for=None) if is_same else record
 
 
 def _expire(record: TaskRecord, due: TaskRecord, now: float) -> TaskRecord:

@@ -55,6 +55,7 @@ class ReleaseMove(NamedTuple):
     task_id: str
     after_sec: float = 0.0
     claim: Claim | None = None
+    waits_for: str | None = None
 
 
 class CancelMove(NamedTuple):

@@ -52,6 +52,8 @@ class MovePlanner:
             return Change(task_id, partial(TaskRecord.fail, retry=move.retry), (agent_id, attempt, move.reason))
         if not 0 <= move.after_sec < math.inf:
             raise ValueError(f"after_sec must be a finite number of seconds from 0 up, not {move.after_sec!r}")
+        if move.waits_for:
+            return Change(task_id, TaskRecord.park, (agent_id, attempt, move.after_sec, move.waits_for))
         return Change(task_id, TaskRecord.release, (agent_id, attempt, move.after_sec))
 
     def result_of(self, move: Move, result: Changed | Exception) -> MoveResult:

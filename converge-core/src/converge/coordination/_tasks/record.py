@@ -2,7 +2,7 @@
 
 PENDING --claim, award--> ASSIGNED --report--> COMPLETED
 ASSIGNED --fail, timed out, lease expired--> PENDING while attempts are left, else FAILED
-ASSIGNED --release--> PENDING
+ASSIGNED --release, park, stop--> PENDING
 PENDING, ASSIGNED --cancel--> CANCELLED; --fail by an administrator, deadline, failed dependency--> FAILED
 
 `attempt` grows with every claim and is the fencing token: a claimant names its agent id and its attempt, and is
@@ -15,6 +15,7 @@ import math
 import re
 import zlib
 from functools import lru_cache
+from itertools import takewhile
 from operator import attrgetter
 from types import NoneType
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -23,6 +24,7 @@ from attrs import field, fields, frozen
 
 from converge.coordination.errors import ClaimLost, InvalidTransition
 from converge.core._budgets import INHERITED, budgets_of, check_budget
+from converge.core._lineage import LINEAGE, check_lineage, once_key_of
 from converge.core._store.lanes import LANE
 from converge.core._task_text import call_text, shorten_ids
 from converge.core.clock import backoff
@@ -65,13 +67,13 @@ _IMMUTABLE = (
 )
 _CONSTRAINTS = frozenset(
     {"timeout_sec", "deadline", "claim_ttl_sec", "max_retries", "retry_backoff_sec", "max_attempts", "award_only"}
-    | {"cpu", "memory_mb", "budget", INHERITED}
+    | {"cpu", "memory_mb", "budget", "delay_sec", INHERITED, *LINEAGE}
 )
 _STATES = frozenset(state.value for state in TaskState if state is not TaskState.RUNNING)
 _SHAPE: dict[str, tuple[type, ...]] = {
     **dict.fromkeys(("id", "evaluator", "state"), (str,)),
     **dict.fromkeys(("pool_id", "assigned_to", "error", "idempotency_key"), (str, NoneType)),
-    **dict.fromkeys(("traceparent", "submitted_by", "token"), (str, NoneType)),
+    **dict.fromkeys(("traceparent", "submitted_by", "token", "waits_for"), (str, NoneType)),
     "blocked": (bool, NoneType),
     "retried": (int, NoneType),
     **dict.fromkeys(("inputs", "constraints"), (dict,)),
@@ -105,6 +107,8 @@ class Claim:
     expires_at: float
     budgets: dict[str, Plain] | None = field(default=None, eq=False, repr=False)
     """The budgets that the task passes on to its subtasks."""
+    once_key: str = field(default="", eq=False, repr=False)
+    """The key that all attempts at the task share; see `ToolCall`."""
 
     @property
     def token(self) -> int:
@@ -183,6 +187,8 @@ class TaskRecord:
     input_bytes: int = 0
     """The size of the parts of its request that are in a side record, and so are missing here."""
     blocked: bool | None = None
+    waits_for: str | None = None
+    """What a parked task waits for, in words."""
     retried: int | None = None
     """For a task that was requeued, the version at which it failed; True if that is not known."""
     stamp: list[Plain] | None = field(default=None, eq=False)
@@ -218,6 +224,8 @@ class TaskRecord:
             record._check(is_new=True)
         except ValueError as error:
             raise ValueError(f"task {task.id}: {error}") from None
+        if delay := record._number("delay_sec", 0.0):
+            given["not_before"] = now + delay
         return record
 
     @classmethod
@@ -249,8 +257,14 @@ class TaskRecord:
         return self._with(**changes)
 
     def same_task_as(self, other: TaskRecord) -> bool:
-        """Return whether all fields that never change are equal. It does not matter whose budget pays for the task."""
-        return same(self.constraints | {INHERITED: None}, other.constraints | {INHERITED: None}) and all(
+        """Return whether all fields that never change are equal. It does not matter who asked or pays for the task.
+
+        Nor do the options of a function's call, which a deploy may change.
+        """
+        if "once_key" in self.constraints and self.constraints["once_key"] == other.constraints.get("once_key"):
+            return same(self.objective, other.objective) and same(self.inputs, other.inputs)
+        ignored = dict.fromkeys((INHERITED, *LINEAGE))
+        return same(self.constraints | ignored, other.constraints | ignored) and all(
             same(getattr(self, name), getattr(other, name)) for name in _IMMUTABLE if name != "constraints"
         )
 
@@ -293,11 +307,13 @@ class TaskRecord:
     def to_claim(self) -> Claim:
         """Return the claim of the agent that holds the task."""
         budgets = budgets_of(self.id, self.constraints) if self.constraints else None
-        return Claim(self.id, self.assigned_to or "", self.attempt, self.lease_expires_at or 0.0, budgets or None)
+        key = once_key_of(self.id, self.constraints)
+        return Claim(self.id, self.assigned_to or "", self.attempt, self.lease_expires_at or 0.0, budgets or None, key)
 
     def to_first_task(self, task_id: str) -> Task:
         """Return a new PENDING task with the same request under another id."""
         known = {name: value for name, value in self.constraints.items() if name in _CONSTRAINTS}  # of any version
+        known.pop("delay_sec", None)
         never = {
             "constraints": known,
             "assigned_to": None,
@@ -444,6 +460,7 @@ class TaskRecord:
             lease_expires_at=now + self.lease_sec,
             not_before=None,
             blocked=None,
+            waits_for=None,
             history=self._history(now, "claimed", agent_id, attempt, None),
         )
 
@@ -514,6 +531,31 @@ class TaskRecord:
         released = self._with(not_started=self.not_started + 1)
         return released._requeue("released", None, now, now + pause if pause else None)
 
+    def park(self, agent_id: str, attempt: int | None, after_sec: float, waits_for: str, now: float) -> TaskRecord:
+        """Release the claim until `wake`, for at most `after_sec`; the attempt does not count."""
+        self._check_claimant(agent_id, attempt)
+        text = _storable(waits_for)[:_MAX_REASON_IN_HISTORY]
+        return self._with(not_started=self.not_started + 1, waits_for=text)._requeue(
+            "waiting", text, now, now + after_sec
+        )
+
+    def wake(self, _now: float) -> TaskRecord:
+        """End the pause of a parked task. Any other task is unchanged."""
+        is_parked = self.waits_for is not None and self.not_before is not None
+        return self._with(not_before=None, waits_for=None) if is_parked else self
+
+    @property
+    def lost_attempts(self) -> int:
+        """How many earlier attempts of a running task ended with their process or lease, and count against it."""
+        return self.attempt - 1 - self.not_started - self.failures
+
+    def resume(self, agent_id: str, attempt: int, now: float) -> TaskRecord:
+        """Renew the lease and forgive the lost attempts: the task has got further, so it did not cause them."""
+        event = self._history(now, "resumed", agent_id, attempt, None)
+        return self.renew(agent_id, attempt, now)._with(
+            not_started=self.not_started + self.lost_attempts, history=event
+        )
+
     def revoke(self, by: str, attempt: int | None, now: float) -> TaskRecord:
         """Revoke the claim for an operator: PENDING at once; the attempt does not count."""
         if not self.is_assigned:
@@ -523,9 +565,9 @@ class TaskRecord:
         return self._with(not_started=self.not_started + 1)._requeue("released", _storable(f"released by {by}"), now)
 
     def stop(self, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
-        """Give up the claim of an agent that stops, possibly mid-work: PENDING again while attempts are left."""
+        """Give up the claim of an agent that stops, possibly mid-work: PENDING again; the attempt does not count."""
         self._check_claimant(agent_id, attempt)
-        return self.expire(now, "given back")
+        return self._with(not_started=self.not_started + 1)._requeue("expired", "given back", now)
 
     def lose_process(self, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
         """Take the task from a process that it may have killed: PENDING after a pause, FAILED the fifth time.
@@ -533,7 +575,8 @@ class TaskRecord:
         The pause is twice as long each time, and differs from those of the tasks that were held with this one.
         """
         self._check_claimant(agent_id, attempt)
-        deaths = sum(event.reason == _PROCESS_DIED for event in self.events())
+        recent = takewhile(lambda each: each.event not in ("resumed", "waiting"), reversed(self.events()))
+        deaths = sum(event.reason == _PROCESS_DIED for event in recent)
         if deaths + 1 >= _MAX_DEATHS:
             error = f"the process that worked on it died {deaths + 1} times"
             return self._end(_FAILED, "expired", now, error=error)
@@ -581,6 +624,7 @@ class TaskRecord:
             state=state,
             lease_expires_at=None,
             not_before=None,
+            waits_for=None,
             result=result,
             error=error,
             history=self._history(now, event, by or self.assigned_to, self.attempt, error),
@@ -694,7 +738,8 @@ def _check_submitted(constraints: Mapping[str, Plain]) -> None:
     timeout = constraints.get("timeout_sec")
     if isinstance(timeout, int | float) and timeout < _SHORTEST_SEC:
         raise ValueError(f"the constraint timeout_sec must be at least {_SHORTEST_SEC}, not {timeout!r}")
-    for name in ("cpu", "memory_mb"):
+    check_lineage(constraints)
+    for name in ("cpu", "memory_mb", "delay_sec"):
         need = constraints.get(name, 0)
         if isinstance(need, bool) or not isinstance(need, int | float) or not 0 <= need < math.inf:
             raise ValueError(f"the constraint {name} must be a finite number of at least 0, not {need!r}")

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from converge.coordination._tasks.kinds import EndedTasks
 from converge.coordination._tasks.record import TaskRecord, retry_id
 from converge.coordination.errors import UnknownTask
+from converge.core._lineage import journal_id, parent_of
 from converge.core._store import task_layout as layout
 from converge.core._store.format import FormatGate
 from converge.core._store.lanes import LANE
@@ -132,6 +133,17 @@ class TaskStore:
     def ids(self, start: str) -> list[str]:
         """Return the ids that begin with `start`."""
         return [key.removeprefix(TASK) for key in self.store.list(TASK + start)]
+
+    def latest_copy(self, task_id: str) -> TaskRecord | None:
+        """Return the last copy that `requeue` made of a task, else the task itself, even if some are forgotten."""
+        found = self.read_many([task_id]).get(task_id)
+        if found is not None and not found[0].has_failed:
+            return found[0]
+        start = retry_id(task_id).rpartition("~")[0] + "~"
+        numbers = [int(end) for each in self.ids(start) if (end := each.removeprefix(start)).isdecimal()]
+        if numbers:
+            found = self.read_many([last := f"{start}{max(numbers)}"]).get(last, found)
+        return None if found is None else found[0]
 
     def decode(self, values: Mapping[str, tuple[Plain, int]]) -> dict[str, tuple[TaskRecord, int]]:
         """Return the tasks among these values and versions, by id."""
@@ -311,11 +323,14 @@ class TaskStore:
     def forget(self, ended: Iterable[tuple[TaskRecord, int]]) -> int:
         """Delete these tasks with all that belongs to them, unless they have changed since. Return how many."""
         versions: dict[str, int] = {}
-        owners: dict[str, str] = {}  # the key of the task, by that of a side record
+        ended = [*ended]
+        owners = self._work_of([record for record, _ in ended])  # the key of the task, by that of a side record
         for record, version in ended:
             versions[key := TASK + record.id] = version
             if record.token:
                 owners[INPUT + record.token] = owners[layout.DUE + record.token] = key
+                if (parent := parent_of(record.constraints)) is not None:
+                    owners[layout.call_prefix(parent.id, record.constraints) + record.token] = key
             if record.is_award_only:
                 owners[_CONTRACT + record.id] = key
         found = self.store.versions_of([*owners, *owners.values()]) if owners else {}
@@ -326,6 +341,27 @@ class TaskStore:
         kept = [key.removeprefix(TASK) for side, key in owners.items() if side in deleted and key not in deleted]
         marked = [each for each in self.read_each(kept) if f"{INPUT}{each[0].token}" in deleted]
         return count + self.forget(marked) if marked else count
+
+    def _work_of(self, ended: Sequence[TaskRecord]) -> dict[str, str]:
+        """Return the keys of their journals, events and streams, with those of the tasks. Leave out what is resumed."""
+        prefixes = [
+            (layout.owned(family, each.id if family == layout.STREAM else journal_id(each.id, each.constraints)), each)
+            for each in ended
+            for family in (layout.JOURNAL, layout.EVENTS, layout.STREAM)
+        ]
+        used = self.store.versions_of({f"{prefix}0" for prefix, _ in prefixes}) if prefixes else {}
+        return {
+            key: TASK + record.id
+            for prefix, record in prefixes
+            if f"{prefix}0" in used and (prefix.startswith(layout.STREAM) or not self._is_resumed(record))
+            for key in self.store.list(prefix)
+        }
+
+    def _is_resumed(self, record: TaskRecord) -> bool:
+        latest = self.latest_copy(record.id) if record.has_failed else None
+        if latest is None or latest.id == record.id:
+            return False
+        return journal_id(latest.id, latest.constraints) == journal_id(record.id, record.constraints)
 
     # -- what is remembered
 

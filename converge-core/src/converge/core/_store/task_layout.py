@@ -16,23 +16,31 @@ submitted again under the same id shares none with the earlier one.
 
 - `input:<token>` has the large parts of the request, which are then neither rewritten nor read with the record.
 - `task-due:<token>`, in the lane `deadlines`, stands for a deadline.
-- `task-needs:<token>:<n>`, in the lane `needs/<id>`, stands for a dependency until that has ended.
+- `task-needs:<token>:<n>`, in the lane `needs/<id>`, stands for a dependency until that has ended. Other
+  edges in that lane cancel a subtask, wake a parent or withdraw an approval; see `Dependents`.
+- `child:<parent>:<call>:<token>` lists a subtask under its parent.
+
+`task-wake:<random>`, in the lane `wake-ups`, asks any process to make a parked task ready. A task's journal, events and
+stream are under the prefixes of `owned`.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import os
 from functools import lru_cache
 from typing import Any, Final
 
+from converge.core._lineage import digest, parent_of
 from converge.core._store.lanes import LANE
 from converge.core.plain import MAX_INT, repack
 
 PREFIX: Final = "task"
 TASK, INPUT, DUE, EDGE = "task:", "input:", "task-due:", "task-needs:"
 READY, WAITING, HELD, ENDED, NEEDS = "ready/", "waiting/", "held/", "ended/", "needs/"
-LATER, DEADLINES = WAITING + "later", "deadlines"
+LATER, DEADLINES, WAKE_UPS = WAITING + "later", "deadlines", "wake-ups"
+CHILDREN, JOURNAL, EVENTS, STREAM = "child:", "journal:", "event:", "stream:"
 MAX_INLINE_BYTES: Final = 2048
 SUBMITTING_SEC: Final = 3_600.0
 """How long a side record may wait for its task, which a store without commits writes separately."""
@@ -83,9 +91,39 @@ def split(task: dict[str, Any], token: str) -> dict[str, Any]:
         for needed, key in edge_keys(token, task["depends_on"]).items():
             sides[key] = {"task": task["id"], "at": task["submitted_at"], LANE: [NEEDS + needed, 0]}
         task["blocked"] = True
+    if (parent := parent_of(rules := task.get("constraints", {}))) is not None:
+        sides[call_prefix(parent.id, rules) + token] = {"task": task["id"]}
+        if not rules.get("detached"):
+            action = "abandon" if parent.attempt is None else "cancel"
+            sides[f"{EDGE}{token}:parent"] = edge(parent.id, action, task["id"], task["submitted_at"])
     if sides:
         task["token"] = token
     return sides
+
+
+def edge(needed: str, action: str, target: str, now: float, attempt: int | None = None) -> dict[str, Any]:
+    """Return a record that applies `action` to `target` once the task `needed`, or that `attempt` of it, has ended."""
+    return {"task": target, "then": action, "at": now, LANE: [NEEDS + needed, rank_of_attempt(attempt)]}
+
+
+def rank_of_attempt(attempt: int | None) -> int:
+    """Return the rank of an attempt's edges. They come before those of the whole task."""
+    return 0 if attempt is None else attempt - 2**40
+
+
+def wake_up(task_id: str) -> tuple[str, dict[str, Any]]:
+    """Return the key and value of a new record that wakes a parked task. Write it in the commit of the news."""
+    return f"task-wake:{os.urandom(16).hex()}", {"task": task_id, LANE: [WAKE_UPS, 0]}
+
+
+def owned(family: str, task_id: str) -> str:
+    """Return the prefix of a task's records of one family. They are deleted with it if the key `<prefix>0` exists."""
+    return f"{family}{digest(task_id)}:"
+
+
+def call_prefix(parent_id: str, constraints: dict[str, Any]) -> str:
+    """Return the prefix that lists a subtask and those that other attempts submitted for the same call."""
+    return f"{owned(CHILDREN, parent_id)}{digest(constraints.get('once_key'))}:"
 
 
 def edge_keys(token: str, depends_on: list[str]) -> dict[str, str]:

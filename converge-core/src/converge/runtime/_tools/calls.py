@@ -8,6 +8,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any, Literal
 from uuid import uuid4
 
+from converge.core._lineage import digest
 from converge.core._user_code import call_in_thread, call_with_timeout
 from converge.core.errors import ToolFailed, ToolNotImportable
 from converge.core.plain import pack
@@ -66,7 +67,7 @@ class ToolCalls:
         self._pool = pool
         self._own_pool: ToolPool | None = None  # made for the first call that needs it
         self._references: dict[str, tuple[Tool, ToolReference | ToolNotImportable]] = {}
-        self._numbers: Counter[tuple[str, int]] = Counter()
+        self._numbers: dict[tuple[str, int], Counter[str]] = {}  # the calls of each claim, by tool and parameters
 
     async def invoke(self, decision: InvokeTool) -> object:
         """Call the tool and return its result. Raises `Refused`, or the tool's own exception.
@@ -161,9 +162,14 @@ class ToolCalls:
         if of_claim not in self._numbers and len(self._numbers) >= _MAX_COUNTED:
             for ended in self._numbers.keys() - {(each.task_id, each.attempt) for each in self._claims()}:
                 del self._numbers[ended]
-        self._numbers[of_claim] += 1
-        key = f"{claim.task_id}:{claim.attempt}:{self._numbers[of_claim]}"
-        return ToolCall(decision.tool_name, self._agent_id, key, *of_claim, timeout, trace, claim.budgets)
+        made = self._numbers.setdefault(of_claim, Counter())
+        try:
+            call = digest(decision.tool_name, decision.params)
+        except (TypeError, RecursionError):  # a tool in this process may take any object
+            call = decision.tool_name
+        made.update(("", call))
+        key, once_key = f"{claim.task_id}:{claim.attempt}:{made['']}", digest(claim.once_key, call, made[call])
+        return ToolCall(decision.tool_name, self._agent_id, key, *of_claim, timeout, trace, claim.budgets, once_key)
 
     def _claim(self, task_id: str | None) -> Claim | None:
         held = self._claims()

@@ -35,7 +35,7 @@ LOAD_TIMEOUT_SEC = 60.0
 """How long importing a tool may take in its process; the timeout of the call begins after that."""
 
 _DEFAULT_LIMITS = ToolLimits()
-_call_fields = attrgetter(*fields_dict(ToolCall))
+_call_fields = attrgetter(*(name for name, each in fields_dict(ToolCall).items() if each.init))
 _END_TIMEOUT_SEC = 2.0
 _MAX_OVERHEAD = 65_536  # bytes of an answer besides the result: the text of an error and the frame
 _BOOT = (

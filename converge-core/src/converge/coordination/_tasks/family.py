@@ -1,0 +1,69 @@
+"""Reading the tree of tasks."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any
+
+from converge.coordination._tasks.record import retry_id
+from converge.core._lineage import journal_id, parent_of
+from converge.core._store.task_layout import CHILDREN, call_prefix, owned
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination._tasks.store import TaskStore
+
+__all__ = ["Family"]
+
+_LISTED_SINGLY = 8
+_MAX_COPIES = 1_000
+
+
+class Family:
+    """Finds the relatives of tasks. It stores nothing."""
+
+    def __init__(self, tasks: TaskStore) -> None:
+        self._tasks = tasks
+
+    def children(self, record: TaskRecord) -> list[str]:
+        """Return the ids of the subtasks of a task and of the tasks that it resumes, oldest first."""
+        copies = [journal_id(record.id, record.constraints)]
+        while copies[-1] != record.id and len(copies) < _MAX_COPIES:
+            copies.append(retry_id(copies[-1]))
+        return self._linked([key for each in copies for key in self._tasks.store.list(owned(CHILDREN, each))])
+
+    def replaced_by(self, new: Iterable[TaskRecord]) -> list[str]:
+        """Return the open subtasks that earlier attempts of their parents submitted for the same calls as `new`."""
+        calls: defaultdict[tuple[str, int], set[str]] = defaultdict(set)
+        for record in new:
+            parent = parent_of(record.constraints)
+            is_own = record.idempotency_key is None and "once_key" in record.constraints
+            if parent is not None and parent.attempt is not None and parent.attempt > 1 and is_own:
+                calls[parent.id, parent.attempt].add(call_prefix(parent.id, record.constraints))
+        replaced: list[str] = []
+        for (parent_id, attempt), prefixes in calls.items():
+            listed = sorted(prefixes) if len(prefixes) <= _LISTED_SINGLY else [owned(CHILDREN, parent_id)]
+            keys = [key for prefix in listed for key in self._tasks.store.list(prefix)]
+            same_calls = self._linked([key for key in keys if key[: key.rindex(":") + 1] in prefixes])
+            for record, _ in self._tasks.read_each(same_calls):
+                parent = parent_of(record.constraints)
+                is_earlier = parent is not None and (parent.attempt or attempt) < attempt
+                if record.is_open and is_earlier and not record.constraints.get("detached"):
+                    replaced.append(record.id)
+        return replaced
+
+    def still_needed(self, ended: Sequence[TaskRecord]) -> set[str]:
+        """Return the ids of those whose parent is open, or is durable and can still be retried."""
+        parents = {each.id: parent for each in ended if (parent := parent_of(each.constraints)) is not None}
+        latest = {task_id: self._tasks.latest_copy(task_id) for task_id in {each.id for each in parents.values()}}
+        return {
+            task_id
+            for task_id, parent in parents.items()
+            if (record := latest[parent.id]) and (record.is_open or (record.has_failed and parent.attempt is None))
+        }
+
+    def _linked(self, keys: list[str]) -> list[str]:
+        links: dict[str, Any] = self._tasks.store.get_many(keys) if keys else {}
+        return [*dict.fromkeys(link["task"] for link, _ in sorted(links.values(), key=lambda each: each[1]))]

@@ -1,0 +1,65 @@
+"""Making parked tasks ready when something that they wait for has happened."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from converge.coordination._tasks.record import TaskRecord
+from converge.coordination._tasks.store import PAGE
+from converge.coordination._tasks.writer import Change, raised
+from converge.coordination.errors import UnknownTask
+from converge.core._store.task_layout import WAKE_UPS
+from converge.core.errors import ForeignRecord
+
+if TYPE_CHECKING:
+    from converge.coordination._tasks.cache import TaskCache
+    from converge.coordination._tasks.store import TaskStore
+    from converge.coordination._tasks.writer import TaskWriter
+    from converge.core.store import LaneEntry
+
+__all__ = ["WakeUps"]
+
+
+class WakeUps:
+    """Delivers the records of `task_layout.wake_up`. Hold the lock of the cache.
+
+    A task that is running may be about to park, so its wake-up stays in the store until it no longer runs.
+    """
+
+    def __init__(self, tasks: TaskStore, cache: TaskCache, writer: TaskWriter) -> None:
+        self._tasks, self._cache, self._writer = tasks, cache, writer
+        self._seen = 0  # the cache's `wake_ups_seen` at the last delivery
+        self._generation = 0
+        self._running: dict[str, int] = {}  # the versions of the tasks whose wake-ups stay
+
+    def deliver(self) -> bool:
+        """Wake the tasks that have a wake-up, as of the last sync. Return whether any was parked."""
+        seen, generation = self._cache.wake_ups_seen, self._cache.generation
+        has_woken = False
+        if seen != self._seen or (generation != self._generation and self._has_one_moved()):
+            running: dict[str, int] = {}
+            after = None
+            while entries := self._tasks.lanes.read([WAKE_UPS], PAGE, after=after):
+                has_woken |= self._deliver(entries, running)
+                after = entries[-1].rank, entries[-1].version
+            self._running = running
+        self._seen, self._generation = seen, generation
+        return has_woken
+
+    def _has_one_moved(self) -> bool:
+        return bool(self._running) and self._tasks.versions(self._running) != self._running
+
+    def _deliver(self, entries: list[LaneEntry], running: dict[str, int]) -> bool:
+        values: dict[str, Any] = self._tasks.store.get_many(entry.key for entry in entries)
+        latest = {values[entry.key][0]["task"]: entry.key for entry in entries if entry.key in values}
+        has_woken = False
+        for result in self._writer.apply([Change(task_id, TaskRecord.wake) for task_id in latest]):
+            if isinstance(result, UnknownTask | ForeignRecord):
+                continue
+            changed = raised(result)
+            has_woken |= changed.stored
+            if changed.record.is_assigned:
+                running[changed.record.id] = changed.version
+                del values[latest[changed.record.id]]
+        self._tasks.remove_sides(values)
+        return has_woken
