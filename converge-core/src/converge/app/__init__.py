@@ -19,10 +19,14 @@ if __name__ == "__main__":
 from converge.app._agents import AgentFunction
 from converge.app._app import App
 from converge.app._client import NotOpen
+from converge.app._durable.journal import Journal, current_journal, receive, sleep
+from converge.app._durable.steps import Step
 from converge.app._functions import TaskFunction
 from converge.app._handle import AnswerFailed, Batch, Handle, TaskFailed
+from converge.app._limits import Limit
 from converge.app._member import Member
 from converge.app._pools import AppPool, Sale
+from converge.app._streams import emit
 from converge.app._topics import AppTopic
 from converge.app._worker import GiveUp, Retry, Worker
 from converge.app._writes import NotStored
@@ -36,12 +40,19 @@ __all__ = [
     "Batch",
     "GiveUp",
     "Handle",
+    "Journal",
+    "Limit",
     "Member",
     "NotOpen",
     "NotStored",
     "Retry",
     "Sale",
+    "Step",
     "TaskFailed",
     "TaskFunction",
     "Worker",
+    "current_journal",
+    "emit",
+    "receive",
+    "sleep",
 ]

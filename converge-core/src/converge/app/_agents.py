@@ -3,25 +3,32 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import logging
 import random
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack, cast
 
-from converge.app._handle import AnswerFailed, Handle
+from converge.app._attempt import current_replay
+from converge.app._durable.journal import current_journal
+from converge.app._functions import CLAIM_TTL_SEC
+from converge.app._handle import AnswerFailed, Handle, LookedUp
+from converge.app._options import CallOptions, checked, with_options
 from converge.app._typed_function import AppFunction
-from converge.app._worker import BackgroundAgent, details_of, reason_of
+from converge.app._worker import BackgroundAgent, Worker, details_of, reason_of
 from converge.application._registry import Registered
 from converge.core._task_text import call_text
 from converge.core._user_code import call_in_thread, call_user_code
 from converge.core.agent import AgentState
 from converge.core.decisions import Decision, SendMessage
 from converge.core.message import Message
+from converge.core.plain import check_text
 from converge.core.task import Task
 from converge.network.errors import Undeliverable
 from converge.observability.logging import log_with_details
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Sequence
+    from collections.abc import Awaitable, Callable, Coroutine, Sequence
 
     from converge.app._client import Client
     from converge.app._typed_function import TypedFunction
@@ -46,6 +53,14 @@ class AgentFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         super().__init__(function)
         self._client, self._timeout = client, timeout
         self._here: FunctionAgent | None = None
+        self._key: str | None = None
+
+    def options(self, *, key: str) -> Self:
+        """Return this agent with a key, which identifies a question of a durable task in place of its arguments."""
+        check_text(key, f"{self.name}: the key")
+        keyed = object.__new__(type(self))
+        vars(keyed).update(vars(self), _key=key)
+        return keyed
 
     def ask(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R_co]:
         """Ask the agent and return an awaitable of its answer. The sender is the calling agent, or else the app.
@@ -55,15 +70,31 @@ class AgentFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         agent runs, and `TimeoutError`.
         """
         self._client.check_can_await(f"{self.name}.ask")
-        return self._ask(self.typed.to_inputs(args, kwargs))
+        inputs = self.typed.to_inputs(args, kwargs)
+        if (replay := current_replay.get()) is not None:
+            call = replay.identify("step", self.name, inputs, self._key)
+            return self._restored(partial(current_journal()._step, call, partial(self._ask, inputs), None, self._error))
+        if self._key is not None:
+            raise TypeError(f"{self.name}: a question has a key only in a task with durable=True")
+        return self._restored(partial(self._ask, inputs))
 
-    async def _ask(self, inputs: dict[str, Plain]) -> R_co:
+    async def _restored(self, answer: Callable[[], Awaitable[Plain]]) -> R_co:
+        return cast("R_co", self.typed.from_result(await answer()))
+
+    def _error(self, entry: dict[str, Any]) -> Exception:
+        """Return the error of a recorded question."""
+        text = entry["error"].removeprefix(f"{self.name} failed: ")
+        if entry["state"] == Undeliverable.__name__:
+            return Undeliverable(self.name, text)
+        return TimeoutError(text) if entry["state"] == TimeoutError.__name__ else AnswerFailed(text)
+
+    async def _ask(self, inputs: dict[str, Plain]) -> Plain:
         context = self._client.require_agent().context
         question = Message(recipient=await self._find(context), payload=inputs)
         answer = (await context.network.request(question, self._timeout)).payload
         if "error" in answer:
             raise AnswerFailed(f"{self.name}: {answer['error']}")
-        return cast("R_co", self.typed.from_result(answer.get("result")))
+        return answer.get("result")
 
     async def _find(self, context: AgentContext) -> str:
         """Return the id of the agent that runs in this process, or else of one that runs elsewhere."""
@@ -127,16 +158,29 @@ class AppAgent(Registered):
 
     def __init__(self, client: Client, name: str, make: Callable[[Identity], Agent]) -> None:
         self.name, self._client, self._make = name, client, make
+        self._options: CallOptions = {}
+
+    def options(self, **options: Unpack[CallOptions]) -> Self:
+        """Return this agent with options for the tasks that it is given, as `TaskFunction.options` does."""
+        changed = copy.copy(self)
+        changed._options = self._options | checked(self.name, options)
+        return changed
+
+    def handle(self, task_id: str) -> Handle[Any]:
+        """Return the handle of a task that was submitted elsewhere, as `TaskFunction.handle` does."""
+        return LookedUp(self._client, self.name, task_id, lambda result: result)
 
     def submit(self, objective: Plain, /, **inputs: Plain) -> Handle[Any]:
         """Submit a task to this agent. Its result is plain data. Raises the same errors as a function's `submit`."""
         task = Task(objective=objective, inputs=inputs, required_capabilities=[self.name], pool_id=self._pool_id)
-        self._client.submit(task)
-        return Handle(self._client, task, lambda result: result)
+        task.constraints["claim_ttl_sec"] = CLAIM_TTL_SEC
+        return self._client.start(with_options(task, self._options), lambda result: result)
 
     def ask(self, objective: Plain, /, **inputs: Plain) -> Coroutine[Any, Any, Any]:
         """Submit a task and wait for its result. Equivalent to `await submit(…)`; mirrors `AgentFunction.ask`."""
         self._client.check_can_await(f"{self.name}.ask")
+        if current_replay.get() is not None:  # a call is identified in the branch that makes it
+            return self.submit(objective, **inputs)._wait()
         return self._ask(objective, inputs)
 
     async def _ask(self, objective: Plain, inputs: dict[str, Plain]) -> Any:  # noqa: ANN401  # plain data
@@ -146,6 +190,8 @@ class AppAgent(Registered):
         """Create the agent with this identity, and its name as a capability."""
         agent = self._make(identity)
         agent.capabilities.add(self.name)
+        if isinstance(agent, Worker) and agent.durable:
+            self._client.declare_steps(agent)
         return agent
 
     def __call__(self, identity: Identity) -> Agent:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, Self, T
 
 from converge.app._agents import AgentFunction, AppAgent, PluginAgent
 from converge.app._client import Client, in_event_loop
+from converge.app._durable.steps import Step
 from converge.app._functions import TaskFunction
 from converge.app._opening import Opening
 from converge.app._pools import AppPool
@@ -49,6 +50,13 @@ class _TaskDecorator(Protocol):
     ) -> TaskFunction[P, Coroutine[Any, Any, R], R]: ...
     @overload
     def __call__(self, function: Callable[P, R], /) -> TaskFunction[P, R, R]: ...
+
+
+class _StepDecorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> Step[P, R]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> Step[P, R]: ...
 
 
 class _AgentDecorator(Protocol):
@@ -90,6 +98,7 @@ class App(Program):
         super().__init__(caller.f_globals, store, tables)
         self._made_at = self._file, caller.f_lineno
         self._client = Client(partial(open_store, self))
+        self._step_names: set[str] = set()
         self._opening = Opening(self, self._client)
         self.agents: dict[str, AppFunction[Any, Any] | AppAgent] = self._registered
         """The app's task functions and agents, by name."""
@@ -151,6 +160,29 @@ class App(Program):
         made = TaskFunction[Any, Any, Any](self._client, function, schedule, **options)
         self._add(made)
         return made
+
+    @overload
+    def step(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> Step[P, R]: ...
+    @overload
+    def step(self, function: Callable[P, R], /) -> Step[P, R]: ...
+    @overload
+    def step(self, function: None = None, /, *, approval: bool = False) -> _StepDecorator: ...
+
+    def step(self, function: Any = None, /, *, approval: bool = False) -> Any:
+        """Decorate a function that runs inside a durable task, and does not run again once it has finished.
+
+        With `approval`, a person has to allow each call. Raises `ValueError` if the app has a step of this name.
+        """
+
+        def decorate(function: Callable[..., Any]) -> Step[Any, Any]:
+            made = Step[Any, Any](function, approval=approval)
+            if made.name in self._step_names:
+                raise ValueError(f"this app already has a step {made.name!r}; choose another name")
+            self._step_names.add(made.name)
+            self._client.steps[made.name] = approval
+            return made
+
+        return decorate if function is None else decorate(function)
 
     @overload
     def agent(

@@ -10,13 +10,16 @@ import time
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
+from converge.app._attempt import SHORT_WAIT_SEC, current_attempt, current_replay
 from converge.app._background import BackgroundLoop, at_exit, call_here, running_loop
+from converge.app._handle import Handle
 from converge.app._stranded import NO_WORKERS, StrandedTasks
-from converge.app._worker import awaiting, current_agent, current_task
+from converge.app._worker import awaiting, current_agent
 from converge.app._writes import BATCH_SIZE, NotStored, PendingWrites, Route, Write
 from converge.core._budgets import inherit_budgets
+from converge.core._lineage import Parent, parent_of
 from converge.core._store.memory import MemoryStore
 from converge.core._task_text import current_user
 from converge.core._user_code import call_in_thread, describe
@@ -31,6 +34,7 @@ if TYPE_CHECKING:
     from converge.app._results import Results
     from converge.coordination.task_manager import Move, MoveResult, TaskManager
     from converge.core.agent import Agent
+    from converge.core.plain import Plain
     from converge.core.store import Store
     from converge.core.task import Task, TaskState
 
@@ -43,6 +47,7 @@ _NOT_OPEN = (
     "this app is not open in this event loop; write `async with app:` around this, or start it with `app.run(...)`"
 )
 _UNCLAIMED_SEC = 5.0  # how long a task waits before a caller is told that nobody can do it
+_R = TypeVar("_R")
 _log = logging.getLogger(__name__)
 
 
@@ -62,6 +67,8 @@ class Client:
     def __init__(self, open_store: Callable[[], Store]) -> None:
         self.keeps_tasks = False
         """Whether the program was interrupted, so that what it waited for stays in the store."""
+        self.steps: dict[str, bool] = {}
+        """The steps of the app by name, and whether each needs approval."""
         self._open_store = open_store
         self._store: Store | None = None
         self._tasks: TaskManager | None = None
@@ -119,6 +126,15 @@ class Client:
 
     # -- writing
 
+    def start(self, task: Task, convert: Callable[[Plain], _R]) -> Handle[_R]:
+        """Submit `task`, through the journal if a durable task calls this, and return its handle."""
+        if (replay := current_replay.get()) is not None:
+            from converge.app._durable.subtasks import Subtask  # as above
+
+            return Subtask(replay, self, task, convert)
+        self.submit(task)
+        return Handle(self, task, convert)
+
     def submit(self, task: Task) -> None:
         """Store `task`. If that could block an event loop, it happens in the background; see `take_write`."""
         self._prepare([task])
@@ -152,11 +168,12 @@ class Client:
         check_main_guard()
         if _in_tool():
             self._check_place()
+            call = current_call()
             for task in tasks:
-                inherit_budgets(task, current_call().budgets)
-        elif (parent := current_task.get()) is not None:
-            for task in tasks:
-                task.spend_from(parent)
+                inherit_budgets(task, call.budgets)
+                if call.task_id is not None and "parent" not in task.constraints:
+                    key = call._next_key(task.required_capabilities[0], [task.objective, task.inputs])
+                    task.constraints = {"parent": [call.task_id, call.epoch], "once_key": key, **task.constraints}
         if self._exit_pid != os.getpid():
             self._exit_pid = os.getpid()
             at_exit(self._exit)
@@ -227,21 +244,24 @@ class Client:
         agent = current_agent.get()
         if agent is None:
             return await self._wait_outside_job(task, write)
-        await self._stored(write)
+        await self.stored(write)
         loop = agent.context.node.loop
         if running_loop() is not loop:  # a plain `work` may run one of its own, in its thread
             return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.wait(task, None), loop))
+        if _awaiting_parent(task) is not None and (attempt := current_attempt.get()) is not None:
+            attempt.note_awaited(task)
         with awaiting(task):
             return await self._ended(task)
 
-    async def _stored(self, write: Write | None) -> None:
+    async def stored(self, write: Write | None) -> None:
+        """Wait for a write, however long it takes. Raises `NotStored`."""
         if write is not None:
             await self._writes.wait(write)
             write.check()
 
     async def _wait_outside_job(self, task: Task, write: Write | None) -> Task:
         if self._tasks is None or not self.is_shared:  # else the background loop goes from the write to the wait
-            await self._stored(write)
+            await self.stored(write)
         await self.open()
         if self._lacks_workers():
             return await call_in_thread("converge-read", self._ended_without_workers, task)
@@ -269,7 +289,7 @@ class Client:
     async def _ended(self, task: Task, write: Write | None = None, *, watches: bool = False) -> Task:
         from converge.app._results import Results  # as above
 
-        await self._stored(write)
+        await self.stored(write)
         agent, tasks = current_agent.get(), self._tasks_here()
         node = None if agent is None else agent.context.node
         key = running_loop(), tasks, node
@@ -302,6 +322,11 @@ class Client:
             if self._lacks_workers():
                 return self._ended_without_workers(task)
             tasks = self._tasks_here()
+            if (parent := _awaiting_parent(task)) is not None and (left is None or left > SHORT_WAIT_SEC):
+                with suppress(TimeoutError):
+                    return tasks.wait(task.id, SHORT_WAIT_SEC)
+                tasks._dependents.add("abandon", [(parent.id, task.id)], parent.attempt)
+                left = None if left is None else left - SHORT_WAIT_SEC
             first = _UNCLAIMED_SEC if left is None else min(left, _UNCLAIMED_SEC)
             with suppress(TimeoutError):
                 return tasks.wait(task.id, first)
@@ -346,6 +371,12 @@ class Client:
             _log.warning("nobody offers %r, so task %s waits; start workers for it: `converge run`", needed, task.id)
 
     # -- opening and closing
+
+    def declare_steps(self, agent: Agent) -> None:
+        """Tell the runtime of a durable worker about the app's steps, so that `[approvals]` applies to them."""
+        agent._step_names = (*agent._step_names, *self.steps)
+        rules = [f"InvokeTool:{name}" for name, needs_approval in self.steps.items() if needs_approval]
+        agent.needs_approval = (*agent.needs_approval, *rules)
 
     @contextmanager
     def starting(self, *, works: bool) -> Iterator[None]:
@@ -404,6 +435,8 @@ class Client:
 
     def require_agent(self) -> Agent:
         """Return the agent that sends messages from this context and event loop. Raises `NotOpen` if there is none."""
+        if current_replay.get() is not None:
+            raise RuntimeError("a durable task would send this again each time that it resumes; put it in an @app.step")
         loop, job = running_loop(), current_agent.get()
         if job is not None and job.context.node.loop is loop:
             return job
@@ -442,6 +475,14 @@ class Client:
 def in_event_loop() -> bool:
     """Return whether this thread runs an event loop now."""
     return running_loop() is not None
+
+
+def _awaiting_parent(task: Task) -> Parent | None:
+    """Return the calling attempt if `task` is its own subtask, which nobody else needs."""
+    parent = parent_of(task.constraints)
+    if parent is None or task.idempotency_key is not None or task.constraints.get("detached") or not _in_tool():
+        return None
+    return parent if parent == (current_call().task_id, current_call().epoch) else None
 
 
 def _in_tool() -> bool:

@@ -7,27 +7,42 @@ import logging
 import math
 import os
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Generic, ParamSpec, TypedDict, TypeVar, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    Concatenate,
+    Generic,
+    ParamSpec,
+    Self,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    cast,
+    overload,
+)
 
 from attrs import field, frozen, validators
 
-from converge.app._handle import Batch, Handle
+from converge.app._attempt import current_attempt, current_replay
+from converge.app._handle import Batch, Handle, LookedUp
+from converge.app._limits import Limit, limit_constraints
+from converge.app._options import CallOptions, checked, with_options
 from converge.app._processes import NotImportable, call_in_process, reference_of
 from converge.app._schedule import Timetable
 from converge.app._typed_function import AppFunction, TypedFunction
 from converge.app._worker import Worker
 from converge.application._registry import Registered
 from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS
-from converge.core._budgets import budgets_of, check_budget
+from converge.core._budgets import check_budget
 from converge.core._shapes import PARAMETERS
 from converge.core._user_code import call_in_thread
 from converge.core.capability import Capability
 from converge.core.task import Task
-from converge.core.tools import ToolCall, calling
-from converge.observability.tracing import get_current_traceparent
+from converge.core.tools import ToolCall, calling, current_call
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
     from converge.app._client import Client
     from converge.app._schedule import Schedule
@@ -46,7 +61,7 @@ _T2 = TypeVar("_T2")
 _T3 = TypeVar("_T3")
 _T4 = TypeVar("_T4")
 _T5 = TypeVar("_T5")
-_CLAIM_TTL_SEC = 30.0  # how soon another worker takes over when a process has died; renewed every 10 s
+CLAIM_TTL_SEC = 30.0  # how soon another worker takes over when a process has died; renewed every 10 s
 _COROUTINES = 100
 _log = logging.getLogger(__name__)
 
@@ -64,6 +79,10 @@ class TaskOptions(TypedDict, total=False):
     """How many tasks a worker runs at a time. Default: 100 for a coroutine function, otherwise one per CPU."""
     budget: dict[str, float] | None
     """The `requests`, `tokens` and `money` that language models may spend on each task, subtasks included."""
+    durable: bool
+    """Whether finished steps and subtasks keep their results across crashes, deploys and retries. Coroutines only."""
+    limits: Sequence[Limit]
+    """How many tasks run at once, or start in a second, across all processes."""
 
 
 class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
@@ -85,10 +104,16 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         timeout: float | timedelta | None = None,
         concurrency: int | None = None,
         budget: dict[str, float] | None = None,
+        durable: bool = False,
+        limits: Sequence[Limit] = (),
     ) -> None:
         super().__init__(function)
+        if durable and not self.typed.is_async:
+            raise TypeError(f"{self.name}: durable=True needs a coroutine function; write `async def`")
+        self._durable = durable
+        self._options: CallOptions = {}
         self._client, self._concurrency = client, concurrency
-        self._constraints: dict[str, Plain] = {"claim_ttl_sec": _CLAIM_TTL_SEC}
+        self._constraints: dict[str, Plain] = {"claim_ttl_sec": CLAIM_TTL_SEC}
         self._check("retries", retries, 0, int)
         self._check("backoff", backoff, 0)
         if retries:  # only failures use up retries; attempts lost with their worker, as in a deploy, do not
@@ -103,10 +128,29 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         if budget is not None:
             check_budget(budget)
             self._constraints["budget"] = {**budget}
+        if schedule is not None and concurrency == 1:
+            limits = [*limits, Limit(running=1)]
+        self._constraints |= limit_constraints(self.name, self.typed, limits)
         self._timetable = None
         if schedule is not None:
             self.typed.to_inputs((), {})  # raises when it needs arguments
-            self._timetable = Timetable(self.name, schedule, lambda key: self._task({}, key))
+            self._timetable = Timetable(self.name, schedule, lambda key: self._task({}, key), overlaps=concurrency != 1)
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> C_co:
+        """Call the function directly."""
+        if self._options:
+            raise TypeError(f"options apply to a task; write {self.name}.options(…).submit(…)")
+        return super().__call__(*args, **kwargs)
+
+    def options(self, **options: Unpack[CallOptions]) -> Self:
+        """Return this function with a `key`, `priority`, `delay` or `detached` for the tasks that it submits."""
+        changed = object.__new__(type(self))
+        vars(changed).update(vars(self), _options=self._options | checked(self.name, options))
+        return changed
+
+    def handle(self, task_id: str) -> Handle[R_co]:
+        """Return the handle of a task that was submitted elsewhere. Using it raises `UnknownTask` if there is none."""
+        return LookedUp(self._client, self.name, task_id, self.typed.from_result)
 
     def submit(self, *args: P.args, **kwargs: P.kwargs) -> Handle[R_co]:
         """Submit a task that calls the function with these arguments, and return its handle.
@@ -116,8 +160,7 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         invalid or cannot be stored, and `NotOpen` if no worker could ever run the task.
         """
         task = self._task(self.typed.to_inputs(args, kwargs))
-        self._client.submit(task)
-        return Handle(self._client, task, self.typed.from_result)
+        return self._client.start(with_options(task, self._options), self.typed.from_result)
 
     # `self` is a Callable because mypy does not infer the item types from a TaskFunction.
     @overload
@@ -181,9 +224,11 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         of different lengths. In an event loop the tasks are written in the background; `await batch.stored()` waits for
         that. Elsewhere this returns once all are stored, or raises `NotStored`, which says how many are.
         """
-        tasks = [self._task(inputs) for inputs in self.typed.to_many_inputs(args, kwargs)]
+        rows, convert = enumerate(self.typed.to_many_inputs(args, kwargs)), self.typed.from_result
+        tasks = [with_options(self._task(inputs), self._options, row) for row, inputs in rows]
+        if current_replay.get() is not None:
+            return Batch(self._client.start(task, convert) for task in tasks)
         self._client.submit_many(tasks)
-        convert = self.typed.from_result
         return Batch(Handle(self._client, task, convert) for task in tasks)
 
     def agent(self, identity: Identity) -> FunctionWorker:
@@ -192,6 +237,9 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         worker.capabilities = [
             Capability(self.name, constraints=self._constraints | {PARAMETERS: self.typed.describe()})
         ]
+        if self._durable:
+            worker.durable = True
+            self._client.declare_steps(worker)
         return worker
 
     def _check(self, option: str, value: object, least: float, *kinds: type) -> None:
@@ -275,24 +323,23 @@ class FunctionWorker(Worker):
 
     async def work(self, task: Task) -> Plain:
         """Call the function with the inputs of `task`, and return its result."""
+        if current_attempt.get() is None:  # called without a runtime
+            with calling(self._call_for(task)):
+                return await self._call_function(task)
+        return await self._call_function(task)
+
+    def _call_for(self, task: Task, name: str | None = None) -> ToolCall:
+        return super()._call_for(task, self._function.function.__name__)
+
+    async def _call_function(self, task: Task) -> Plain:
         function = self._function
-        call = ToolCall(
-            function.function.__name__,
-            self.id,
-            f"{task.id}:{task.attempt}",
-            task.id,
-            task.attempt,
-            traceparent=get_current_traceparent(),
-            budgets=budgets_of(task.id, task.constraints),
-        )
         if self._reference is not None:
             try:
-                return await call_in_process(self._reference, task.inputs, call, self.context)
+                return await call_in_process(self._reference, task.inputs, current_call(), self.context)
             except NotImportable as error:
                 self._reference = None
                 text = "%s: its function runs in threads, which cannot be ended, as no process can import it: %s"
                 _log.warning(text, self.name, error)
-        with calling(call):
-            if function.is_async:
-                return function.to_result(await function.call(task.inputs))
-            return function.to_result(await call_in_thread(f"converge-{self.name}", function.call, task.inputs))
+        if function.is_async:
+            return function.to_result(await function.call(task.inputs))
+        return function.to_result(await call_in_thread(f"converge-{self.name}", function.call, task.inputs))

@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
+from converge.app import _streams
+from converge.coordination.errors import UnknownTask
 from converge.core.errors import ConvergeError
+from converge.core.plain import check_text
 from converge.core.task import Task, TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
+    from collections.abc import Awaitable, Callable, Generator
 
     from converge.app._client import Client
     from converge.core.plain import Plain
@@ -30,6 +33,10 @@ class TaskFailed(ConvergeError, RuntimeError):
         return type(self), (self.task_id, self.state, self.reason)
 
 
+class StepFailed(TaskFailed):
+    """A step of the task `task_id` raised an exception, or was not approved."""
+
+
 class AnswerFailed(ConvergeError, RuntimeError):
     """The agent that was asked raised an exception. The message has its type and text."""
 
@@ -37,7 +44,8 @@ class AnswerFailed(ConvergeError, RuntimeError):
 class Handle(Generic[R_co]):
     """A submitted task. Await it to get the result, whichever process runs it.
 
-    Cancelling the awaiting coroutine also cancels the task; `asyncio.shield(handle)` prevents that. In code without an
+    Cancelling the awaiting coroutine also cancels the task; `asyncio.shield(handle)` prevents that, and a task with
+    a key, a detached one and one that was looked up go on too. In code without an
     event loop, `result` waits. Both raise `TaskFailed` for a task that failed or was cancelled, and `NotStored` for
     one that could not be written.
     """
@@ -45,6 +53,7 @@ class Handle(Generic[R_co]):
     def __init__(self, client: Client, task: Task, convert: Callable[[Plain], R_co]) -> None:
         self._client, self._task, self._convert = client, task, convert
         self._write = client.take_write(task)
+        self._is_shared = task.idempotency_key is not None or "detached" in task.constraints
 
     @property
     def id(self) -> str:
@@ -67,7 +76,8 @@ class Handle(Generic[R_co]):
         try:
             self._task = await self._client.wait(self._task, self._write)
         except asyncio.CancelledError:
-            self._client.abandon(self._task, self._write)
+            if not self._is_shared:
+                self._client.abandon(self._task, self._write)
             raise
         self._write = None  # it holds the inputs
         return self._value_of(self._task)
@@ -89,6 +99,21 @@ class Handle(Generic[R_co]):
         """Cancel the task and any work on it. Does nothing if it has already ended."""
         self._client.cancel(self._task, self._write)
 
+    def send(self, name: str, value: object = None, *, key: str | None = None) -> Awaitable[None]:
+        """Send an event for the task's `receive(name)`. It is kept until then. In a coroutine, await this.
+
+        Events with the same `key` count once. Raises `TypeError` for a value that cannot be stored, and `ValueError`
+        if the task is unknown or has ended, or a limit is reached.
+        """
+        return _streams.send(self._client, self.id, name, value, key, ready=self.stored)
+
+    def stream(self, after: int | str | None = None) -> _streams.Stream:
+        """Iterate over `(position, item)` of what the task emits, until it ends, with `async for` or `for`.
+
+        To resume, give the last position that was read as `after`.
+        """
+        return _streams.stream(self._client, self.id, after, ready=self.stored)
+
     def _value_of(self, task: Task) -> R_co:
         if task.state is not TaskState.COMPLETED:
             raise TaskFailed(task.id, task.state, task.error or f"the task was {task.state.value}")
@@ -96,6 +121,30 @@ class Handle(Generic[R_co]):
 
     def __repr__(self) -> str:
         return f"<Handle of task {self.id}: {self._task.objective!r:.80}>"
+
+
+class LookedUp(Handle[R_co]):
+    """The handle of a task of the function `name`, which is known by its id alone."""
+
+    def __init__(self, client: Client, name: str, task_id: str, convert: Callable[[Plain], R_co]) -> None:
+        check_text(task_id, "the id of a task")
+        super().__init__(client, Task(task_id, name, required_capabilities=[name]), convert)
+        self._name, self._is_shared = name, True
+
+    def status(self) -> TaskState:
+        """Read the task's state from the store, also in an event loop. Raises `UnknownTask`."""
+        found = self._client.tasks.get_task(self.id)
+        if found is None:
+            raise UnknownTask(self.id)
+        return self._own(found).state
+
+    def _value_of(self, task: Task) -> R_co:
+        return super()._value_of(self._own(task))
+
+    def _own(self, task: Task) -> Task:
+        if self._name not in task.required_capabilities:
+            raise ValueError(f"task {task.id} is not a task of {self._name}; use the handle() of its own function")
+        return task
 
 
 class Batch(tuple[Handle[R_co], ...]):
@@ -113,7 +162,10 @@ class Batch(tuple[Handle[R_co], ...]):
         Raises `NotStored` with the ids of the missing ones if the store rejects any, or confirms none for 10 seconds.
         Otherwise like `Handle.stored`.
         """
-        if self:
+        if self and type(self[0]) is not Handle:  # those of a durable task are written by its journal
+            for handle in self:
+                await handle.stored()
+        elif self:
             await self[0]._client.confirm([(handle._task, handle._write) for handle in self])
         return self
 

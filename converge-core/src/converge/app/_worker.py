@@ -10,14 +10,18 @@ from contextvars import ContextVar
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from converge.app._handle import AnswerFailed, TaskFailed
+from converge.app._attempt import Attempt, current_attempt
+from converge.app._handle import AnswerFailed, StepFailed, TaskFailed
+from converge.core._budgets import budgets_of
+from converge.core._lineage import once_key_of
 from converge.core._user_code import GRACE_SEC, call_in_thread, call_user_code, cancel_all, describe, traceback_of
 from converge.core.agent import Agent
 from converge.core.decisions import ClaimTask, Decision, FailTask, ReleaseTask, ReportTask
 from converge.core.errors import ToolFailed
 from converge.core.task import TaskState
 from converge.core.text import shorten_ids
-from converge.observability.tracing import continuing, is_tracing, trace
+from converge.core.tools import ToolCall, calling
+from converge.observability.tracing import continuing, get_current_traceparent, is_tracing, trace
 from converge.runtime._agent.slots import Slots
 
 if TYPE_CHECKING:
@@ -34,20 +38,17 @@ if TYPE_CHECKING:
 __all__ = [
     "BackgroundAgent",
     "GiveUp",
+    "Parked",
     "Retry",
     "Worker",
     "awaiting",
     "current_agent",
-    "current_task",
     "details_of",
     "reason_of",
 ]
 
 current_agent: ContextVar[Agent | None] = ContextVar("converge_current_agent", default=None)
 """The agent running the current job. Tasks and questions from the job are sent on its behalf."""
-
-current_task: ContextVar[Task | None] = ContextVar("converge_current_task", default=None)
-"""The task that this job works on: what the job submits spends from its budgets."""
 
 _current_job: ContextVar[asyncio.Task[Any] | None] = ContextVar("converge_current_job", default=None)
 
@@ -70,6 +71,14 @@ class Retry(Exception):
             raise ValueError(f"after must be a number of seconds, not {after!r}")
         super().__init__(after)
         self.after = after
+
+
+class Parked(Retry):
+    """Ends the attempt of a durable task whose branches all wait. It is never raised in user code."""
+
+    def __init__(self, after: float, waits_for: str) -> None:
+        super().__init__(after)
+        self.waits_for = waits_for
 
 
 class BackgroundAgent(Agent):
@@ -138,6 +147,9 @@ class Worker(BackgroundAgent):
     concurrency: int = 1
     """How many tasks it works on at a time."""
 
+    durable: bool = False
+    """Whether `work`, which must then be a coroutine function, resumes like a task with `durable=True`."""
+
     if TYPE_CHECKING:  # so that a subclass can say `capabilities = ["review"]`
         capabilities: Iterable[Capability | str]  # type: ignore[assignment]  # wider than what an agent returns
 
@@ -149,6 +161,8 @@ class Worker(BackgroundAgent):
         """Set the context like `Agent.bind`. Removing it cancels all jobs."""
         if self._task_slots is not None:
             self._task_slots.close()
+        if context is not None and self.durable and not inspect.iscoroutinefunction(self.work):
+            raise TypeError(f"{type(self).__name__} is durable, so its work must be a coroutine function: async def")
         super().bind(context)
         methods = [getattr(method, "__func__", None) for method in (self.decide, self.on_tick)]
         takes_offers = methods == [type(self)._standard_decide, Agent.on_tick]
@@ -202,13 +216,16 @@ class Worker(BackgroundAgent):
 
     async def _do(self, task: Task) -> Decision:
         self._enter_job()
-        current_task.set(task)
+        current_attempt.set(attempt := Attempt(task, self.context))
         try:
-            with _span(task):
-                if inspect.iscoroutinefunction(self.work):
-                    result: Any = await call_user_code(self.work, task)
-                else:
-                    result = await call_in_thread(f"converge-work-{self.name}", self.work, task)
+            with _span(task), calling(self._call_for(task)):
+                try:
+                    result: Any = await self._work_on(attempt)
+                finally:
+                    if attempt.stream is not None:
+                        await attempt.stream.flush()
+        except Parked as parked:
+            return ReleaseTask(task.id, after_sec=parked.after, waits_for=parked.waits_for)
         except GiveUp as error:
             return FailTask(task.id, str(error) or "the worker gave up", retry=False)
         except Retry as error:
@@ -216,6 +233,27 @@ class Worker(BackgroundAgent):
         except Exception as error:  # noqa: BLE001  # the task has failed, not the worker
             return FailTask(task.id, reason_of(error), details=details_of(error))
         return ReportTask(task.id, result)  # the runtime fails the task if this cannot be stored
+
+    def _work_on(self, attempt: Attempt) -> Awaitable[object]:
+        if self.durable:
+            from converge.app._durable.replay import Replay  # it needs the errors of this module
+
+            return call_user_code(Replay(attempt).run, lambda: call_user_code(self.work, attempt.task))
+        if inspect.iscoroutinefunction(self.work):
+            return call_user_code(self.work, attempt.task)
+        return call_in_thread(f"converge-work-{self.name}", self.work, attempt.task)
+
+    def _call_for(self, task: Task, name: str | None = None) -> ToolCall:
+        return ToolCall(
+            name or self.name,
+            self.id,
+            f"{task.id}:{task.attempt}",
+            task.id,
+            task.attempt,
+            traceparent=get_current_traceparent(),
+            budgets=budgets_of(task.id, task.constraints),
+            once_key=once_key_of(task.id, task.constraints),
+        )
 
 
 @contextmanager
@@ -239,6 +277,10 @@ def awaiting(task: Task) -> Iterator[None]:
 
 def reason_of(error: Exception) -> str:
     """Describe an error from user code, whether raised here, in a worker process or in another agent."""
+    if isinstance(error, ExceptionGroup):  # a TaskGroup's own text names no cause
+        return f"{describe(error)}, first: {reason_of(error.exceptions[0])}"
+    if isinstance(error, StepFailed):
+        return error.reason
     if isinstance(error, TaskFailed):
         return f"task {shorten_ids(error.task_id)} failed: {error.reason}"
     return str(error) if isinstance(error, ToolFailed | AnswerFailed) else describe(error)

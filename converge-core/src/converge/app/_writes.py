@@ -195,7 +195,7 @@ class PendingWrites:
         for write, result in zip(tried, results, strict=True):
             write.error = result if isinstance(result, Exception) else None
         self._end([write for write in tried if write.error is None], None)
-        self._end([write for write in take() if not _may_pass(write.error)], "the write failed")
+        self._end([write for write in take() if not may_pass(write.error)], "the write failed")
         return take()
 
     def _end(self, writes: Collection[Write], failure: str | None) -> None:
@@ -238,7 +238,8 @@ def _wait_for_burst(batch: list[Write]) -> None:
         time.sleep(_BURST_PAUSE_SEC)  # blocks the loop, so that no later batch overtakes this one
 
 
-def _may_pass(error: Exception | None) -> bool:
+def may_pass(error: Exception | None) -> bool:
+    """Return whether a call of the store that raised `error` could succeed later."""
     return isinstance(error, StoreError | OSError) and not isinstance(error, ValueError | LookupError)
 
 

@@ -255,7 +255,7 @@ class ConfiguredPlugins:
         tools.take(agent.tools)
         try:
             await sources.open()
-            return tools.list_names()
+            return [*tools.list_names(), *agent._step_names]
         finally:
             await sources.close()
 

@@ -7,6 +7,7 @@ attempt before it would write next, so a replaced worker cannot record anything,
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from converge.coordination.errors import ClaimLost
@@ -38,6 +39,8 @@ class JournalLog:
         """The bytes of all pages."""
         self.writer: tuple[str, int] | None = None
         """The task and attempt of the last page that was read."""
+        self.salt = os.urandom(8).hex()
+        """In page 0. Ids derived from it differ from those of a forgotten task that had the same id."""
         self._pages = 0
         self._outcomes = 0
 
@@ -58,6 +61,7 @@ class JournalLog:
         match page:
             case {"by": [str(task_id), int(attempt)], "calls": list(calls)}:
                 self.merge(calls)
+                self.salt = page.get("salt", self.salt)
                 self.writer = task_id, attempt
                 self.size += len(repack(page))
                 self._pages += 1
@@ -72,7 +76,7 @@ class JournalLog:
             if (len(last_id), last_id, last_attempt) > (len(task_id), task_id, attempt):  # `a~10` follows `a~9`
                 raise ClaimLost(f"attempt {attempt} of task {task_id} has been replaced", task_id)
             # A copy tries again what was cut short when the task before it ended.
-            open_calls = [slot for slot, entry in self.calls.items() if "ended_at" not in entry]
+            open_calls = [slot for slot, entry in self.calls.items() if not entry.keys() & {"ended_at", "cancelled"}]
             calls = [(slot, {"again": True}) for slot in open_calls] if last_id != task_id else []
             if self.append(task_id, attempt, calls):
                 self.merge(calls)
@@ -82,6 +86,8 @@ class JournalLog:
         """Store the next page, or return False if another attempt has. Safe to repeat after an error."""
         key = f"{self._prefix}{self._pages}"
         page: Any = {"by": [task_id, attempt], "calls": [[*call] for call in calls]}
+        if not self._pages:
+            page["salt"] = self.salt
         try:
             self._store.compare_and_set(key, page, 0)
         except VersionConflict:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import attrs
 
-from converge.core.plain import Plain, check
+from converge.core.plain import Plain, check, repack
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -62,6 +62,7 @@ class ValueType:
         for part in parts:
             if (reason := _why_unusable(part)) is not None:
                 raise TypeError(reason)
+        self._may_have_sets = any(type(part).__name__ in ("SetType", "FrozenSetType", "CustomType") for part in parts)
         self._is_plain = all(
             type(part).__name__ in _PLAIN
             or (isinstance(part, msgspec.inspect.DictType) and type(part.key_type).__name__ in ("AnyType", "StrType"))
@@ -90,7 +91,7 @@ class ValueType:
             msgspec.convert(data, self._hint, builtin_types=(bytes,), str_keys=True, dec_hook=decode_custom)
         except msgspec.ValidationError as error:
             raise TypeError(str(error)) from None
-        return cast("Plain", data)
+        return cast("Plain", _with_sorted_sets(value, data) if self._may_have_sets else data)
 
     def from_plain(self, data: Plain) -> Any:  # noqa: ANN401  # what the hint says
         """Restore a value from the output of `to_plain`. Raises `TypeError` if `data` does not match.
@@ -105,6 +106,19 @@ class ValueType:
             return msgspec.convert(data, self._hint, str_keys=True, dec_hook=decode_custom)
         except msgspec.ValidationError as error:
             raise TypeError(str(error)) from None
+
+
+def _with_sorted_sets(value: Any, data: Any) -> Any:  # noqa: ANN401  # a value, and its plain form
+    """Sort the lists that were sets: their order differs between processes, and equal calls must look equal."""
+    if _is_model(type(value)):
+        value = _encode_custom(value)
+    if isinstance(data, dict):
+        parts = value.values() if isinstance(value, dict) else [getattr(value, name, None) for name in data]
+        return {name: _with_sorted_sets(part, data[name]) for name, part in zip(data, parts, strict=False)}
+    if isinstance(value, list | tuple | set | frozenset):
+        items = [*map(_with_sorted_sets, value, data)]
+        return sorted(items, key=repack) if isinstance(value, set | frozenset) else items
+    return data
 
 
 def decode_custom(kind: Any, data: Any) -> Any:  # noqa: ANN401  # for msgspec's `dec_hook`

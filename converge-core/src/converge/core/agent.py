@@ -70,6 +70,7 @@ class Agent:
     needs_approval: Sequence[str] = ()
     """Decisions that always need a person's approval, in the format of `[approvals] needed_for`. Set on the class."""
 
+    _step_names: Sequence[str] = ()  # approval rules may name them like tools
     _capabilities_of_class: tuple[Capability, ...] = ()
 
     def __init_subclass__(cls, **options: Any) -> None:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from converge.network.discovery import AgentDescriptor
     from converge.network.network import AgentNetwork
     from converge.observability.metrics import MetricsCollector
+    from converge.runtime._agent.approvals import ApprovalGate
     from converge.runtime.node import Node
 
 __all__ = ["AgentContext"]
@@ -36,6 +37,8 @@ class AgentContext:
     not given is None, and so are `metrics` and `store`, where an agent keeps state that must survive a restart (under
     keys that end in its id).
     """
+
+    _gate: ApprovalGate | None = None
 
     def __init__(
         self,

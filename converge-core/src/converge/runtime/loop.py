@@ -341,8 +341,8 @@ class AgentRuntime:
     # -- starting and stopping
 
     def tool_names(self) -> list[str]:
-        """Return the names of the tools that the agent has now."""
-        return self._tools.list_names()
+        """Return the names of the tools that the agent has now, and of its steps."""
+        return [*self._tools.list_names(), *self.agent._step_names]
 
     async def start(self) -> None:
         """Start the agent. When this raises or is cancelled, nothing is left running.
@@ -481,6 +481,8 @@ class AgentRuntime:
                 wake=self._wake,
             )
         )
+        if self._gate is not None:
+            agent.context._gate = self._gate
 
         if self._tasks is not None:
             service = node.tasks(self._tasks)

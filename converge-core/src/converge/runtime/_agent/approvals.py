@@ -174,7 +174,7 @@ class ApprovalGate:
             await on_store(self.approvals.finish, record.id, self.agent_id, "failed", error)
             return None if decision is None else Outcome(decision, "failed", error=error)
         await on_store(self.approvals.tell, record.id, self.agent_id)
-        return None if decision is None else Outcome(decision, "refused", error=_why(record))
+        return None if decision is None else Outcome(decision, "refused", error=why_refused(record))
 
     async def _execute_approved(
         self,
@@ -231,7 +231,8 @@ def gate_of(
     return ApprovalGate(agent.id, approvals, policy, kinds, tasks, agent.needs_approval)
 
 
-def _why(record: ApprovalRecord) -> str:
+def why_refused(record: ApprovalRecord) -> str:
+    """Explain a request that was denied or has expired."""
     if record.standing is ApprovalState.EXPIRED:
         return record.error or "it has expired"
     return f"{record.decided_by} denied it" + (f": {record.reason}" if record.reason else "")

@@ -1,0 +1,200 @@
+"""`Journal`: the public way to record what a durable task does."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, TypeVar, overload
+
+from attrs import evolve
+
+from converge.app._attempt import current_replay
+from converge.app._handle import StepFailed
+from converge.app._options import seconds_of
+from converge.app._worker import GiveUp, Retry, details_of, reason_of
+from converge.core._typed_values import ValueType
+from converge.core._user_code import call_user_code
+from converge.core.decisions import InvokeTool
+from converge.core.plain import Plain, check, check_text, pack, unpack_own
+from converge.core.task import TaskState
+from converge.core.tools import calling, current_call
+from converge.observability.logging import log_with_details
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine
+    from datetime import timedelta
+
+    from converge.app._durable.identity import Call
+    from converge.app._durable.replay import Replay
+    from converge.app._durable.waits import Events
+    from converge.coordination._journal import Entry
+    from converge.core.decisions import Decision
+
+__all__ = ["Journal", "current_journal", "receive", "sleep"]
+
+MAX_RESULT_BYTES = 8 * 2**20
+DEPTH_IN_PAGE = 4
+_MAX_ERROR_LENGTH = 10_000
+_T = TypeVar("_T")
+_log = logging.getLogger(__name__)
+
+
+class Journal:
+    """The recorded calls of the running durable task, from `current_journal()`.
+
+    A call is identified when its method is called, not when it is awaited: by its name, its arguments or `key`, and
+    how often those have occurred.
+    """
+
+    def __init__(self, replay: Replay) -> None:
+        self._replay = replay
+
+    def step(
+        self,
+        name: str,
+        arguments: dict[str, Plain],
+        body: Callable[[], Awaitable[Plain]],
+        *,
+        key: str | None = None,
+        approval: bool = False,
+    ) -> Coroutine[Any, Any, Plain]:
+        """Await `body()` and store its result, or return the stored one. Only a digest of `arguments` is kept.
+
+        With `approval`, or if `[approvals]` names `InvokeTool:<name>`, a person is asked first. Awaiting the step
+        raises `TaskFailed` if `body` raised or was not approved, in each attempt alike. `Retry` passes through.
+        """
+        check_text(name, "the name of a step")
+        check(arguments)
+        return self._identified(name, arguments, body, key, approval)()
+
+    def _identified(
+        self,
+        name: str,
+        arguments: dict[str, Plain],
+        body: Callable[[], Awaitable[Plain]],
+        key: str | None,
+        approval: bool,
+    ) -> Callable[[], Coroutine[Any, Any, Plain]]:
+        call, decision = self._replay.identify("step", name, arguments, key), InvokeTool(name, arguments)
+        gate = self._replay.attempt.context._gate
+        needs_approval = approval or (gate is not None and gate.needs(InvokeTool.__name__, decision))
+        return partial(self._step, call, body, decision if needs_approval else None, self._error_of)
+
+    def approve(self, decision: Decision, *, key: str | None = None) -> Coroutine[Any, Any, Plain]:
+        """Ask a person once, wait without a worker, and return their name. Raises `TaskFailed` unless they approve."""
+        from converge.app._durable.waits import wait_for_approval  # the processes of functions import this module
+        from converge.coordination.approvals import decision_to_plain
+        from converge.policy.approval import ApprovalPolicy
+
+        replay, gate = self._replay, self._replay.attempt.context._gate
+        name = decision.tool_name if isinstance(decision, InvokeTool) else type(decision).__name__
+        call = replay.identify("approval", name, [key, decision_to_plain(decision)])  # no answer covers other arguments
+        policy = ApprovalPolicy(()) if gate is None else gate.policy
+        return replay.result(call, partial(wait_for_approval, replay, call, decision, policy), self._error_of)
+
+    async def _step(
+        self,
+        call: Call,
+        body: Callable[[], Awaitable[Plain]],
+        to_approve: Decision | None,
+        error_of: Callable[[Entry], Exception],
+    ) -> Plain:
+        replay = self._replay
+        entry = replay.entries.get(call.slot, {})
+        if to_approve is not None and entry.get("asks"):
+            await self.approve(to_approve, key=call.slot)
+        elif to_approve is not None and not replay.has_ended(call):
+            await replay.admit(call)
+            replay.record(call, asks=True)
+            await self.approve(to_approve, key=call.slot)
+        return await replay.result(call, partial(self._perform, call, body), error_of)
+
+    async def _perform(self, call: Call, body: Callable[[], Awaitable[Plain]]) -> Entry:
+        replay, outer = self._replay, current_call()
+        await replay.admit(call)
+        own_key = f"{outer.idempotency_key}:{call.slot}"
+        own = evolve(outer, tool=call.name, idempotency_key=own_key, once_key=replay.once_key(call))
+        with replay.working(), calling(own):
+            if call.slot not in replay.entries:  # first, so that a replay with other arguments is noticed
+                replay.record(call)
+            await replay.writer.flush()
+            try:
+                return {"result": _storable(await call_user_code(body))}
+            except Retry:
+                raise
+            except Exception as error:
+                if replay.is_ending:  # it may be the step's answer to a deploy
+                    raise asyncio.CancelledError from error
+                is_final = isinstance(error, GiveUp)
+                reason = f"{call.name} failed: {error if is_final else reason_of(error)}"[:_MAX_ERROR_LENGTH]
+                reason = reason.encode(errors="backslashreplace").decode()
+                log_with_details(_log, logging.WARNING, f"task {outer.task_id}: {reason}", details_of(error))
+                return {"error": reason, "final": is_final, "state": type(error).__name__}
+
+    def _error_of(self, entry: Entry) -> Exception:
+        return StepFailed(self._replay.writer.id, TaskState.FAILED, entry["error"])
+
+    @cached_property
+    def _events(self) -> Events:
+        from converge.app._durable.waits import Events  # as above
+
+        return Events(self._replay)
+
+    async def _receive(self, call: Call, kind: ValueType, timeout: float | None) -> object:
+        take = partial(self._events.take, call, kind.from_plain, timeout)
+        try:
+            return kind.from_plain(await self._replay.result(call, take, lambda entry: TimeoutError(entry["error"])))
+        except asyncio.CancelledError:
+            if not self._replay.is_ending:
+                self._events.put_back(call)
+            raise
+
+
+def current_journal() -> Journal:
+    """Return the journal of the running durable task. Raises `RuntimeError` elsewhere, and inside a step."""
+    replay = current_replay.get()
+    if replay is None:
+        raise RuntimeError(
+            "this needs the body of a durable task, outside of its steps; write @app.task(durable=True), or set "
+            "`durable = True` on the Worker, and submit the task"
+        )
+    if not isinstance(replay.journal, Journal):
+        replay.journal = Journal(replay)
+    return replay.journal
+
+
+def sleep(name: str, duration: float | timedelta) -> Coroutine[Any, Any, object]:
+    """In a durable task, wait for `duration` (seconds or a timedelta) without a worker. Restarts do not extend it."""
+    from converge.app._durable.waits import wait_for_time  # as above
+
+    check_text(name, "the name of a sleep")
+    seconds, journal = seconds_of(duration, f"the duration of {name!r}"), current_journal()
+    call = journal._replay.identify("sleep", name, None)
+    return journal._replay.result(call, partial(wait_for_time, journal._replay, call, seconds), journal._error_of)
+
+
+@overload
+def receive(name: str, kind: type[_T], *, timeout: float | timedelta | None = None) -> Coroutine[Any, Any, _T]: ...
+@overload
+def receive(name: str, kind: object = ..., *, timeout: float | timedelta | None = None) -> Coroutine[Any, Any, Any]: ...
+def receive(name: str, kind: object = object, *, timeout: float | timedelta | None = None) -> Coroutine[Any, Any, Any]:
+    """In a durable task, wait without a worker for the next event `name`, and return its value as a `kind`.
+
+    Events that were sent earlier are kept. One of another type is logged and skipped. Awaiting this raises
+    `TimeoutError` if none is sent within `timeout` (seconds or a timedelta).
+    """
+    check_text(name, "the name of an event")
+    seconds, journal = None if timeout is None else seconds_of(timeout, f"the timeout of {name!r}"), current_journal()
+    return journal._receive(journal._replay.identify("event", name, None), ValueType(kind), seconds)
+
+
+def _storable(result: object) -> Any:  # noqa: ANN401  # plain data
+    try:
+        check(result, depth=DEPTH_IN_PAGE)
+    except TypeError as error:
+        raise GiveUp(f"its result cannot be stored: {error}") from None
+    if len(packed := pack(result)) > MAX_RESULT_BYTES:
+        limit = f"its result has {len(packed):,} bytes, and a step can return {MAX_RESULT_BYTES // 2**20} MiB"
+        raise GiveUp(f"{limit}; store it elsewhere, and return its key")
+    return unpack_own(packed)

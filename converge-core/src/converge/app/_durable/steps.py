@@ -1,0 +1,95 @@
+"""`Step`: a function that runs in its caller, and whose result a durable task stores."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import logging
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, cast
+
+from attrs import evolve
+
+from converge.app._attempt import current_attempt, current_replay
+from converge.app._durable.journal import current_journal
+from converge.app._typed_function import TypedFunction
+from converge.app._worker import GiveUp
+from converge.core._user_code import call_in_thread
+from converge.core.decisions import InvokeTool
+from converge.core.plain import check_text
+from converge.core.tools import calling, current_call
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine
+
+    from converge.core.plain import Plain
+
+__all__ = ["Step"]
+
+P = ParamSpec("P")
+R_co = TypeVar("R_co", covariant=True)
+_log = logging.getLogger(__name__)
+
+
+class Step(Generic[P, R_co]):
+    """A function made by `App.step`. Await its calls; a plain function runs in a thread.
+
+    Outside a durable task, and inside another step, it runs without being recorded.
+    """
+
+    def __init__(self, function: Callable[P, Any], *, approval: bool) -> None:
+        functools.update_wrapper(self, function)
+        self.name = function.__name__
+        self._typed, self._approval = TypedFunction(function), approval
+        self._key: str | None = None
+        self._warned: set[str] = set()
+
+    def options(self, *, key: str) -> Self:
+        """Return this step with a key, which identifies its calls within the task in place of their arguments."""
+        check_text(key, f"{self.name}: the key")
+        keyed = copy.copy(self)
+        keyed._key = key
+        return keyed
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R_co]:
+        """Call the step. Raises `TypeError` at once for an invalid argument; see `Journal.step` for the rest."""
+        inputs = self._typed.to_inputs(args, kwargs)
+        if current_replay.get() is None:
+            return self._restored(functools.partial(self._run_unrecorded, inputs))
+        run = functools.partial(self._run, inputs)
+        return self._restored(current_journal()._identified(self.name, inputs, run, self._key, self._approval))
+
+    async def _restored(self, stored: Callable[[], Awaitable[Plain]]) -> R_co:
+        result = await stored()
+        try:
+            return cast("R_co", self._typed.from_result(result))
+        except TypeError as error:
+            raise GiveUp(
+                f"the stored result of {self.name} does not fit its return type: {error}; let the type accept it, or "
+                "rename the step to run it again"
+            ) from None
+
+    async def _run(self, inputs: dict[str, Plain]) -> Plain:
+        typed = self._typed
+        if typed.is_async:
+            return typed.to_result(await typed.call(inputs))
+        return typed.to_result(await call_in_thread(f"converge-{self.name}", typed.call, inputs))
+
+    async def _run_unrecorded(self, inputs: dict[str, Plain]) -> Plain:
+        attempt = current_attempt.get()
+        gate = None if attempt is None else attempt.context._gate
+        if self._approval or (gate is not None and gate.needs(InvokeTool.__name__, InvokeTool(self.name, inputs))):
+            raise GiveUp(f"{self.name} needs approval; call it from the body of a task with durable=True")
+        try:
+            outer = current_call()
+        except RuntimeError:
+            outer = None
+        if outer is None:
+            return await self._run(inputs)
+        if outer.tool not in self._warned:
+            self._warned.add(outer.tool)
+            _log.warning("the step %s is not recorded, because %s is not a durable task", self.name, outer.tool)
+        with calling(evolve(outer, tool=self.name, once_key=outer._next_key(self.name, self._key or inputs))):
+            return await self._run(inputs)
+
+    def __repr__(self) -> str:
+        return f"<Step {self.name}>"

@@ -1,0 +1,138 @@
+"""The subtasks of a durable task. They outlive its attempts, and the next attempt attaches to them."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Self, TypeVar
+from uuid import UUID
+
+from converge.app._attempt import outside_replay
+from converge.app._durable.journal import DEPTH_IN_PAGE
+from converge.app._durable.replay import Replay, Wait
+from converge.app._handle import Handle, TaskFailed
+from converge.app._worker import GiveUp
+from converge.core._lineage import digest
+from converge.core.plain import Plain, check, repack
+from converge.core.task import Task, TaskState
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.app._client import Client
+    from converge.coordination._journal import Entry
+
+__all__ = ["Subtask"]
+
+R_co = TypeVar("R_co", covariant=True)
+_MAX_COPIED_BYTES = 16_384  # a larger result is read from its task, which retention keeps
+
+
+class Subtask(Handle[R_co]):
+    """The handle of a task that a durable body submits. It is recorded before the task is stored."""
+
+    def __init__(self, replay: Replay, client: Client, task: Task, convert: Callable[[Plain], R_co]) -> None:
+        super().__init__(client, task, convert)
+        self._replay = replay
+        name, key = task.required_capabilities[0], task.idempotency_key
+        call = self._call = replay.identify("task", name, [task.objective, task.inputs], key)
+        if key is None:
+            task.id = str(UUID(digest(replay.writer.log.salt, call.slot)))
+            task.constraints["once_key"] = replay.once_key(call)
+        task.constraints["parent"] = [replay.attempt.task.id, None]
+        self._first_id = task.id
+        self._start = None if replay.has_ended(call) else replay.start(self._attach())
+
+    @property
+    def id(self) -> str:
+        """The id of the task, which is the same in each attempt of its parent."""
+        return self._first_id
+
+    async def stored(self) -> Self:
+        """Wait until the task is in the store, and return this handle."""
+        if self._start is not None and not self._start.done():
+            await self._replay.suspend(asyncio.wait([self._start]))
+        if self._replay.is_ending:
+            raise asyncio.CancelledError
+        return self
+
+    def cancel(self) -> None:
+        """Cancel the task, unless this is a `finally` that runs because the parent stops or is parked."""
+        if not self._replay.is_ending and self._start is not None:
+            self._replay.start(self._cancel())
+
+    async def _cancel(self) -> None:
+        await self.stored()
+        writer = self._replay.writer
+        await writer.flush()
+        await writer.on_store(writer.tasks.cancel_task, self._task.id, "its parent no longer needs it")
+
+    async def _attach(self) -> None:
+        replay, writer = self._replay, self._replay.writer
+        entry = replay.entries.get(self._call.slot)
+        if entry is None:
+            await replay.admit(self._call)
+            replay.record(self._call, task=self._task.id)
+            await writer.flush()
+        elif entry.get("again") or entry["task"] != self._task.id or self._task.idempotency_key is not None:
+            found = await writer.on_store(self._find, entry["task"], bool(entry.get("again")))
+            if found is not None:
+                self._task = found
+            if entry.get("again"):
+                replay.record(self._call, task=self._task.id, again=False)
+            if found is not None or entry.get("stored"):
+                return
+        self._client.submit(self._task)  # does nothing if it exists
+        await self._client.stored(self._client.take_write(self._task))
+        if self._task.idempotency_key is not None:  # it may be another's task, which retention does not keep for us
+            replay.record(self._call, stored=True)
+
+    def _find(self, task_id: str, tries_again: bool) -> Task | None:
+        tasks = self._replay.writer.tasks
+        if tries_again and (latest := tasks._tasks.latest_copy(task_id)) is not None:
+            task_id = latest.id
+            if latest.has_failed:
+                parent: Plain = [self._replay.attempt.task.id, None]
+                rules = {"parent": parent, "detached": bool(self._task.constraints.get("detached"))}
+                task_id = tasks.requeue(task_id, constraints=rules, by=self._replay.attempt.task.assigned_to)
+        return tasks.get_task(task_id)
+
+    async def _wait(self) -> R_co:
+        replay, writer = self._replay, self._replay.writer
+        try:
+            result = await replay.result(self._call, self._outcome, self._error_of)
+        except asyncio.CancelledError:
+            if not self._is_shared:
+                self.cancel()
+            raise
+        entry = replay.entries[self._call.slot]
+        self._task.state = TaskState.COMPLETED
+        if "result" not in entry:
+            ended = (await writer.on_store(writer.tasks._ended_tasks, [entry["task"]])).get(entry["task"])
+            if ended is None:
+                raise replay.fail(GiveUp(f"its subtask {entry['task']} was deleted; use `converge retry --fresh`"))
+            result = ended.result
+        return self._convert(result)
+
+    async def _outcome(self) -> Entry:
+        replay = self._replay
+        await self.stored()
+        await replay.admit(self._call)
+        if replay.entries[self._call.slot].get("again"):  # an earlier attempt cancelled it, and this one wants it
+            await asyncio.create_task(self._attach(), context=outside_replay())
+        ended = await replay.wait(Wait(self._call.name, subtask=self._task.id), self._client.wait(self._task, None))
+        if ended.state is TaskState.CANCELLED:  # perhaps with its parent, which must not record that as a result
+            parent = replay.attempt.task.id
+            if await replay.writer.on_store(replay.writer.tasks._ended_tasks, [parent]):
+                await asyncio.Future()  # until its worker notices
+        if ended.state is not TaskState.COMPLETED:
+            return {"error": ended.error or f"the task was {ended.state.value}", "state": ended.state.value}
+        try:
+            check(ended.result, depth=DEPTH_IN_PAGE)
+        except TypeError:
+            return {}
+        is_copied = self._is_shared or len(repack(ended.result)) <= _MAX_COPIED_BYTES
+        return {"result": ended.result} if is_copied else {}
+
+    def _error_of(self, entry: Entry) -> Exception:
+        self._task.state = TaskState(entry["state"])
+        return TaskFailed(entry["task"], self._task.state, entry["error"])

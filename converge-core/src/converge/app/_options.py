@@ -1,0 +1,71 @@
+"""The options of one call."""
+
+from __future__ import annotations
+
+import math
+from datetime import timedelta
+from typing import TYPE_CHECKING, TypedDict
+
+from attrs import evolve
+
+from converge.core.plain import check_text
+from converge.core.text import did_you_mean
+
+if TYPE_CHECKING:
+    from converge.core.task import Task
+
+__all__ = ["CallOptions", "checked", "seconds_of", "with_options"]
+
+
+class CallOptions(TypedDict, total=False):
+    """The options of `TaskFunction.options` and `AppAgent.options`."""
+
+    key: str | None
+    """Calls of this function with the same key, from anywhere, share one task. Other arguments are refused."""
+    priority: int
+    """Higher values go first. Default: 0."""
+    delay: float | timedelta
+    """How long to wait before the task may start, in seconds or as a timedelta."""
+    detached: bool
+    """Whether the task goes on when its parent, or the wait for it, is cancelled."""
+
+
+def checked(name: str, options: CallOptions) -> CallOptions:
+    """Return `options`. Raises `TypeError` or `ValueError` for one that is unknown or invalid."""
+    known = CallOptions.__annotations__
+    for option in options.keys() - known.keys():
+        hint = did_you_mean(option, known) or f" There are {', '.join(known)}."
+        raise TypeError(f"{name}.options() has no option {option!r}.{hint}")
+    for option, kind in (("priority", int), ("detached", bool)):
+        if type(value := options.get(option, kind())) is not kind:
+            raise TypeError(f"{name}: {option} must be of type {kind.__name__}, not {value!r}")
+    if (key := options.get("key")) is not None:
+        check_text(key, f"{name}: the key")
+    if seconds_of(options.get("delay", 0), f"{name}: delay") < 0:
+        raise ValueError(f"{name}: delay must be at least 0, not {options['delay']!r}")
+    return options
+
+
+def with_options(task: Task, options: CallOptions, row: int | None = None) -> Task:
+    """Apply `options` to a new task. Each `row` of a batch gets a key of its own."""
+    if not options:
+        return task
+    if (key := options.get("key")) is not None:
+        key = f"{task.required_capabilities[0]}:{key}" + ("" if row is None else f":row:{row}")
+        task = evolve(task, id=None, idempotency_key=key)  # type: ignore[arg-type]  # None derives it from the key
+        task.constraints["once_key"] = task.id
+    task.priority = options.get("priority", 0)
+    if delay := seconds_of(options.get("delay", 0), "delay"):
+        task.constraints["delay_sec"] = delay
+    if options.get("detached"):
+        task.constraints["detached"] = True
+    return task
+
+
+def seconds_of(duration: object, what: str) -> float:
+    """Return a duration in seconds. Raises `ValueError` unless it is a finite number or a timedelta."""
+    if isinstance(duration, timedelta):
+        return duration.total_seconds()
+    if isinstance(duration, bool) or not isinstance(duration, int | float) or not math.isfinite(duration):
+        raise ValueError(f"{what} must be a finite number of seconds or a timedelta, not {duration!r}")
+    return float(duration)
