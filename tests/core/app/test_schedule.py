@@ -132,3 +132,22 @@ def test_a_running_app_calls_the_function() -> None:
 
     app.run(two_ticks())
     assert int(calls[1]) == int(calls[0]) + 1
+
+
+def test_without_overlaps_no_task_is_submitted_until_the_last_has_ended() -> None:
+    process = Process(MemoryStore())
+    process.timetable = Timetable("report", Schedule(HOUR), lambda key: Task(idempotency_key=key), overlaps=False)
+    process.look(NOON)
+    submit = process.tasks.submit
+
+    def submit_and_die(task: Task) -> None:
+        process.tasks.claim("worker", submit(task))
+        raise SystemExit
+
+    process.tasks.submit = submit_and_die
+    with pytest.raises(SystemExit):
+        process.look(NOON + HOUR)
+    process.tasks.submit = submit
+    assert process.look(NOON + 2 * HOUR) == 0
+    process.tasks.report("worker", process.tasks.claims_of("worker")[0].task_id, None)
+    assert process.look(NOON + 3 * HOUR) == 1

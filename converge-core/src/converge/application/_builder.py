@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from converge.application._keys import Member
 from converge.application._plugins import ConfiguredPlugins, ToolSources
+from converge.application._program_config import ProgramAgent
 from converge.application._threads import in_thread
 from converge.application.config import AgentConfig, Config
 from converge.coordination.approvals import Approvals
@@ -93,6 +94,8 @@ class RuntimeBuilder:
         plugins, store = self._plugins, self._store
         approval_policy = plugins.approval_policy(member.config, is_needed=bool(agent.needs_approval))
         options.setdefault("claim_ttl_interval_sec", self._config.run.release_interval_sec)
+        if isinstance(member.config, ProgramAgent):
+            self.tasks._terms.app_agents.add(agent.id)
         return AgentRuntime(
             agent,
             self.transport(member.identity),

@@ -16,6 +16,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Literal, cast
 
+from converge.coordination._tasks.admission import Admission
 from converge.coordination._tasks.batcher import MAX_TOGETHER, TaskBatcher
 from converge.coordination._tasks.cache import TaskCache, TaskChanges
 from converge.coordination._tasks.dependents import Dependents, has_ended_attempt
@@ -37,6 +38,7 @@ from converge.coordination._tasks.progress import ProgressCounter, TaskProgress
 from converge.coordination._tasks.ready import ANYTHING, Filter
 from converge.coordination._tasks.record import Claim, FailedAttempt, TaskEvent, TaskRecord, retry_id
 from converge.coordination._tasks.store import TaskStore, id_of
+from converge.coordination._tasks.terms import Terms
 from converge.coordination._tasks.writer import Change, Changed, TaskWriter, raised
 from converge.coordination.errors import ClaimLost, InvalidTransition, UnknownTask
 from converge.core._deprecated import keep_old_names
@@ -104,10 +106,14 @@ class TaskManager:
         self._clock = AwakeClock(SystemClock() if clock is None else clock)
         self._tasks = TaskStore(MemoryStore() if store is None else store, self._count, self._clock)
         self._cache = TaskCache(self._tasks, self._clock)
-        self._planner = MovePlanner(self._tasks, self._cache, self._clock)
+        self._terms = Terms()
+        self._planner = MovePlanner(self._tasks, self._cache, self._terms, self._clock)
         self._writer = TaskWriter(self._tasks, self._cache, self._clock)
         self._dependents = Dependents(self._tasks, self._cache, self._writer, self._clock)
-        self._maintenance = TaskMaintenance(self._tasks, self._cache, self._writer, self._dependents, self._clock)
+        self._admission = Admission(self._tasks, self._cache, self._writer, self._terms, self._clock)
+        self._maintenance = TaskMaintenance(
+            self._tasks, self._cache, self._writer, self._dependents, self._admission, self._clock
+        )
         self._family = Family(self._tasks)
         self._spared: dict[str, tuple[tuple[int, int], float]] = {}  # by lane: where retention goes on, and until when
         self._progress = ProgressCounter(self._tasks)
@@ -707,7 +713,7 @@ class TaskManager:
 
     def due_in(self) -> float | None:
         """Return the seconds until `poll` may find a change without any write, or None if nothing is scheduled."""
-        at = self._cache.timers.next_pause_end
+        at = min(self._cache.timers.next_pause_end, self._admission.due_at)
         return None if at == math.inf else max(0.0, at - self._clock.monotonic())
 
     def notices(self) -> Notices | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import IO, TYPE_CHECKING, Any, Final, cast
 
 from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS, TaskRecord
+from converge.coordination._tasks.terms import FUNCTION_CONSTRAINTS, function_constraints
 from converge.core._task_text import current_user
 from converge.core.plain import pack, unpack_own
 from converge.core.task import Task
@@ -20,7 +21,6 @@ __all__ = ["TaskSubmitter"]
 _BATCH_ROWS: Final = 1_000
 _BATCH_BYTES: Final = 4 * 2**20
 _LENGTH_BYTES: Final = 8
-_FUNCTION_CONSTRAINTS: Final = ("max_retries", "max_attempts", "retry_backoff_sec", "timeout_sec", "claim_ttl_sec")
 
 
 class TaskSubmitter:
@@ -129,7 +129,8 @@ class TaskSubmitter:
             task.constraints = dict(submitted.constraints)
         else:
             published = self._published(task.required_capabilities[0])
-            task.constraints = {name: value for name, value in published.items() if name in _FUNCTION_CONSTRAINTS}
+            task.constraints = {name: value for name, value in published.items() if name in FUNCTION_CONSTRAINTS}
+            task.constraints |= function_constraints(published)
         if retries is not None:
             task.constraints |= {"max_retries": retries, "max_attempts": retries + DEFAULT_MAX_ATTEMPTS}
         if timeout_sec is not None:

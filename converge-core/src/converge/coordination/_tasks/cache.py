@@ -6,7 +6,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Collection, Container
+from collections.abc import Callable, Collection, Container
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -70,6 +70,7 @@ class TaskCache:
         self.edges_seen = 0  # grows whenever a dependency may have been added
         self.wake_ups_seen = 0  # grows whenever a wake-up may have been written
         self.unlabelled_seen = 0  # grows whenever an older release may have written a task
+        self.on_changes: Callable[[list[LaneEntry] | None], None] = lambda _: None  # None: they were skipped
         self._unconfirmed: dict[str, TaskRecord] = {}  # claims whose write has an unknown outcome, by task
         self._read_to = 0  # like `cursor`, but set before the changes are applied
         self._overtaken: set[str] = set()  # tasks whose claim the feed may have passed before it was noted
@@ -185,6 +186,7 @@ class TaskCache:
                 self.wake_ups_seen += 1
         self._refresh(versions)
         self._concern(self.heads.apply(changes))
+        self.on_changes(changes)
 
     def _reload(self, cursor: int) -> bool:
         """Skip to `cursor`, the end of the feed. What is written meanwhile comes with the feed."""
@@ -197,6 +199,7 @@ class TaskCache:
         self._refresh({task_id: versions.get(task_id, MAX_INT) for task_id in own})
         self._watched = dict(self._watched.items() & versions.items())
         self._concern(self.heads.reload())
+        self.on_changes(None)
         if self.cursor is None:
             self.first_cursor = cursor
         self.cursor = cursor

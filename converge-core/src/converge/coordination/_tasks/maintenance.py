@@ -15,6 +15,7 @@ from converge.core._store.task_layout import DEADLINES, DUE
 from converge.core.errors import StoreError
 
 if TYPE_CHECKING:
+    from converge.coordination._tasks.admission import Admission
     from converge.coordination._tasks.cache import TaskCache
     from converge.coordination._tasks.dependents import Dependents
     from converge.coordination._tasks.record import TaskRecord
@@ -32,10 +33,17 @@ class TaskMaintenance:
     """Ends pauses, leases and deadlines. Any number of processes may do so, since each write is conditional."""
 
     def __init__(
-        self, tasks: TaskStore, cache: TaskCache, writer: TaskWriter, dependents: Dependents, clock: AwakeClock
+        self,
+        tasks: TaskStore,
+        cache: TaskCache,
+        writer: TaskWriter,
+        dependents: Dependents,
+        admission: Admission,
+        clock: AwakeClock,
     ) -> None:
         self._tasks, self._cache, self._writer, self._dependents, self._clock = tasks, cache, writer, dependents, clock
         self._wake_ups = WakeUps(tasks, cache, writer)
+        self._admission = admission
         self._repair_at = -math.inf
         self._repaired = -1  # the generation of the cache at which the last round of repairs began
         self._labelled = 0  # its `unlabelled_seen` then
@@ -60,6 +68,8 @@ class TaskMaintenance:
                     if not cache.sync():
                         break
                     changed = True
+                if self._admission.run():
+                    changed |= cache.sync()
             except (StoreError, OSError) as error:  # a full disk must not keep agents from listing
                 cache.timers.next_pause_end = now + _REPAIR_EVERY_SEC
                 _log.warning("waiting tasks could not be made ready, and will be later: %s", error)

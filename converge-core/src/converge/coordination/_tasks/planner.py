@@ -19,15 +19,17 @@ if TYPE_CHECKING:
 
     from converge.coordination._tasks.cache import TaskCache
     from converge.coordination._tasks.store import TaskStore
+    from converge.coordination._tasks.terms import Terms
     from converge.core.clock import AwakeClock
 
 
 class MovePlanner:
     """Chooses the transition for each move, given the claims made here and the other tasks. It stores nothing."""
 
-    def __init__(self, tasks: TaskStore, cache: TaskCache, clock: AwakeClock) -> None:
+    def __init__(self, tasks: TaskStore, cache: TaskCache, terms: Terms, clock: AwakeClock) -> None:
         self._tasks = tasks
         self._cache = cache
+        self._terms = terms
         self._clock = clock
 
     def change_of(self, move: Move) -> Change:
@@ -147,7 +149,9 @@ class MovePlanner:
                 is_due = may_be_due and self._cache.timers.is_due(record)
         if is_due and record.is_pending:
             return record.miss_deadline(now)
-        return record.try_claim(agent_id, now, fits=fits, is_expired=is_due)
+        adopted = self._terms.adopt(record, agent_id)
+        claimed = adopted.try_claim(agent_id, now, fits=fits and not adopted.needs_slot, is_expired=is_due)
+        return record if claimed is adopted else claimed
 
     def _sorted(self, new: Mapping[str, TaskRecord], existing: Collection[str]) -> dict[str, TaskRecord]:
         """Sort the records with dependencies first, the order in which a store without commits must write them.

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from attrs import field, fields, frozen
 
+from converge.coordination._tasks.limits import LIMITS, check_limits, queue_for
 from converge.coordination.errors import ClaimLost, InvalidTransition
 from converge.core._budgets import INHERITED, budgets_of, check_budget
 from converge.core._lineage import LINEAGE, check_lineage, once_key_of
@@ -67,18 +68,18 @@ _IMMUTABLE = (
 )
 _CONSTRAINTS = frozenset(
     {"timeout_sec", "deadline", "claim_ttl_sec", "max_retries", "retry_backoff_sec", "max_attempts", "award_only"}
-    | {"cpu", "memory_mb", "budget", "delay_sec", INHERITED, *LINEAGE}
+    | {"cpu", "memory_mb", "budget", "delay_sec", INHERITED, LIMITS, *LINEAGE}
 )
 _STATES = frozenset(state.value for state in TaskState if state is not TaskState.RUNNING)
 _SHAPE: dict[str, tuple[type, ...]] = {
     **dict.fromkeys(("id", "evaluator", "state"), (str,)),
     **dict.fromkeys(("pool_id", "assigned_to", "error", "idempotency_key"), (str, NoneType)),
-    **dict.fromkeys(("traceparent", "submitted_by", "token", "waits_for"), (str, NoneType)),
+    **dict.fromkeys(("traceparent", "submitted_by", "token", "waits_for", "queue"), (str, NoneType)),
     "blocked": (bool, NoneType),
-    "retried": (int, NoneType),
+    **dict.fromkeys(("retried", "admitted"), (int, NoneType)),
     **dict.fromkeys(("inputs", "constraints"), (dict,)),
     **dict.fromkeys(("outputs", "topic"), (dict, NoneType)),
-    "stamp": (list, NoneType),
+    **dict.fromkeys(("stamp", "adopted"), (list, NoneType)),
     **dict.fromkeys(("required_capabilities", "depends_on", "history"), (list,)),
     **dict.fromkeys(("priority", "attempt", "failures", "not_started", "input_bytes"), (int,)),
     **dict.fromkeys(("claimed_at", "lease_expires_at", "not_before"), (int, float, NoneType)),
@@ -189,6 +190,12 @@ class TaskRecord:
     blocked: bool | None = None
     waits_for: str | None = None
     """What a parked task waits for, in words."""
+    queue: str | None = None
+    """The lane in which it waits for the limits of its function; see `Admission`."""
+    admitted: int | None = None
+    """The latest attempt that those limits have allowed."""
+    adopted: list[str] | None = None
+    """The constraints that came from a claimant, not from the submitter."""
     retried: int | None = None
     """For a task that was requeued, the version at which it failed; True if that is not known."""
     stamp: list[Plain] | None = field(default=None, eq=False)
@@ -222,6 +229,9 @@ class TaskRecord:
         record = _record(given)
         try:
             record._check(is_new=True)
+            if LIMITS in record.constraints:
+                limits = check_limits(record.constraints[LIMITS], record.required_capabilities)
+                given["queue"] = queue_for(record.required_capabilities[0], limits, record.inputs)
         except ValueError as error:
             raise ValueError(f"task {task.id}: {error}") from None
         if delay := record._number("delay_sec", 0.0):
@@ -263,7 +273,8 @@ class TaskRecord:
         """
         if "once_key" in self.constraints and self.constraints["once_key"] == other.constraints.get("once_key"):
             return same(self.objective, other.objective) and same(self.inputs, other.inputs)
-        ignored = dict.fromkeys((INHERITED, *LINEAGE))
+        adopted = {*(self.adopted or ())} - other.constraints.keys()
+        ignored = dict.fromkeys((INHERITED, LIMITS, *LINEAGE, *adopted))
         return same(self.constraints | ignored, other.constraints | ignored) and all(
             same(getattr(self, name), getattr(other, name)) for name in _IMMUTABLE if name != "constraints"
         )
@@ -408,6 +419,17 @@ class TaskRecord:
     def is_award_only(self) -> bool:
         """Whether only the agent that the task is awarded to may claim it."""
         return self.constraints.get("award_only") is True
+
+    @property
+    def is_admitted(self) -> bool:
+        """Whether the next attempt has a slot under the limits of its function."""
+        return self.admitted == self.attempt + 1
+
+    @property
+    def needs_slot(self) -> bool:
+        """Whether limits keep the next attempt from starting."""
+        is_limited = self.queue is not None or LIMITS in self.constraints
+        return is_limited and not self.is_admitted and not self.is_award_only
 
     @property
     def is_exhausted(self) -> bool:

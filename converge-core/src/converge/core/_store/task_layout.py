@@ -8,6 +8,7 @@
 | `waiting/later`  | tasks in a pause                               | its end, Unix ms             |
 | `waiting/needs`  | tasks with an open dependency                  |                              |
 | `waiting/award`  | tasks that wait for an award                   |                              |
+| `waiting/limit/…`| tasks without a slot, by function and values   | priority, then age           |
 | `held/<agent>`   | claimed tasks                                  | the length of the lease, ms  |
 | `ended/<state>`  | the rest; `retried` is failed and requeued     | the end, Unix ms             |
 
@@ -41,6 +42,7 @@ TASK, INPUT, DUE, EDGE = "task:", "input:", "task-due:", "task-needs:"
 READY, WAITING, HELD, ENDED, NEEDS = "ready/", "waiting/", "held/", "ended/", "needs/"
 LATER, DEADLINES, WAKE_UPS = WAITING + "later", "deadlines", "wake-ups"
 CHILDREN, JOURNAL, EVENTS, STREAM = "child:", "journal:", "event:", "stream:"
+LIMITED, SLOTS = WAITING + "limit/", "task-slots:"
 MAX_INLINE_BYTES: Final = 2048
 SUBMITTING_SEC: Final = 3_600.0
 """How long a side record may wait for its task, which a store without commits writes separately."""
@@ -62,6 +64,8 @@ def label(task: dict[str, Any]) -> list[Any]:
         return [LATER, milliseconds(task["not_before"])]
     if task.get("constraints", {}).get("award_only"):
         return [WAITING + "award", 0]
+    if "queue" in task and task.get("admitted") != task.get("attempt", 0) + 1:
+        return [task["queue"], _place_in_queue(task)]
     topic = json.dumps(task["topic"], sort_keys=True) if task.get("topic") else "null"
     return [_ready_lane(task.get("pool_id"), topic, *task.get("required_capabilities", ())), ~task.get("priority", 0)]
 
@@ -140,6 +144,12 @@ def milliseconds(seconds: float) -> int:
 def _ready_lane(pool_id: str | None, topic: str, *required: str) -> str:
     route = f"[{json.dumps(pool_id)},{json.dumps(sorted({*required}))},{topic}]"
     return READY + (route if len(route) <= _MAX_NAME_LENGTH else hashlib.sha256(route.encode()).hexdigest())
+
+
+def _place_in_queue(task: dict[str, Any]) -> int:
+    """Return a rank that a task keeps across attempts. Within a millisecond, one that has already run comes first."""
+    priority: int = max(-(2**18), min(task.get("priority", 0), 2**18))
+    return 2 * milliseconds(task["submitted_at"]) + (not task.get("attempt")) - priority * 2**44
 
 
 def _last_event_at(task: dict[str, Any]) -> float:

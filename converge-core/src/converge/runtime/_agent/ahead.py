@@ -34,6 +34,7 @@ def can_wait(record: TaskRecord) -> bool:
     return (
         not record.attempt
         and record.max_attempts > 1 + (retries if isinstance(retries, int) else 0)
+        and record.queue is None  # a rate counts its claim as its start
         and record.deadline == math.inf
         and record.lease_sec >= 2 * MAX_WAIT_SEC
         and record.input_bytes <= _MAX_INPUT_BYTES

@@ -97,6 +97,8 @@ class HeldTasks:
 
     def open(self) -> None:
         """Use offers instead of lists if the agent, which is bound by now, is a worker that takes them."""
+        if self._tasks is not None:
+            self._tasks._terms.add(self._agent.id, self._agent.capabilities)
         slots = getattr(self._agent, "_task_slots", None)
         if self._tasks is not None and isinstance(slots, Slots) and slots.takes_offers:
             self._offers = Offers(
@@ -112,6 +114,8 @@ class HeldTasks:
 
     def close(self) -> None:
         """Start no more jobs, after the last turn."""
+        if self._tasks is not None:
+            self._tasks._terms.remove(self._agent.id)
         if self._offers is not None:
             self._last_results = self._offers.slots.close()
 

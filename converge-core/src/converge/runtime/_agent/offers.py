@@ -83,6 +83,8 @@ class Offers:
                 offer = self._shown.pop(record.id, None)
                 if offer is not None and offer[0].submitted_at == record.submitted_at:  # else its id was used again
                     record.mirror_into(task := offer[1])
+                    if record.adopted:
+                        task.constraints = record.to_task().constraints
                 elif record.input_bytes:
                     return None
                 else:

@@ -6,6 +6,8 @@ import asyncio
 import math
 from typing import TYPE_CHECKING, Protocol
 
+from converge.coordination._tasks.limits import LIMITS
+from converge.core.capability import Capability, as_capabilities
 from converge.core.decisions import Decision, FailTask
 from converge.runtime._agent.ahead import AHEAD_SEC, MAX_WAIT_SEC, ClaimsAhead
 
@@ -25,6 +27,9 @@ class _Worker(Protocol):
     @property
     def id(self) -> str: ...
 
+    @property
+    def capabilities(self) -> Iterable[Capability | str]: ...
+
     async def _do(self, task: Task) -> Decision: ...
 
 
@@ -38,6 +43,7 @@ class Slots:
         self._worker = worker
         self._context = context
         self.takes_offers = takes_offers
+        self._limited = {each.name for each in as_capabilities(worker.capabilities) if LIMITS in each.constraints}
         self.ahead = ClaimsAhead()
         self.running: dict[asyncio.Task[Decision], tuple[tuple[str, int], float]] = {}
         """The task id and attempt of each job that has a slot, and when it began."""
@@ -49,7 +55,17 @@ class Slots:
     @property
     def free(self) -> int:
         """How many more tasks could start now."""
-        return max(0, self._worker.concurrency - len(self.running) - len(self.ahead.queue))
+        return max(0, self._worker.concurrency + self._lent() - len(self.running) - len(self.ahead.queue))
+
+    def _lent(self) -> int:
+        """Return how many jobs await limited tasks of this worker. They lend their slots to whichever is admitted."""
+        if not self._limited:
+            return 0
+        awaited = self._context.node.awaited
+        return sum(
+            any(self._limited.intersection(task.required_capabilities) for task in awaited[job].values())
+            for job in self.running.keys() & awaited.keys()
+        )
 
     def waiting(self) -> int:
         """Return how many jobs await other tasks."""

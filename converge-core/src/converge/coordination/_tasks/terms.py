@@ -1,0 +1,65 @@
+"""The constraints that the agents of this process bring to the tasks that they claim."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from converge.coordination._tasks.limits import LIMITS, Limits
+from converge.core._shapes import PARAMETERS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.core.capability import Capability
+
+APP_CLAIM_TTL_SEC: Final = 30.0
+"""How soon another agent of an app takes over when a process has died; renewed every 10 s."""
+
+FUNCTION_CONSTRAINTS: Final = ("max_retries", "max_attempts", "retry_backoff_sec", "timeout_sec", "claim_ttl_sec")
+_ADOPTED = (*FUNCTION_CONSTRAINTS, "budget", LIMITS)
+
+
+def function_constraints(published: dict[str, Any]) -> dict[str, Any]:
+    """Return those of a capability's constraints that are meant for its tasks. Only a function's are known to be."""
+    return {name: published[name] for name in _ADOPTED if name in published} if PARAMETERS in published else {}
+
+
+class Terms:
+    """Knows the functions of the running agents. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._functions: dict[str, dict[str, dict[str, Any]]] = {}  # their constraints, by agent and name
+        self.app_agents: set[str] = set()
+        self.version = 0
+
+    def add(self, agent_id: str, capabilities: Iterable[Capability]) -> None:
+        """Note an agent that starts."""
+        self._functions[agent_id] = {each.name: function_constraints(each.constraints) for each in capabilities}
+        self.version += 1
+
+    def remove(self, agent_id: str) -> None:
+        """Undo `add`."""
+        self._functions.pop(agent_id, None)
+        self.version += 1
+
+    def limits(self) -> dict[str, Limits]:
+        """Return the limits, possibly none, of each capability that an agent here has."""
+        found: dict[str, Limits] = {}
+        for functions in self._functions.copy().values():
+            for name, constraints in functions.items():
+                found[name] = constraints.get(LIMITS) or found.get(name, [])
+        return found
+
+    def adopt(self, record: TaskRecord, agent_id: str) -> TaskRecord:
+        """Return the record with the agent's constraints where it has none of its own."""
+        functions = self._functions.get(agent_id, {})
+        offered: dict[str, Any] = {"claim_ttl_sec": APP_CLAIM_TTL_SEC} if agent_id in self.app_agents else {}
+        for name in record.required_capabilities:
+            offered.update(functions.get(name, ()))
+        if "max_retries" in record.constraints:  # the function's attempts might be too few for them
+            offered.pop("max_attempts", None)
+        if not (missing := offered.keys() - record.constraints.keys()):
+            return record
+        adopted = sorted(missing.union(record.adopted or ()))
+        return record.relabelled(constraints=offered | record.constraints, adopted=adopted)
