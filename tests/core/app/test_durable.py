@@ -20,9 +20,13 @@ from converge.testing.simulation import run_in_virtual_time
 
 
 def virtual(test):
+    async def opened(**fixtures):
+        assert not fixtures["app"].tasks.blocking  # opened here, so that no real thread writes the first task
+        await asyncio.wait_for(test(**fixtures), 1_000)
+
     @functools.wraps(test)
-    def run(*args, **kwargs):
-        run_in_virtual_time(asyncio.wait_for(test(*args, **kwargs), 1_000))
+    def run(**fixtures):
+        run_in_virtual_time(opened(**fixtures))
 
     return run
 

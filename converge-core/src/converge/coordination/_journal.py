@@ -49,7 +49,7 @@ class JournalLog:
         count = 16
         while True:
             keys = [f"{self._prefix}{number}" for number in range(self._pages, self._pages + count)]
-            found = self._store.get_many(keys)
+            found: dict[str, Any] = self._store.get_many(keys)
             for key in keys:
                 if not found:
                     return

@@ -52,7 +52,8 @@ def _is_join(waiter: asyncio.Future[Any], branches: Container[object]) -> bool:
 
 
 def _is_in_join(task: asyncio.Task[Any]) -> bool:
-    frame, coroutine = None, task.get_coro()
+    frame = None
+    coroutine: object = task.get_coro()
     while (inner := getattr(coroutine, "cr_frame", None)) is not None:
         frame, coroutine = inner, getattr(coroutine, "cr_await", None)
     if frame is None or frame.f_code.co_qualname not in _JOINS:
