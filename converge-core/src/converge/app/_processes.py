@@ -10,10 +10,12 @@ from typing import TYPE_CHECKING, Any, cast
 
 from attrs import astuple
 
+from converge.app._streams import attempt_writer
 from converge.app._typed_function import AppFunction, TypedFunction
 from converge.app._worker import GiveUp, Retry, details_of, reason_of
 from converge.core._user_code import as_exception, describe
 from converge.core.errors import ToolFailed, ToolNotImportable
+from converge.runtime._emitting import current_writer
 from converge.runtime._tools.limits import ToolLimits
 from converge.runtime._tools.reference import ToolReference, _origin, can_isolate
 
@@ -67,6 +69,7 @@ async def call_in_process(
     level = _log.getEffectiveLevel()  # decides how much of a traceback is shown
     pool = context.node.tool_pool()
     worker = pool.reserve(_NO_LIMITS)
+    token = current_writer.set(attempt_writer())
     try:
         number = worker.functions.get(reference)
         if number is None:
@@ -74,6 +77,7 @@ async def call_in_process(
         params = level, number, inputs
         answer = await worker.call(_RUNNER, call, params, timeout=None, max_result_bytes=_MAX_RESULT_BYTES)
     finally:
+        current_writer.reset(token)
         await pool.release(worker)
     return _result_of(answer)
 

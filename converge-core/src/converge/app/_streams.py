@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import closing
 from typing import TYPE_CHECKING, Any, cast
 
 from converge.app._attempt import current_attempt, replay_id
-
 from converge.app._background import running_loop
 from converge.core._typed_values import _encode_custom
 from converge.core._user_code import call_in_thread
@@ -96,9 +96,9 @@ def send(
     value: object,
     key: str | None,
     *,
-    ready: Callable[[], Awaitable[object]] = _nothing,
+    ready: Callable[[], Awaitable[object]],
 ) -> Awaitable[None]:
-    """Send an event: at once without an event loop, or else when the result is awaited, after `ready`."""
+    """Send an event after `ready`: now or, in an event loop, when the result is awaited."""
     from converge.coordination._events import check_event, send_event  # as above
 
     plain = _to_plain(value, f"the event {name!r}")
@@ -114,6 +114,7 @@ def send(
 
     if running_loop() is not None:
         return send_when_ready()
+    _block_until(ready)
     write()
     return _Done()
 
@@ -127,6 +128,7 @@ class Stream:
     def __iter__(self) -> Iterator[tuple[int, Any]]:
         if running_loop() is not None:
             raise RuntimeError("`for` over a stream would block the event loop; write `async for` instead")
+        _block_until(self._ready)
         reader = self._open()
         while (items := self._read(reader)) is not None:
             yield from items
@@ -152,13 +154,17 @@ class Stream:
         return items
 
 
-def stream(
-    client: Client, task_id: str, after: int | str | None, *, ready: Callable[[], Awaitable[object]] = _nothing
-) -> Stream:
+def stream(client: Client, task_id: str, after: int | str | None, *, ready: Callable[[], Awaitable[object]]) -> Stream:
     """Return the stream of a task after a position. Raises `ValueError` for an invalid one."""
     from converge.coordination._streams import position_of  # as above
 
     return Stream(client, task_id, position_of(after), ready)
+
+
+def _block_until(ready: Callable[[], Awaitable[object]]) -> None:
+    """Wait for the write of a task, which a coroutine may have submitted."""
+    with closing(asyncio.new_event_loop()) as loop:
+        loop.run_until_complete(ready())
 
 
 def _to_plain(value: object, what: str) -> Plain:

@@ -87,7 +87,7 @@ class _Pages:
         for key in keys:
             if not found:
                 break
-            page, _ = found.pop(key, None) or self._store.get_versioned(key) or (None, 0)  # it may be just written
+            page = found.pop(key)[0] if key in found else self._store.get(key)  # it may be just written
             if not isinstance(page, dict) or not page.keys() >= Page.__required_keys__:
                 raise ForeignRecord(key, "this page of a stream is missing or invalid")
             pages.append(cast("Page", page))

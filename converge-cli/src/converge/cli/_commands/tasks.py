@@ -24,7 +24,7 @@ from converge.cli._options import (
     wait_option,
 )
 from converge.cli._output import EXIT_INTERRUPTED, EXIT_TIMED_OUT, counted, fail, print_json, printable
-from converge.coordination.errors import InvalidTransition, TaskConflict, TaskError
+from converge.coordination.errors import InvalidTransition, TaskError
 from converge.coordination.task_io import TaskStream, send_event
 from converge.coordination.task_manager import TaskManager
 from converge.core.plain import from_json, to_json
@@ -213,14 +213,13 @@ def retry(task_ids: tuple[str, ...], fresh: bool, wait: float | None, store: str
 
     def act(manager: TaskManager, task_id: str) -> None:
         latest = StoreView(manager.store).latest_retry(task_id)
+        copy_id = manager.requeue(task_id, by=current_user(), fresh=fresh)  # submits nothing if there is a copy
         if latest is not None and latest.state in ("failed", "cancelled"):
             text = f"task {task_id} was already retried without success; run `converge retry {latest.id}`"
             raise InvalidTransition(shorten_ids(text), task_id)
-        try:
-            copy_id = manager.requeue(task_id, by=current_user(), fresh=fresh)  # submits nothing if there is a copy
-        except TaskConflict:
-            text = f"task {task_id} was already retried with other options; see `converge why {task_id}`"
-            raise TaskConflict(shorten_ids(text), task_id) from None
+        if latest is not None and fresh:
+            text = f"task {task_id} was already retried as {latest.id}, so --fresh cannot be applied"
+            raise InvalidTransition(shorten_ids(text), task_id)
         _report(manager, copy_id if latest is None else latest.id, wait)
 
     _for_each(task_ids, store, act)
