@@ -1,0 +1,91 @@
+"""What durable tasks cost under `converge run` on PostgreSQL, with every commit flushed to the disk.
+
+    python benchmarks/durable.py [--only step,resume] [--rounds 3] [--small]
+
+step      1,000 steps in a row that take 200 bytes and do nothing, timed inside the task, in turn with DBOS
+resume    from the claim of a task with 10,000 or 1,000 recorded steps to its last line; no step may run again
+sleeping  memory (RSS) of the worker that put 100,000 tasks to sleep, and of one that starts afterwards
+
+Times are medians, after one round that is not counted. The last line is JSON. Exit code 1 when a bar is missed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from _rig import Entrant, memory, postgres
+from figures import Figure, compare, header, report, summary
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+def start(ours: Entrant) -> list[int]:
+    """Start a worker, and wait until it has done a task."""
+    pid = ours.spawn([Path(sys.executable).with_name("converge"), "run", "with_converge_steps.py"])
+    ours.call("steps", 1)
+    return [pid]
+
+
+def step(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
+    def cost(entrant: Entrant) -> float:
+        return float(1000 * entrant.call("steps", size)["sec"] / size)
+
+    start(ours)
+    with Entrant("dbos_steps", ours.server) as dbos:
+        yield compare("ms a step / DBOS", 1, rounds, lambda: cost(ours), lambda: cost(dbos), at_most=True)
+
+
+def resume(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
+    def cost(steps: int) -> float:
+        before = ours.calls
+        seconds: float = ours.call("resume", steps)
+        if ours.calls - before != steps:
+            raise RuntimeError(f"{steps} steps, {ours.calls - before} calls")
+        return 1000 * seconds
+
+    start(ours)
+    title = f"ms to resume, {size:,} steps / {size // 10:,}"
+    yield compare(title, 12, rounds, lambda: cost(size), lambda: cost(size // 10), at_most=True)
+
+
+def sleeping(ours: Entrant, size: int, _rounds: int) -> Iterator[Figure]:
+    worker = start(ours)
+    empty, before = memory(worker)[1], ours.calls
+    ours.call("submit_sleepers", size)
+    ours.wait(before + size, timeout=1800)
+    if (asleep := ours.call("asleep")) != size:
+        raise RuntimeError(f"{asleep} of {size} tasks are asleep")
+    used = memory(worker)[1]
+    ours.stop()
+    for which, full in ("the same", used), ("a new", memory(start(ours))[1]):
+        yield Figure(f"MB of {which} worker, {size:,} sleeping / none", full, empty, full / empty, 1.2, at_most=True)
+
+
+def main() -> int:
+    parts = {"step": (step, 1000, 200), "resume": (resume, 10_000, 1000), "sleeping": (sleeping, 100_000, 2000)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--only", default=",".join(parts))
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--small", action="store_true", help="small sizes, to try the script")
+    options = parser.parse_args()
+    if unknown := {*options.only.split(",")} - {*parts}:
+        parser.error(f"unknown: {', '.join(unknown)}")
+    if options.rounds < 1:
+        parser.error("--rounds must be at least 1")
+    figures, load = [], os.getloadavg()[0]
+    print(header(""))
+    with postgres() as server:
+        for name in options.only.split(","):
+            part, full, small = parts[name]
+            with Entrant("converge_steps", server) as ours:
+                figures += report(part(ours, small if options.small else full, options.rounds))
+    return summary("durable", figures, small=options.small, load=load)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,47 @@
+"""DBOS workflows with all defaults, for durable.py. The faster of its plain and async steps counts."""
+
+import asyncio
+
+from _common import PAYLOAD, STORE, Timed, mark
+from dbos import DBOS
+
+
+@DBOS.step()
+def step(number: int, text: str) -> int:
+    mark(text)
+    return number
+
+
+@DBOS.step()
+async def async_step(number: int, text: str) -> int:
+    mark(text)
+    return number
+
+
+@DBOS.workflow()
+def chain(n: int) -> dict[str, float]:
+    with Timed() as timed:
+        for number in range(n):
+            assert step(number, PAYLOAD) == number
+    return {**timed}
+
+
+@DBOS.workflow()
+async def async_chain(n: int) -> dict[str, float]:
+    with Timed() as timed:
+        for number in range(n):
+            assert await async_step(number, PAYLOAD) == number
+    return {**timed}
+
+
+def setup() -> None:
+    steps(0)
+
+
+def steps(n: int) -> dict[str, float]:
+    DBOS(config={"name": "race", "system_database_url": STORE, "log_level": "WARNING", "application_version": "1"})
+    DBOS.launch()
+    chain(20)
+    both = chain(n), asyncio.run(async_chain(n))
+    DBOS.destroy()
+    return min(both, key=lambda timed: timed["sec"])
