@@ -143,8 +143,9 @@ class Admission:
         now = self._clock.time()
         free_at = _release(ledger, records, limits, now)
         usage = Usage(limits, ledger.slots.values(), ledger.starts, now)
-        most = max(0, _MAX_READY - sum(not slot.has_started for slot in ledger.slots.values()))
-        queues = [*islice(filter(usage.room, self._queues(name, ledger.turn)), int(min(most, usage.room())))]
+        ready = sum(not slot.has_started for slot in ledger.slots.values())
+        most = int(min(max(0, _MAX_READY - ready), usage.overall_room()))
+        queues = [*islice(filter(usage.room, self._queues(name, ledger.turn)), most)]
         needed = {each["per"] for each in limits if "per" in each}
         outdated = [queue for queue in queues if not needed <= values_of(queue).keys()]
         if self._enqueue(name, chain.from_iterable(map(self._tasks.entries, outdated))):

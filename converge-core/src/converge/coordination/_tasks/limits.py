@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 from urllib.parse import parse_qsl, urlencode
 
 from converge.core._lineage import digest
@@ -41,7 +41,7 @@ def check_limits(limits: object, capabilities: list[str]) -> Limits:
         case [*rules] if capabilities and all(
             type(each) is dict and type(each.get("per", "")) is str for each in rules
         ):
-            return rules
+            return cast("Limits", rules)
     raise ValueError(f"the constraint {LIMITS} is invalid; set it with @app.task(limits=[Limit(…)])")
 
 
@@ -87,8 +87,12 @@ class Usage:
                 recent = [queue for at, queue in starts if at + seconds > now]
                 self._count(limit, most, recent + [slot.queue for slot in slots if not slot.has_started])
 
-    def room(self, queue: str = "") -> float:
-        """Return how many more tasks of `queue` may get a slot; without one, the most for any queue."""
+    def overall_room(self) -> float:
+        """Return how many more tasks the limits without `per` allow."""
+        return min((max(0, most - used[None]) for per, most, used in self._counts if not per), default=math.inf)
+
+    def room(self, queue: str) -> float:
+        """Return how many more tasks of `queue` may get a slot."""
         room = math.inf
         for per, most, used in self._counts:
             value = values_of(queue).get(per)  # a slot from before the limit had this parameter counts for all values
