@@ -95,6 +95,19 @@ async def test_deploys_repeat_no_finished_call_start_no_cleanup_and_use_up_no_at
     assert paid == ["a", "a", "child", "clerk", "clerk", "cleanup"]
 
 
+async def test_many_branches_on_a_real_event_loop_are_not_taken_for_a_stop(app, pay, paid):
+    async def busy():
+        for number in range(500):
+            await pay(str(number))
+
+    @app.task(durable=True)
+    async def job() -> None:
+        await asyncio.gather(sleep("beside it", 0.1), busy())
+
+    await finish(app, job.submit())
+    assert len(paid) == 500
+
+
 @virtual
 async def test_identical_calls_in_two_branches_fail_unless_they_have_keys(app, pay):
     async def branch(key):

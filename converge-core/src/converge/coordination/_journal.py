@@ -21,10 +21,13 @@ if TYPE_CHECKING:
 
     from converge.core.store import Store
 
-__all__ = ["Entry", "JournalLog", "read_calls"]
+__all__ = ["IF_CANCELLED", "Entry", "JournalLog", "read_calls"]
 
 Entry: TypeAlias = dict[str, Any]
 """What is known of one call. `order` is the place of its outcome among the others, and is not stored."""
+
+IF_CANCELLED = "if cancelled"
+"""As `again`: the subtask is retried if it was cancelled, but not if it has failed."""
 
 _MAX_PAGES_READ = 1_024
 

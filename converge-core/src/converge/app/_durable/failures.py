@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
+from converge.coordination._journal import IF_CANCELLED
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -57,7 +59,7 @@ class Failures:
             if "error" in entry and (slot in escaped or (entry["name"] in names and is_unhandled)):
                 changes[slot] = {"again": True, "guarded": False, "until": None}
             elif "ended_at" not in entry and (slot in escaped or is_unhandled):
-                changes.setdefault(slot, {})["again"] = True
+                changes.setdefault(slot, {})["again"] = True if entry["name"] in names else IF_CANCELLED
         return changes
 
 

@@ -242,12 +242,16 @@ class Replay:
             self._changed.clear()
             quiet_sec = self._loop.time() - self._active_at
             pause = min(max(quiet_sec / 4, _CHECK_SEC), _MAX_CHECK_SEC)
-            try:
-                async with asyncio.timeout(pause if self._suspended or self._main.done() else None):
-                    await self._changed.wait()
-            except TimeoutError:
-                if not self._order.is_busy and self._working <= self._suspended.keys():
-                    await self._look(self._loop.time() - self._active_at)
+            if not self._suspended and not self._main.done():
+                await self._changed.wait()
+                continue
+            timer = self._loop.call_later(pause, self._changed.set)  # asyncio.timeout would look like a stop
+            await self._changed.wait()
+            timer.cancel()
+            quiet_sec = self._loop.time() - self._active_at
+            is_settled = not self._order.is_busy and self._working <= self._suspended.keys()
+            if self._error is None and is_settled and quiet_sec >= _CHECK_SEC:
+                await self._look(quiet_sec)
         raise self._error
 
     def _is_drained(self) -> bool:

@@ -11,6 +11,7 @@ from converge.app._durable.journal import DEPTH_IN_PAGE
 from converge.app._durable.replay import Replay, Wait
 from converge.app._handle import Handle, TaskFailed
 from converge.app._worker import GiveUp
+from converge.coordination._journal import IF_CANCELLED
 from converge.core._lineage import digest
 from converge.core.plain import Plain, check, repack
 from converge.core.task import Task, TaskState
@@ -74,7 +75,7 @@ class Subtask(Handle[R_co]):
             replay.record(self._call, task=self._task.id)
             await writer.flush()
         elif entry.get("again") or entry["task"] != self._task.id or self._task.idempotency_key is not None:
-            found = await writer.on_store(self._find, entry["task"], bool(entry.get("again")))
+            found = await writer.on_store(self._find, entry["task"], entry.get("again"))
             if found is not None:
                 self._task = found
             if entry.get("again"):
@@ -86,11 +87,11 @@ class Subtask(Handle[R_co]):
         if self._task.idempotency_key is not None:  # it may be another's task, which retention does not keep for us
             replay.record(self._call, stored=True)
 
-    def _find(self, task_id: str, tries_again: bool) -> Task | None:
+    def _find(self, task_id: str, again: object) -> Task | None:
         tasks = self._replay.writer.tasks
-        if tries_again and (latest := tasks._tasks.latest_copy(task_id)) is not None:
+        if again and (latest := tasks._tasks.latest_copy(task_id)) is not None:
             task_id = latest.id
-            if latest.has_failed:
+            if latest.has_failed and not (latest.is_dead and again == IF_CANCELLED):
                 parent: Plain = [self._replay.attempt.task.id, None]
                 rules = {"parent": parent, "detached": bool(self._task.constraints.get("detached"))}
                 task_id = tasks.requeue(task_id, constraints=rules, by=self._replay.attempt.task.assigned_to)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar, cast
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
 __all__ = ["JournalWriter"]
 
+_JUST_SEC = 0.02
 _T = TypeVar("_T")
 _log = logging.getLogger(__name__)
 
@@ -38,7 +40,13 @@ class JournalWriter:
         self._page: list[tuple[str, Entry]] = []
         self._writes: list[asyncio.Task[None]] = []  # the one that runs, and the one that collects `_page`
         self._error: Exception | None = None
+        self._written_at = -math.inf
         self._may_have_crashed = self._task.attempt > 1
+
+    @property
+    def has_just_written(self) -> bool:
+        """Whether a write has just shown that the store is up and that this attempt is not replaced."""
+        return asyncio.get_running_loop().time() - self._written_at < _JUST_SEC
 
     async def open(self) -> None:
         """Read what earlier attempts have recorded, and shut them out."""
@@ -96,9 +104,10 @@ class JournalWriter:
         del self._writes[0]
 
     async def _append(self, page: list[tuple[str, Entry]]) -> None:
-        task = self._task
+        task, began_at = self._task, asyncio.get_running_loop().time()
         if not await self.on_store(self.log.append, task.id, task.attempt, page):
             raise ClaimLost(f"attempt {task.attempt} of task {task.id} has been replaced", task.id)
+        self._written_at = began_at
         if self._may_have_crashed and any("ended_at" in fields for _, fields in page):
             self._may_have_crashed = False
             await self.on_store(self._forgive_crashes)
