@@ -44,7 +44,7 @@ from converge.coordination.errors import ClaimLost, InvalidTransition, UnknownTa
 from converge.core._deprecated import keep_old_names
 from converge.core._lineage import journal_id, parent_of
 from converge.core._store.memory import MemoryStore
-from converge.core._store.task_layout import HELD, PREFIX, held_lane, milliseconds
+from converge.core._store.task_layout import HELD, LIMITED, PREFIX, held_lane, milliseconds
 from converge.core.clock import AwakeClock, Clock, SystemClock
 from converge.core.task import Task, TaskState
 from converge.observability.metrics import Sample
@@ -273,7 +273,10 @@ class TaskManager:
         It looks at the first 100 tasks for each combination of pool, capabilities and topic.
         """
         self._tasks.format.migrate()
-        entries = self._tasks.lanes.read(self._tasks.lanes_of(TaskState.PENDING.value), _OLDEST_READ)
+        lanes = self._tasks.lanes_of(TaskState.PENDING.value)
+        entries = self._tasks.lanes.read([lane for lane in lanes if not lane.startswith(LIMITED)], _OLDEST_READ)
+        if queues := [lane for lane in lanes if lane.startswith(LIMITED)]:  # there may be one for each task
+            entries += self._tasks.lanes.read(queues, 1)[: 10 * _OLDEST_READ]
         oldest = oldest_by_kind(self._tasks.records(entries))
         now = self._clock.time()
         return {kind: max(0.0, now - submitted_at) for kind, submitted_at in oldest.items()}
