@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -18,6 +19,7 @@ from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
 from tests.dashboard.browser import CHROMIUM, Browser, chromium, wait_until
 from tests.dashboard.scene import KEY, fill, serving
+from tests.dashboard.shop import HOSTILE, open_shop
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="chromium not found; on Debian: apt install chromium")
 
@@ -96,6 +98,50 @@ def test_hostile_names_stay_text_and_fit_on_a_phone(browser: Browser, tasks: Tas
     assert browser.evaluate("window.owned") is None
 
 
+@pytest.mark.soak
+async def test_a_person_follows_the_tree_to_a_step_and_approves_it(browser: Browser) -> None:
+    def follow(url: str, task_id: str) -> None:
+        browser.emulate(360, 640, "light")
+        browser.open(f"{url}#key={KEY}")
+        browser.see("1 thing needs you")
+        browser.open(f"{url}#/task?id={task_id}")
+        browser.see("which waits for your approval of pay(euros=40", ".why")
+        browser.see("refund(euros=40)", "[data-depth='1']")
+        browser.press("jjj\r")
+        browser.see("order(number=7)", "[data-key=parent]")
+        browser.see("1 done · 1 failed · 2 waiting", "[data-key=steps]")
+        for part in ("steps", "progress"):
+            browser.see(HOSTILE[:18], f"[data-key={part}]")
+        assert browser.evaluate("document.querySelectorAll('img, [onerror]').length") == 0
+        assert browser.evaluate("document.documentElement.scrollWidth") <= 360
+        browser.press("jjjjj\r")
+        browser.see("needs approval for pay(euros=40", "article")
+        browser.press("ja\r")
+        browser.see("Approved by carol")
+        browser.open(f"{url}#/task?id={task_id}")
+        browser.see("1 done", "[data-key=subtasks] h2")
+        assert "on attempt" not in browser.text()
+
+    store = TaskManager().store
+    with serving(store) as url:
+        async with open_shop(store) as ids:
+            await asyncio.to_thread(follow, url, ids["day()"])
+
+
+def test_a_deploy_is_not_drawn_as_a_failure(browser: Browser) -> None:
+    tasks = TaskManager()
+    tasks.claim("deployed", tasks.submit(Task("t")))
+    tasks.release_claims("deployed")
+    with serving(tasks.store) as url:
+        browser.open(f"{url}#key={KEY}")
+        browser.see("deployed", ".timeline")
+        assert browser.evaluate("[...document.querySelectorAll('.lane rect')].map(bar => bar.classList[0])") == [
+            "ended"
+        ]
+        browser.press("j\r")
+        browser.see("Stopped · deployed", "[data-key=history]")
+
+
 CONFIG = """
 store = { use = "sqlite", path = "tasks.db" }
 plugins = { hooks = ["replay"] }
@@ -123,7 +169,7 @@ def run(folder: Path, address: str) -> Iterator[tuple[subprocess.Popen[str], str
     with subprocess.Popen(command, cwd=folder, env=environment, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr
         try:
-            line = next(line for line in process.stderr if ": running on" not in line)
+            line = next(line for line in process.stderr if ": running on" not in line and "retention keeps" not in line)
             assert line.startswith("Dashboard: http://127.0.0.1:")
             yield process, line.split()[1]
         finally:

@@ -8,6 +8,7 @@ from attrs import frozen
 
 from converge.core._task_text import call_text
 from converge.core.plain import copied
+from converge.inspection._history import readable_events
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -115,9 +116,12 @@ class TaskSummary:
         record = self._request()
         return call_text(record.objective, record.inputs, record.required_capabilities)
 
-    def events(self) -> list[TaskEvent]:
-        """Return its history, oldest first."""
-        return self._record.events()
+    def events(self, *, readable: bool = False) -> list[TaskEvent]:
+        """Return its history, oldest first.
+
+        With `readable`, a clean stop is the event "stopped", and an attempt keeps its number across stops and waits.
+        """
+        return readable_events(self._record) if readable else self._record.events()
 
     def to_task(self) -> Task:
         """Return a copy of the whole task, with its constraints and its result or error."""

@@ -7,16 +7,19 @@ from __future__ import annotations
 
 import heapq
 import logging
-from collections import Counter
+from collections import Counter, defaultdict
 from functools import cache, cached_property
 from operator import attrgetter
-from typing import TYPE_CHECKING, Generic, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar
 
 from converge.coordination._pools import PoolRecord
 from converge.coordination._protocols.approval_record import ApprovalRecord, ApprovalState
+from converge.coordination._streams import last_items
+from converge.coordination._tasks.family import Family
 from converge.coordination._tasks.record import retry_id
 from converge.coordination._tasks.store import TaskStore, id_of
 from converge.coordination.contract_net import Contract
+from converge.core._lineage import parent_of
 from converge.core._store.format import FORMAT, format_of
 from converge.core._store.records import Follower
 from converge.core._store.task_layout import ENDED, MAX_INLINE_BYTES, TASK
@@ -25,8 +28,9 @@ from converge.core.errors import CursorExpired
 from converge.core.plain import repack
 from converge.core.store import DELETED, MAX_KEY_BYTES, versioned
 from converge.core.text import shorten_ids
+from converge.inspection._steps import describe_steps, read_approval
 from converge.inspection._summaries import PoolSummary, TaskSummary
-from converge.inspection._why import Facts, Reason, why
+from converge.inspection._why import Facts, Level, Reason, why
 from converge.network.nodes import NodeDirectory
 
 if TYPE_CHECKING:
@@ -48,6 +52,7 @@ Status: TypeAlias = Literal["running", "waiting", "failed", "done", "cancelled",
 
 _STATUS: dict[str, Status] = {"assigned": "running", "pending": "waiting", "completed": "done"}
 _MAX_ID_BYTES = MAX_KEY_BYTES - len("task:")
+_MAX_DEPTH = 3
 _MAX_BEHIND = 20_000
 _MAX_LOOKED_UP = 50_000
 _READ_AT_ONCE = 100
@@ -73,7 +78,7 @@ class StoreView:
         self._tasks = TaskStore(store, lambda _counter, _number: None, AwakeClock(self._clock))
         self._nodes = NodeDirectory(store, self._clock)
         self._pools = _Table(self.store, "pool:", PoolRecord.from_plain)
-        self._approvals = _Table(self.store, "approval:", ApprovalRecord.from_plain)
+        self._approvals = _Table(self.store, "approval:", read_approval)
         self._contracts = _Table(self.store, "contract:", Contract.from_plain)
         self._cursor: int | None = None  # None until the first listing
         self._listed: dict[str, TaskRecord] = {}
@@ -86,7 +91,7 @@ class StoreView:
     def refresh(self) -> None:
         """Catch up with the store and the clock. Costs in proportion to what has changed."""
         self.now = self._clock.time()
-        for cached in ("_facts", "_failed_ids", "_contracts_now"):
+        for cached in ("_facts", "_failed_ids", "_contracts_now", "_open_by_parent"):
             self.__dict__.pop(cached, None)
         self._prefetched.clear()
         # From 0, the feed does not report deletions. After a long pause, loading again costs less than catching up.
@@ -161,7 +166,7 @@ class StoreView:
         return self.why(task).text(self.now)
 
     def describe(self, task: TaskSummary) -> dict[str, Plain]:
-        """Return the task as the HTTP API and `converge task --json` show it."""
+        """Return the task as the HTTP API and `converge tasks --json` show it."""
         whole, reason = task.to_task(), self.why(task)
         progress = ("result", "error", "attempt", "assigned_to", "submitted_by")
         request = ("objective", "inputs", "constraints", "pool_id", "priority", "required_capabilities", "depends_on")
@@ -173,6 +178,48 @@ class StoreView:
             **{name: getattr(whole, name) for name in (*progress, *request)},
             "history": [event._asdict() for event in task.events()],
         }
+
+    def describe_work(self, task: TaskSummary, *, limit: int = 20) -> dict[str, Any]:
+        """Return the `parent_id`, `subtasks`, `steps` and `progress` of the task as plain data.
+
+        Each of the last three has up to `limit` `items`, and the number `omitted`. Subtasks that need attention come
+        first, each followed by its own while they fit; `counts` and `omitted` are of the direct ones. It reads all of
+        those, and the whole journal. Raises `ValueError` if `limit` is below 1.
+        """
+        if limit < 1:
+            raise ValueError(f"limit must be at least 1, not {limit!r}")
+        parent, children = parent_of(task._record.constraints), self._children(task.id)
+        emitted = last_items(self.store, task.id, limit)
+        return {
+            "parent_id": None if parent is None else parent.id,
+            "subtasks": {
+                "counts": dict(Counter(map(self._status, children))),
+                "items": self._tree(children, limit),
+                "omitted": max(0, len(children) - limit),
+            },
+            "steps": describe_steps(self.store, task._record, limit),
+            "progress": {
+                "items": [{"position": position, "value": value} for position, value in emitted],
+                "omitted": emitted[0][0] - 1 if emitted else 0,
+            },
+        }
+
+    def _tree(self, siblings: list[TaskRecord], limit: int, depth: int = 0) -> list[dict[str, Plain]]:
+        def urgency(task: TaskRecord) -> tuple[bool, bool, bool]:
+            is_stuck = task.is_open and why(task, self._facts).level >= Level.STUCK
+            return is_stuck or self._status(task) == "failed", task.is_assigned, task.is_open
+
+        self._prefetch(siblings)
+        rows: list[dict[str, Plain]] = []
+        room = limit - len(siblings)
+        for task in map(TaskSummary, self._whole(heapq.nlargest(limit, siblings, key=urgency))):
+            status, sentence = self.status(task), self.sentence(task)
+            rows.append({"id": task.id, "depth": depth, "title": task.title, "status": status, "why": sentence})
+            children = self._children(task.id) if room > 0 and depth < _MAX_DEPTH else []
+            below = self._tree(children, room, depth + 1) if len(children) <= room else []
+            rows += below
+            room -= max(len(below), len(children))
+        return rows
 
     # -- everything else
 
@@ -267,7 +314,27 @@ class StoreView:
             topics=cache(self._topics),
             contract=lambda task_id: self._contracts_now.get(task_id),  # read only when needed
             held=cache(lambda: self._whole(self._records("running"))),
+            children=cache(self._open_children),
         )
+
+    @cached_property
+    def _open_by_parent(self) -> Mapping[str, list[TaskRecord]]:
+        found = defaultdict(list)
+        for task in self._load().values():
+            if task.is_open and (parent := parent_of(task.constraints)) is not None:
+                found[parent.id].append(task)
+        return found
+
+    def _open_children(self, task_id: str) -> list[TaskRecord]:
+        if self._cursor is None:
+            return [each for each in self._children(task_id) if each.is_open]
+        return self._open_by_parent.get(task_id, [])  # a listing has read them all
+
+    def _children(self, task_id: str) -> list[TaskRecord]:
+        record = self._record(task_id)
+        task_ids = [] if record is None else Family(self._tasks).children(record)
+        self._look_up(task_ids)
+        return [*filter(None, map(self._record, task_ids))]
 
     @cached_property
     def _failed_ids(self) -> set[str]:

@@ -7,6 +7,7 @@ names and show the times in its reader's time zone.
 from __future__ import annotations
 
 import math
+import re
 import time
 from collections.abc import Callable, Collection, Mapping
 from difflib import get_close_matches
@@ -20,8 +21,11 @@ from converge.coordination._protocols.approval_record import ApprovalRecord
 from converge.coordination._tasks.ready import Filter
 from converge.coordination._tasks.record import TaskRecord, retry_id
 from converge.coordination.contract_net import Contract
+from converge.core._lineage import parent_of
 from converge.core.text import printable, readable_duration, shorten_ids
 from converge.core.topic import Topic
+from converge.inspection._history import readable_attempt, readable_events
+from converge.inspection._steps import is_for_step
 from converge.network.nodes import AgentStatus
 
 if TYPE_CHECKING:
@@ -31,6 +35,9 @@ if TYPE_CHECKING:
 __all__ = ["Facts", "Level", "Name", "Part", "Reason", "Time", "why"]
 
 _MAX_QUOTE = 200
+_YOUR_APPROVAL = "waits for your approval of "
+_SLEEP = re.compile(r"the end of (.+) at [\d :-]+ UTC")  # reworded, to show the time in the reader's zone
+_NO_TIMEOUT_SEC = 364 * 86_400.0  # a task that waits without a timeout is parked for a year
 _IDLE_SEC = 15.0  # between two steps of its work, an agent may well be idle for a moment
 
 
@@ -71,7 +78,7 @@ _Parts: TypeAlias = tuple[Part, ...]
 
 
 class Reason(NamedTuple):
-    """An explanation: `code` for programs and `parts` for people. `blocker` is the dependency that it is about."""
+    """An explanation: `code` for programs and `parts` for people. `blocker` is the task that holds it up."""
 
     code: str
     level: Level
@@ -99,20 +106,21 @@ class Facts:
     pools: Mapping[str, Collection[str]] = field(factory=dict)
     """The members of each pool."""
     approvals: Mapping[tuple[str | None, int | None], ApprovalRecord] = field(factory=dict)
-    """What waits for a person's answer, by task and attempt. A request to claim a task has no attempt."""
+    """What waits for a person's answer, by task and attempt. That for a claim or a step has no attempt."""
     asking: Mapping[str, ApprovalRecord] = field(factory=dict)
     """The oldest unanswered request of each agent, by agent id."""
     topics: Callable[[str], Collection[Topic]] = lambda _agent_id: ()
     contract: Callable[[str], Contract | None] = lambda _task_id: None
     held: Callable[[], Collection[TaskRecord]] = tuple
+    children: Callable[[str], Collection[TaskRecord]] = lambda _task_id: ()
+    """The open subtasks of a task."""
     _offers: dict[object, Reason] = field(factory=dict, init=False)  # by what a task requires
-    _clauses: dict[str, Reason] = field(factory=dict, init=False)  # of dependencies, by id
+    _clauses: dict[str, Reason] = field(factory=dict, init=False)  # of dependencies and subtasks, by id
 
 
 def why(task: TaskRecord, facts: Facts) -> Reason:
     """Explain the state of `task`. Of several reasons, it gives the one that needs most attention."""
-    if task.depends_on:
-        _explain_dependencies(task, facts)
+    _explain_awaited(task, facts)
     code, level, (first, *rest), blocker = _clause(task, facts)
     if task.is_pending and level is not Level.FAILED and task.deadline < math.inf:
         rest += ["; it fails unless it starts by ", Time(task.deadline)]
@@ -133,15 +141,34 @@ def _clause(task: TaskRecord, facts: Facts) -> Reason:
 def _pending(task: TaskRecord, facts: Facts) -> Reason:
     if facts.now >= task.deadline:
         return Reason("overdue", Level.FAILED, ("missed its deadline at ", Time(task.deadline), " and will fail"))
+    is_paused = task.not_before is not None and facts.now < task.not_before
+    if is_paused and task.waits_for is not None:
+        return _step_approval(task, facts) or _subtask(task, facts) or _planned_wait(task, facts)
     reasons = []
     if needed := _unfinished_dependencies(task, facts):
         reasons.append(_dependency(needed, facts))
-    if task.not_before is not None and facts.now < task.not_before:
-        reasons.append(Reason("paused", Level.WAITING, ("pauses until ", Time(task.not_before), _after(task))))
+    if is_paused and not task.attempt:
+        return max([*reasons, _planned_wait(task, facts)], key=lambda reason: reason.level)
+    if is_paused:
+        reasons.append(Reason("paused", Level.WAITING, ("pauses until ", Time(task.not_before or 0.0), _after(task))))
     reasons.append(_award(task, facts) if task.is_award_only else _offer(task, facts))
     if (approval := facts.approvals.get((task.id, None))) is not None:
         reasons.append(_approval(approval, facts))
     return max(reasons, key=lambda reason: reason.level)  # of equals, the first
+
+
+def _planned_wait(task: TaskRecord, facts: Facts) -> Reason:
+    """Explain a delayed or parked task. It needs no agent yet, so it is not stuck without one."""
+    until = Time(task.not_before or 0.0)
+    parts: _Parts = ("is delayed until ", until)
+    if task.waits_for is not None:
+        parts = (f"waits for {_quote(task.waits_for)}",)
+        if until.at - task.ended_at < _NO_TIMEOUT_SEC:
+            sleep = _SLEEP.fullmatch(task.waits_for)
+            parts = ("sleeps until ", until, f" ({_quote(sleep[1])})") if sleep else (*parts, " until ", until)
+    if not task.is_award_only and (offer := _offer(task, facts)).level is Level.STUCK:
+        parts += ("; ", *offer.parts)
+    return Reason("delayed" if task.waits_for is None else "parked", Level.WAITING, parts)
 
 
 def _after(task: TaskRecord) -> str:
@@ -150,7 +177,7 @@ def _after(task: TaskRecord) -> str:
     if last is None or last.event == "released":
         return " after it was released"
     if last.event == "expired":
-        return f" after attempt {last.attempt}{_detail(last.reason)}"
+        return f" after attempt {readable_attempt(task)}{_detail(last.reason)}"
     failed = task.failed_attempt()
     return f" after attempt {failed.failures} of {failed.allowed}{_detail(last.reason)}"
 
@@ -163,20 +190,37 @@ def _unfinished_dependencies(task: TaskRecord, facts: Facts) -> list[TaskRecord]
     return [other for other in found if other is not None and (other.is_open or other.has_failed)]
 
 
-def _explain_dependencies(task: TaskRecord, facts: Facts) -> None:
+def _open_subtasks(task: TaskRecord, facts: Facts) -> list[TaskRecord]:
+    """Return the subtasks that a running or parked task may wait for. A blocked one may be meant to run after it."""
+    if not task.is_assigned and task.waits_for is None:
+        return []
+    return [
+        child
+        for child in facts.children(task.id)
+        if not child.blocked and not child.constraints.get("detached")
+        if parent_of(child.constraints) in ((task.id, None), (task.id, task.attempt))
+    ]
+
+
+def _awaited(task: TaskRecord, facts: Facts) -> list[TaskRecord]:
+    return _unfinished_dependencies(task, facts) + _open_subtasks(task, facts)
+
+
+def _explain_awaited(task: TaskRecord, facts: Facts) -> None:
     """Cache the clause of everything that `task` waits for, depth first. A chain may be too long for recursion."""
-    stack = [(other, False) for other in _unfinished_dependencies(task, facts)]
+    stack = [(other, False) for other in _awaited(task, facts)]
     while stack:
         other, is_ready = stack.pop()
         if is_ready:
             facts._clauses[other.id] = _clause(other, facts)
         elif other.id not in facts._clauses:
             facts._clauses[other.id] = _CYCLE  # only a task that `other` itself waits for can see this
-            stack += [(other, True), *((each, False) for each in _unfinished_dependencies(other, facts))]
+            stack += [(other, True), *((each, False) for each in _awaited(other, facts))]
 
 
 _CYCLE = Reason("cycle", Level.STUCK, ("its dependencies form a cycle",))  # possible when a forgotten id is used again
 _WITHOUT_SUBJECT = frozenset({"overdue", "dependency_failed", "paused", "bidding", "award", "ready", "queued", "paths"})
+_WITHOUT_SUBJECT |= {"delayed", "parked", "limited"}
 
 
 def _dependency(needed: Sequence[TaskRecord], facts: Facts) -> Reason:
@@ -194,8 +238,31 @@ def _dependency(needed: Sequence[TaskRecord], facts: Facts) -> Reason:
         parts += (f" (and {len(needed) - 1:,} more)",)
     if blocker != worst.id:
         parts += (" and, before that, for ", _task(blocker))
-    parts += (", which " if cause.code in _WITHOUT_SUBJECT else ": ", *cause.parts)
+    parts += _joined(cause)
     return Reason("dependency", Level.STUCK if cause.level >= Level.STUCK else Level.WAITING, parts, blocker)
+
+
+def _subtask(task: TaskRecord, facts: Facts) -> Reason | None:
+    """Follow the subtask that needs most attention down to the cause."""
+    children = [each for each in _open_subtasks(task, facts) if facts._clauses[each.id] is not _CYCLE]
+    if not children:
+        return None
+    worst = max(children, key=lambda each: (facts._clauses[each.id].level, -each.submitted_at, each.id))
+    blocker = facts._clauses[worst.id].blocker or worst.id
+    cause = facts._clauses[blocker]
+    parts: _Parts = ("waits for ", *_call(worst.id, facts))
+    if len(children) > 1:
+        parts += (f" (and {len(children) - 1:,} more)",)
+    if blocker != worst.id:
+        parts += (" and, through it, for ", *_call(blocker, facts))
+    usual = Level.WORKING if task.is_assigned else Level.WAITING
+    return Reason("subtask", Level.STUCK if cause.level is Level.STUCK else usual, parts + _joined(cause), blocker)
+
+
+def _joined(cause: Reason) -> _Parts:
+    """Return the clause of a task as it follows the name of that task."""
+    has_subject = cause.code not in _WITHOUT_SUBJECT and cause.parts[0] != _YOUR_APPROVAL
+    return (": " if has_subject else ", which ", *cause.parts)
 
 
 def _award(task: TaskRecord, facts: Facts) -> Reason:
@@ -216,6 +283,9 @@ def _offer(task: TaskRecord, facts: Facts) -> Reason:
     if key not in facts._offers:
         facts._offers[key] = _find_offer(task, facts)
     offer = facts._offers[key]
+    if offer.level is Level.WAITING and task.queue is not None and not task.is_admitted:
+        function = _code(", ".join(task.required_capabilities))
+        return Reason("limited", Level.WAITING, ("waits its turn under the limits of ", function))
     if offer.code == "ready" and "paths" in task.inputs and (other := find_overlap(task, facts.held())):
         return Reason("paths", Level.WAITING, ("waits for paths that ", _task(other), " is using"))
     return offer
@@ -282,10 +352,13 @@ def _held(task: TaskRecord, facts: Facts) -> Reason:
         return Reason("absent", Level.WAITING, (who, " holds it until ", expires, " but sends no heartbeat"))
     if (approval := facts.approvals.get((task.id, task.attempt))) is not None:
         return _approval(approval, facts)
-    since: _Parts = (Time(task.claimed_at), *([f" (attempt {task.attempt})"] if task.attempt > 1 else []))
+    attempt = readable_attempt(task)
+    since: _Parts = (Time(task.claimed_at), *([f" (attempt {attempt})"] if attempt > 1 else []))
     held = (who, " has held it since ", *since)
     if agent.last_error is not None:
         return Reason("failing", Level.STUCK, (*held, f" and reported an error{_detail(agent.last_error)}"))
+    if waiting := _step_approval(task, facts) or _subtask(task, facts):
+        return waiting
     is_up_to_date = (agent.task_id, agent.since) == (task.id, task.claimed_at)
     if is_up_to_date and agent.idle_since is not None and facts.now - agent.idle_since >= _IDLE_SEC:
         if agent.id in facts.asking:  # with several tasks held, a request may name none of them
@@ -294,8 +367,15 @@ def _held(task: TaskRecord, facts: Facts) -> Reason:
     return Reason("working", Level.WORKING, (who, " has been working on it since ", *since))
 
 
+def _step_approval(task: TaskRecord, facts: Facts) -> Reason | None:
+    approval = facts.approvals.get((task.id, None))
+    return _approval(approval, facts) if approval is not None and is_for_step(approval) else None
+
+
 def _approval(approval: ApprovalRecord, facts: Facts) -> Reason:
     about = Name("approval", approval.id, _quote(approval.about))
+    if is_for_step(approval):
+        return Reason("approval", Level.STUCK, (_YOUR_APPROVAL, about))
     return Reason("approval", Level.STUCK, (_agent(approval.agent_id, facts), " needs approval for ", about))
 
 
@@ -303,9 +383,13 @@ def _approval(approval: ApprovalRecord, facts: Facts) -> Reason:
 
 
 def _ended(task: TaskRecord, facts: Facts) -> Reason:
-    attempt = f" on attempt {task.attempt}" if task.attempt > 1 else ""
+    number = readable_attempt(task)
+    attempt = f" on attempt {number}" if number > 1 else ""
     if not task.has_failed:
-        took = readable_duration(task.ended_at - (task.claimed_at or task.ended_at))
+        began = task.claimed_at or task.ended_at
+        if number < task.attempt:
+            began = next(each.at for each in readable_events(task) if each.attempt == number)
+        took = readable_duration(task.ended_at - began)
         who = _agent(task.assigned_to or "", facts)
         return Reason("completed", Level.ENDED, (who, f" completed it in {took}{attempt}"))
     parts = (f"failed{attempt}{_detail(task.error)}",) if task.is_dead else _cancelled(task, facts)
@@ -315,7 +399,11 @@ def _ended(task: TaskRecord, facts: Facts) -> Reason:
 
 
 def _cancelled(task: TaskRecord, facts: Facts) -> _Parts:
-    head, _, reason = (task.error or "").partition(": ")  # cancelled[ by WHO][: REASON]
+    parent, error = parent_of(task.constraints), task.error or ""
+    if parent is not None and error.startswith(prefix := f"cancelled, as its parent {parent.id} "):
+        ending = _quote(error.removeprefix(prefix)).replace("is failed", "failed")
+        return ("cancelled at ", Time(task.ended_at), " because its parent ", _task(parent.id), f" {ending}")
+    head, _, reason = error.partition(": ")  # cancelled[ by WHO][: REASON]
     who = head.partition(" by ")[2]
     start = ("cancelled by ", _agent(who, facts)) if who else ("cancelled",)
     return (*start, " at ", Time(task.ended_at), *filter(None, [_detail(reason)]))
@@ -326,6 +414,13 @@ def _cancelled(task: TaskRecord, facts: Facts) -> _Parts:
 
 def _task(task_id: str) -> Name:
     return Name("task", task_id, _name(task_id))
+
+
+def _call(task_id: str, facts: Facts) -> _Parts:
+    """Name a subtask by its function too, since its id is seldom one that a person chose."""
+    task = facts.task(task_id)
+    functions = task.required_capabilities[:1] if task is not None else []
+    return (*(f"{_name(each)} " for each in functions), _task(task_id))
 
 
 def _code(text: str) -> Name:

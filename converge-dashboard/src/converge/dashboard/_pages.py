@@ -133,7 +133,9 @@ class Pages:
 
     def _task(self, query: Mapping[str, str]) -> _Context:
         task = self._view.task(query.get("id", ""))
-        return {"task": task, "graph": None if task is None else _graph(task, self._view)}
+        if task is None:
+            return {"task": None, "graph": None, "work": None}
+        return {"task": task, "graph": _graph(task, self._view), "work": self._view.describe_work(task, limit=_ROWS)}
 
     def _agents(self, _query: Mapping[str, str]) -> _Context:
         return {"nodes": self._view.nodes(), "held": _by_holder(self._view.tasks("running"))}
@@ -192,9 +194,9 @@ def _timeline(tasks: Iterable[TaskSummary], view: StoreView) -> dict[str, list[t
     for task in tasks:
         if not task.attempt or (task.changed_at < origin and task.state != "assigned"):
             continue
-        events = task.events()
+        events = task.events(readable=True)
         for start, end in zip_longest(events, events[1:]):
-            if start.event not in ("claimed", "started"):
+            if start.event not in ("claimed", "started", "resumed"):
                 continue
             if end is None:
                 until, level = view.now, view.why(task).level

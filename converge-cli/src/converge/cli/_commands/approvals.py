@@ -143,12 +143,17 @@ def _line(record: ApprovalRecord, names: dict[str, str]) -> str:
         people = [] if record.standing is ApprovalState.DENIED else record.approved_by
         state += f" by {', '.join(people) or record.decided_by}" + (f" ({record.reason})" if record.reason else "")
     parts = [record.id, _time(record.asked_at), state + (f": {record.outcome}" if record.outcome else "")]
-    parts.append(f"agent {names.get(record.agent_id, record.agent_id[:12])}")
+    text = record.text
+    match record.readable:
+        case {"tool_name": step, "params": dict(arguments)} if record.agent_id.startswith("task:"):
+            text = f"{step!s}({', '.join(f'{name}={value!r}' for name, value in arguments.items())})"
+        case _:
+            parts.append(f"agent {names.get(record.agent_id, record.agent_id[:12])}")
     if record.task_id is not None:
         parts.append(f"task {shorten_ids(record.task_id)}" + (f", attempt {record.attempt}" if record.attempt else ""))
     if record.is_open:
         parts.append(f"expires {_time(record.expires_at)}")
-    return f"{printable('  '.join(parts))}\n    {printable(record.text)}"
+    return f"{printable('  '.join(parts))}\n    {printable(text)}"
 
 
 def _time(at: float) -> str:

@@ -171,7 +171,12 @@ def _agents(view: StoreView) -> Iterator[_Finding]:
 
 def _tasks(view: StoreView) -> Iterator[_Finding]:
     reasons = {task.id: view.why(task) for task in view.tasks() if task.is_open}
-    stuck = Counter(each for each in reasons.values() if each.level is Level.STUCK and each.code != "approval")
+    asking = {task_id for task_id, each in reasons.items() if each.code == "approval"}
+    stuck = Counter(
+        each
+        for each in reasons.values()  # a subtask that is stuck is counted itself
+        if each.level is Level.STUCK and each.code not in ("approval", "subtask") and each.blocker not in asking
+    )
     for reason, count in stuck.most_common(_MAX_FINDINGS):
         example = shlex.quote(next(task_id for task_id, each in reasons.items() if each == reason))
         first = "start an agent that can do it" if reason.code == "nobody" else "release or cancel what is in the way"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 import time
 from collections import Counter
@@ -14,6 +13,7 @@ from attrs import asdict
 
 from converge.cli._options import complete_id, full_id, json_option, open_view, store_option
 from converge.cli._output import console, counted, print_json, printable, readable_json, table
+from converge.cli._tree import cut, short_json, show_work
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import StoreError
 from converge.core.plain import to_json
@@ -74,7 +74,7 @@ def _task_row(view: StoreView, record: TaskSummary) -> Sequence[str]:
         if agent_id and agent_id in (whole.error or ""):
             sentence = sentence.replace(shorten_ids(agent_id), view.name(agent_id))
     if whole.result is not None:
-        sentence += f" Result: {_cut(json.dumps(to_json(whole.result), ensure_ascii=False), _MAX_RESULT)}"
+        sentence += f" Result: {short_json(whole.result, _MAX_RESULT)}"
     age = readable_duration(max(1.0, view.now - record.changed_at))
     return (
         shorten_ids(record.id),
@@ -94,16 +94,20 @@ def _schedules(view: StoreView) -> str:
 
 @click.command()
 @click.argument("task_id", metavar="ID", shell_complete=complete_id)
+@click.option(
+    "--limit", type=click.IntRange(min=1), default=20, show_default=True, help="How many subtasks, steps and items."
+)
 @json_option
 @store_option
-def task(task_id: str, as_json: bool, store: str | None) -> None:
-    """Show one task with its inputs, its result and its history.
+def task(task_id: str, limit: int, as_json: bool, store: str | None) -> None:
+    """Show one task with its inputs, result, subtasks, steps, progress and history.
 
     An ID may be shortened, here and in the other commands, as long as only one task begins with it.
     """
     with open_view(store) as view:
         record = _find(view, task_id)
-        described = view.describe(record)
+        work = view.describe_work(record, limit=limit)
+        described = view.describe(record) | work
         if as_json:
             print_json(to_json(described))
             return
@@ -111,6 +115,7 @@ def task(task_id: str, as_json: bool, store: str | None) -> None:
         if record.submitted_by is not None:
             click.echo(f"submitted by: {printable(view.name(record.submitted_by))}")
         for name in (
+            "parent_id",
             "objective",
             "inputs",
             "required_capabilities",
@@ -124,6 +129,7 @@ def task(task_id: str, as_json: bool, store: str | None) -> None:
                 click.echo(f"{name.replace('_', ' ')}: {readable_json(described[name])}")
         if view.status(record) == "done":
             click.echo(f"result: {readable_json(described['result'])}")
+        show_work(work, view.now)
         rows = [
             (
                 time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(each.at)),
@@ -132,7 +138,7 @@ def task(task_id: str, as_json: bool, store: str | None) -> None:
                 view.name(each.agent_id or ""),
                 each.reason or "",
             )
-            for each in record.events()
+            for each in record.events(readable=True)
         ]
         click.echo("\n" + table(("time", "event", "attempt", "who", "reason"), rows))
 
@@ -284,7 +290,7 @@ def _screen(view: StoreView, *, height: int, wrap: bool) -> str:
         room = max(1, (height - 1) // len(sections) - 3)
         rows = [
             (
-                _cut(shorten_ids(first.id), _MAX_CALL) + (f" +{len(others):,}" if others else ""),
+                cut(shorten_ids(first.id), _MAX_CALL) + (f" +{len(others):,}" if others else ""),
                 _call(first).partition("(")[0],
                 view.sentence(first),
             )
@@ -311,11 +317,7 @@ def _groups(view: StoreView) -> list[list[TaskSummary]]:
 
 
 def _call(record: TaskSummary) -> str:
-    return _cut(record.title, _MAX_CALL)
-
-
-def _cut(text: str, length: int) -> str:
-    return text if len(text) <= length else f"{text[: length - 1]}…"
+    return cut(record.title, _MAX_CALL)
 
 
 def _join_names(names: Sequence[str]) -> str:

@@ -1,0 +1,70 @@
+"""The subtasks, steps and progress of a task, as `converge task` prints them."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from converge.cli._output import printable, table
+from converge.core.plain import to_json
+from converge.core.text import shorten_ids
+from converge.inspection import Time
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from converge.core.plain import Plain
+
+__all__ = ["cut", "short_json", "show_work"]
+
+_MAX_CALL: Final = 30
+_MAX_VALUE: Final = 200
+
+
+def show_work(work: dict[str, Any], now: float) -> None:
+    """Print the parts of `StoreView.describe_work` that are not empty."""
+    subtasks, steps, progress = work["subtasks"], work["steps"], work["progress"]
+    rows: list[Sequence[str]] = [
+        ("  " * each["depth"] + shorten_ids(each["id"]), cut(each["title"], _MAX_CALL), each["status"], each["why"])
+        for each in subtasks["items"]
+    ]
+    _show("subtasks", subtasks, ("id", "task", "state", "why"), rows)
+    rows = [
+        (str(each["number"]), str(each["kind"]), cut(str(each["name"]), _MAX_CALL), each["status"], _detail(each, now))
+        for each in steps["items"]
+    ]
+    _show("steps", steps, ("number", "kind", "name", "state", "detail"), rows)
+    if steps["error"]:
+        click.echo(f"\nsteps: {printable(steps['error'])}")
+    rows = [(str(each["position"]), short_json(each["value"], _MAX_VALUE)) for each in progress["items"]]
+    _show("progress", progress, ("position", "item"), rows)
+
+
+def _show(title: str, part: dict[str, Any], header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+    if rows:
+        counts = ",".join(f" {count:,} {status}" for status, count in part.get("counts", {}).items())
+        click.echo(f"\n{title}:{counts}\n{table(header, rows)}")
+    if part["omitted"]:
+        click.echo(f"… and {part['omitted']:,} more; raise --limit to see them")
+
+
+def _detail(step: dict[str, Any], now: float) -> str:
+    if step["error"] is not None:
+        return cut(str(step["error"]), _MAX_VALUE)
+    if step["status"] == "waiting" and step["approval"]:
+        return f"converge approvals show {shorten_ids(step['approval'])}"
+    if step["status"] == "waiting" and step["until"]:
+        return f"until {Time(step['until']).text(now)}"
+    return "" if step["result"] is None else short_json(step["result"], _MAX_VALUE)
+
+
+def short_json(value: Plain, length: int) -> str:
+    """Return `value` as one line of JSON, cut to `length`."""
+    return cut(json.dumps(to_json(value), ensure_ascii=False), length)
+
+
+def cut(text: str, length: int) -> str:
+    """Return at most `length` characters, ending in an ellipsis if some are missing."""
+    return text if len(text) <= length else f"{text[: length - 1]}…"

@@ -1,0 +1,36 @@
+"""The history of a task for people, to whom a wait or a deploy does not end an attempt."""
+
+from __future__ import annotations
+
+from converge.coordination._tasks.record import MAX_HISTORY, TaskEvent, TaskRecord
+
+__all__ = ["readable_attempt", "readable_events"]
+
+_INTERRUPTIONS = ("waiting", "stopped")
+
+
+def readable_events(task: TaskRecord) -> list[TaskEvent]:
+    """Return the events, with a clean stop named as such, and one attempt number across stops and waits."""
+    events = [
+        each._replace(event="stopped", reason="its worker shut down")
+        if (each.event, each.reason) == ("expired", "given back")
+        else each
+        for each in task.events()
+    ]
+    skipped = 0
+    if len(events) >= MAX_HISTORY:  # the earlier interruptions are no longer listed
+        listed = sum(each.event in (*_INTERRUPTIONS, "released", "not started") for each in events)
+        skipped = max(0, task.not_started - listed)
+    last = ""
+    for index, each in enumerate(events):
+        skipped += last in _INTERRUPTIONS and each.event in ("claimed", "awarded")
+        last = each.event
+        if each.attempt:
+            events[index] = each._replace(attempt=max(1, each.attempt - skipped))
+    return events
+
+
+def readable_attempt(task: TaskRecord) -> int:
+    """Return the number of the latest attempt, as in `readable_events`."""
+    events = readable_events(task) if task.not_started else []
+    return events[-1].attempt if events else task.attempt

@@ -1,0 +1,67 @@
+"""What a view shows of the steps of a durable task."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+from attrs import evolve
+
+from converge.coordination._journal import read_calls
+from converge.coordination._protocols.approval_record import ApprovalRecord
+from converge.core._lineage import journal_id
+from converge.core._task_text import call_text
+from converge.core.errors import ForeignRecord
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from converge.coordination._journal import Entry
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.core.store import Store
+
+__all__ = ["describe_steps", "is_for_step", "read_approval"]
+
+_FIELDS = ("kind", "name", "at", "ended_at", "until", "approval", "result", "error")
+
+
+def describe_steps(store: Store, task: TaskRecord, limit: int) -> dict[str, Any]:
+    """Count the calls other than subtasks, and list up to `limit` in call order: those not done, then the latest."""
+    try:
+        journal = read_calls(store, journal_id(task.id, task.constraints))
+    except ForeignRecord as error:  # the rest of the task can still be shown
+        return {"counts": {}, "items": [], "omitted": 0, "error": str(error)}
+    calls = [each for each in journal.values() if each.get("kind") != "task"]
+    asking = {each.get("name") for each in calls if "approval" in each and _status(each, task, ()) == "waiting"}
+    statuses = [_status(each, task, asking) for each in calls]
+    ranked = sorted(range(len(calls)), key=lambda at: (statuses[at] == "done", "ended_at" in calls[at], -at))
+    items = [
+        {"number": at + 1, "status": statuses[at], **{name: calls[at].get(name) for name in _FIELDS}}
+        for at in sorted(ranked[:limit])
+    ]
+    return {"counts": dict(Counter(statuses)), "items": items, "omitted": len(calls) - len(items), "error": None}
+
+
+def _status(call: Entry, task: TaskRecord, asking: Collection[object]) -> str:
+    if "ended_at" in call:
+        if "error" not in call:
+            return "done"
+        return "timed out" if call.get("kind") == "event" else "failed"
+    if call.get("cancelled") or not task.is_open:
+        return "cancelled"
+    is_running = call.get("kind") == "step" and task.is_assigned and call.get("name") not in asking
+    return "running" if is_running else "waiting"
+
+
+def is_for_step(approval: ApprovalRecord) -> bool:
+    """Return whether a step of a task asks, rather than an agent."""
+    return approval.task_id is not None and approval.agent_id.startswith("task:")
+
+
+def read_approval(data: object) -> ApprovalRecord:
+    """Parse a stored approval. That of a step is about its call, such as `refund(order=7)`."""
+    approval = ApprovalRecord.from_plain(data)
+    match approval.readable if is_for_step(approval) else None:
+        case {"tool_name": str(name), "params": dict(arguments)}:
+            return evolve(approval, about=call_text(name, arguments, [name]))
+    return approval
