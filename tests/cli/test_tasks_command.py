@@ -96,7 +96,7 @@ def test_a_submitted_task_has_the_options_that_its_function_was_given(converge: 
         task = tasks.get_task(converge("submit", "add", '{"a": 1}', *options).out.strip())
         assert task is not None
         constraints.append(task.constraints)
-    given = {"timeout_sec": 60, "claim_ttl_sec": 30.0, "retry_backoff_sec": 1.0}
+    given = {"timeout_sec": 60, "claim_ttl_sec": 27.0, "retry_backoff_sec": 1.0}
     assert constraints == [
         {"max_retries": 5, "max_attempts": 25, **given},
         {"max_retries": 1, "max_attempts": 21, **given},

@@ -260,7 +260,7 @@ def test_a_task_from_before_any_worker_has_the_options_of_its_function():
         submit(timeout_sec=5, max_retries=7)
 
 
-def test_an_agent_of_an_app_holds_any_task_for_30_seconds_at_a_time():
+def test_an_agent_of_an_app_holds_any_task_for_under_30_seconds_at_a_time():
     class Clerk(Worker):
         async def work(self, task):
             (claim,) = self.context.tasks.claims_of(self.id)
@@ -268,4 +268,4 @@ def test_an_agent_of_an_app_holds_any_task_for_30_seconds_at_a_time():
 
     app = App("memory")
     app.add("clerk", Clerk)
-    assert app.run(app.tasks.wait_async(app.tasks.submit(Task()))).result == [30, {"claim_ttl_sec": 30}]
+    assert app.run(app.tasks.wait_async(app.tasks.submit(Task()))).result == [27, {"claim_ttl_sec": 27}]

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack
 
 from converge.app._attempt import current_replay
 from converge.app._durable.journal import current_journal
-from converge.app._functions import CLAIM_TTL_SEC
 from converge.app._handle import AnswerFailed, Handle, LookedUp
 from converge.app._options import CallOptions, checked, with_options
 from converge.app._typed_function import AppFunction
 from converge.app._worker import BackgroundAgent, Worker, details_of, reason_of
 from converge.application._registry import Registered
+from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC
 from converge.core._task_text import call_text
 from converge.core._user_code import call_in_thread, call_user_code
 from converge.core.agent import AgentState
@@ -173,7 +173,7 @@ class AppAgent(Registered):
     def submit(self, objective: Plain, /, **inputs: Plain) -> Handle[Any]:
         """Submit a task to this agent. Its result is plain data. Raises the same errors as a function's `submit`."""
         task = Task(objective=objective, inputs=inputs, required_capabilities=[self.name], pool_id=self._pool_id)
-        task.constraints["claim_ttl_sec"] = CLAIM_TTL_SEC
+        task.constraints["claim_ttl_sec"] = APP_CLAIM_TTL_SEC
         return self._client.start(with_options(task, self._options), lambda result: result)
 
     def ask(self, objective: Plain, /, **inputs: Plain) -> Coroutine[Any, Any, Any]:
@@ -189,7 +189,8 @@ class AppAgent(Registered):
     def agent(self, identity: Identity) -> Agent:
         """Create the agent with this identity, and its name as a capability."""
         agent = self._make(identity)
-        agent.capabilities.add(self.name)
+        if self.name not in agent.capabilities:
+            agent.capabilities.add(self.name)
         if isinstance(agent, Worker) and agent.durable:
             self._client.declare_steps(agent)
         return agent

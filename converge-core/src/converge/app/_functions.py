@@ -34,6 +34,7 @@ from converge.app._typed_function import AppFunction, TypedFunction
 from converge.app._worker import Worker
 from converge.application._registry import Registered
 from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS
+from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC
 from converge.core._budgets import check_budget
 from converge.core._shapes import PARAMETERS
 from converge.core._user_code import call_in_thread
@@ -61,7 +62,6 @@ _T2 = TypeVar("_T2")
 _T3 = TypeVar("_T3")
 _T4 = TypeVar("_T4")
 _T5 = TypeVar("_T5")
-CLAIM_TTL_SEC = 30.0  # how soon another worker takes over when a process has died; renewed every 10 s
 _COROUTINES = 100
 _log = logging.getLogger(__name__)
 
@@ -113,7 +113,7 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         self._durable = durable
         self._options: CallOptions = {}
         self._client, self._concurrency = client, concurrency
-        self._constraints: dict[str, Plain] = {"claim_ttl_sec": CLAIM_TTL_SEC}
+        self._constraints: dict[str, Plain] = {"claim_ttl_sec": APP_CLAIM_TTL_SEC}
         self._check("retries", retries, 0, int)
         self._check("backoff", backoff, 0)
         if retries:  # only failures use up retries; attempts lost with their worker, as in a deploy, do not

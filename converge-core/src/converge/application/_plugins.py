@@ -163,7 +163,8 @@ class ConfiguredPlugins:
             raise ConfigError(config.place, f"{config.driver} made a {type(agent).__name__}, not an Agent")
         agent.name = member.name
         for name in config.capabilities:
-            agent.capabilities.add(Capability(name))
+            if name not in agent.capabilities:  # else it would lose its constraints
+                agent.capabilities.add(Capability(name))
         if isinstance(config, ProgramAgent) and config.source._tools:
             agent.tools = (*agent.tools, *config.source._tools)
         return agent

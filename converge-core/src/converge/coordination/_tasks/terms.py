@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from converge.coordination._tasks.record import TaskRecord
     from converge.core.capability import Capability
 
-APP_CLAIM_TTL_SEC: Final = 30.0
-"""How soon another agent of an app takes over when a process has died; renewed every 10 s."""
+APP_CLAIM_TTL_SEC: Final = 27.0
+"""With the time to notice, another agent of an app takes over within 30 s when a process has died."""
 
 FUNCTION_CONSTRAINTS: Final = ("max_retries", "max_attempts", "retry_backoff_sec", "timeout_sec", "claim_ttl_sec")
 _ADOPTED = (*FUNCTION_CONSTRAINTS, "budget", LIMITS)
