@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, cast
@@ -12,7 +13,7 @@ from converge.app._background import running_loop
 from converge.core._typed_values import _encode_custom
 from converge.core._user_code import call_in_thread
 from converge.core.plain import check, copied
-from converge.core.task import Task
+from converge.core.task import Task, TaskState
 from converge.runtime._emitting import NO_TASK, StreamWriter, current_writer, to_runtime
 
 if TYPE_CHECKING:
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
 
 __all__ = ["Stream", "attempt_writer", "emit", "send", "stream"]
+
+_UNCLAIMED_SEC = 5.0
 
 
 async def _nothing() -> None:
@@ -124,6 +127,7 @@ class Stream:
 
     def __init__(self, client: Client, task_id: str, after: int, ready: Callable[[], Awaitable[object]]) -> None:
         self._client, self._task_id, self._after, self._ready = client, task_id, after, ready
+        self._warn_at = time.monotonic() + _UNCLAIMED_SEC
 
     def __iter__(self) -> Iterator[tuple[int, Any]]:
         if running_loop() is not None:
@@ -151,6 +155,11 @@ class Stream:
         items = reader.read()
         if items == [] and self._client._lacks_workers():
             self._client._ended_without_workers(Task(self._task_id))  # raises instead of waiting forever
+        if time.monotonic() >= self._warn_at:
+            self._warn_at = math.inf
+            task = self._client._tasks_here().get_task(self._task_id)
+            if task is not None and task.state is TaskState.PENDING and current_attempt.get() is None:
+                self._client._warn_if_unclaimable(None, task)
         return items
 
 
