@@ -140,7 +140,7 @@ def _http() -> Iterator[str]:
             yield f"{operation['summary']}."
             rows = [(f"`{each['name']}`", each["in"], each["description"]) for each in operation["parameters"]]
             if body := operation.get("requestBody"):
-                rows.append(("a JSON object", "body", body["description"]))
+                rows.append(("JSON", "body", body["description"]))
             yield _table(("parameter", "in", "meaning"), rows)
             responses = sorted((status, each["description"]) for status, each in operation["responses"].items())
             yield _table(("status", "meaning"), responses)

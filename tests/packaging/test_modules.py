@@ -15,7 +15,7 @@ PUBLIC = {
     "converge.cli": ". main",
     "converge.coordination": (
         ". approvals ballots bidding consensus contract_net delegation errors negotiation paths pool_manager "
-        "retention task_manager task_trust"
+        "retention task_io task_manager task_trust"
     ),
     "converge.core": (
         ". agent capability clock decisions errors identity message plain pool store task text tools topic trust"

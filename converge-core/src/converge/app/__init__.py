@@ -21,6 +21,7 @@ from converge.app._app import App
 from converge.app._client import NotOpen
 from converge.app._durable.journal import Journal, current_journal, receive, sleep
 from converge.app._durable.steps import Step
+from converge.app._endings import GiveUp, Retry
 from converge.app._functions import TaskFunction
 from converge.app._handle import AnswerFailed, Batch, Handle, TaskFailed
 from converge.app._limits import Limit
@@ -28,7 +29,7 @@ from converge.app._member import Member
 from converge.app._pools import AppPool, Sale
 from converge.app._streams import emit
 from converge.app._topics import AppTopic
-from converge.app._worker import GiveUp, Retry, Worker
+from converge.app._worker import Worker
 from converge.app._writes import NotStored
 
 __all__ = [

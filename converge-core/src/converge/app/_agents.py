@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack
 
 from converge.app._attempt import current_replay
 from converge.app._durable.journal import current_journal
+from converge.app._endings import details_of, reason_of
 from converge.app._handle import AnswerFailed, Handle, LookedUp
 from converge.app._options import CallOptions, checked, with_options
 from converge.app._typed_function import AppFunction
-from converge.app._worker import BackgroundAgent, Worker, details_of, reason_of
+from converge.app._worker import BackgroundAgent, Worker
 from converge.application._registry import Registered
 from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC
 from converge.core._task_text import call_text

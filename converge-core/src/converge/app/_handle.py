@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from converge.app import _streams
 from converge.coordination.errors import UnknownTask
+from converge.core._user_code import call_in_thread
 from converge.core.errors import ConvergeError
 from converge.core.plain import check_text
 from converge.core.task import Task, TaskState
@@ -137,6 +138,11 @@ class LookedUp(Handle[R_co]):
         if found is None:
             raise UnknownTask(self.id)
         return self._own(found).state
+
+    async def stored(self) -> Self:
+        """Return this handle. Raises `UnknownTask`, and `ValueError` for the task of another function."""
+        await call_in_thread("converge-read", self.status)
+        return self
 
     def _value_of(self, task: Task) -> R_co:
         return super()._value_of(self._own(task))

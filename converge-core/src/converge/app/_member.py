@@ -6,7 +6,8 @@ import inspect
 import logging
 from typing import TYPE_CHECKING, Any
 
-from converge.app._worker import Worker, details_of, reason_of
+from converge.app._endings import details_of, reason_of
+from converge.app._worker import Worker
 from converge.core._user_code import call_in_thread, call_user_code
 from converge.core.decisions import Decision, SendMessage, SubmitBid, Vote
 from converge.observability.logging import log_with_details

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, cast
 
 from attrs import astuple
 
+from converge.app._endings import GiveUp, Retry, details_of, reason_of
 from converge.app._streams import attempt_writer
 from converge.app._typed_function import AppFunction, TypedFunction
-from converge.app._worker import GiveUp, Retry, details_of, reason_of
 from converge.core._user_code import as_exception, describe
 from converge.core.errors import ToolFailed, ToolNotImportable
 from converge.runtime._emitting import current_writer

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
-from converge.app._worker import GiveUp
+from converge.app._endings import GiveUp
 from converge.application._registry import Registered
 from converge.core._shapes import shape_of
 from converge.core._typed_values import ValueType, check_parameters, hints_of

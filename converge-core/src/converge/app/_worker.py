@@ -1,25 +1,22 @@
-"""`Worker`, an agent that runs tasks in the background, and the exceptions that control retries."""
+"""`Worker`, an agent that runs tasks in the background."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-import math
 from contextlib import contextmanager
 from contextvars import ContextVar
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from converge.app._attempt import Attempt, current_attempt
-from converge.app._handle import AnswerFailed, StepFailed, TaskFailed
+from converge.app._endings import GiveUp, Parked, Retry, details_of, reason_of
 from converge.core._budgets import budgets_of
 from converge.core._lineage import once_key_of
-from converge.core._user_code import GRACE_SEC, call_in_thread, call_user_code, cancel_all, describe, traceback_of
+from converge.core._user_code import GRACE_SEC, call_in_thread, call_user_code, cancel_all
 from converge.core.agent import Agent
 from converge.core.decisions import ClaimTask, Decision, FailTask, ReleaseTask, ReportTask
-from converge.core.errors import ToolFailed
 from converge.core.task import TaskState
-from converge.core.text import shorten_ids
 from converge.core.tools import ToolCall, calling
 from converge.observability.tracing import continuing, get_current_traceparent, is_tracing, trace
 from converge.runtime._agent.slots import Slots
@@ -37,14 +34,9 @@ if TYPE_CHECKING:
 
 __all__ = [
     "BackgroundAgent",
-    "GiveUp",
-    "Parked",
-    "Retry",
     "Worker",
     "awaiting",
     "current_agent",
-    "details_of",
-    "reason_of",
 ]
 
 current_agent: ContextVar[Agent | None] = ContextVar("converge_current_agent", default=None)
@@ -53,32 +45,6 @@ current_agent: ContextVar[Agent | None] = ContextVar("converge_current_agent", d
 _current_job: ContextVar[asyncio.Task[Any] | None] = ContextVar("converge_current_job", default=None)
 
 _AWAITED_SEC = 0.25  # how often a worker with waiting jobs looks for awaited tasks
-
-
-class GiveUp(Exception):
-    """Raise this from a task that cannot succeed. It is FAILED with this message, even if retries are left."""
-
-
-class Retry(Exception):
-    """Raise this from a task that has to wait. It is requeued for any worker, without using up an attempt.
-
-    `after` is the pause in seconds. Without it, a task that is requeued repeatedly waits longer each time, up to 30 s.
-    Raises `ValueError` if `after` is negative or not finite.
-    """
-
-    def __init__(self, after: float = 0.0) -> None:
-        if not 0 <= after < math.inf:
-            raise ValueError(f"after must be a number of seconds, not {after!r}")
-        super().__init__(after)
-        self.after = after
-
-
-class Parked(Retry):
-    """Ends the attempt of a durable task whose branches all wait. It is never raised in user code."""
-
-    def __init__(self, after: float, waits_for: str) -> None:
-        super().__init__(after)
-        self.waits_for = waits_for
 
 
 class BackgroundAgent(Agent):
@@ -236,7 +202,7 @@ class Worker(BackgroundAgent):
 
     def _work_on(self, attempt: Attempt) -> Awaitable[object]:
         if self.durable:
-            from converge.app._durable.replay import Replay  # it needs the errors of this module
+            from converge.app._durable.replay import Replay  # most workers never need it
 
             return call_user_code(Replay(attempt).run, lambda: call_user_code(self.work, attempt.task))
         if inspect.iscoroutinefunction(self.work):
@@ -273,24 +239,6 @@ def awaiting(task: Task) -> Iterator[None]:
         del awaited[job][wait]
         if not awaited[job]:
             del awaited[job]
-
-
-def reason_of(error: Exception) -> str:
-    """Describe an error from user code, whether raised here, in a worker process or in another agent."""
-    if isinstance(error, ExceptionGroup):  # a TaskGroup's own text names no cause
-        return f"{describe(error)}, first: {reason_of(error.exceptions[0])}"
-    if isinstance(error, StepFailed):
-        return error.reason
-    if isinstance(error, TaskFailed):
-        return f"task {shorten_ids(error.task_id)} failed: {error.reason}"
-    return str(error) if isinstance(error, ToolFailed | AnswerFailed) else describe(error)
-
-
-def details_of(error: Exception) -> str | None:
-    """Return the traceback of what user code raised, or None if there is none, or if another agent has logged it."""
-    if isinstance(error, ToolFailed):
-        return next(iter(getattr(error, "__notes__", ())), None)  # from the process in which it was raised
-    return None if isinstance(error, TaskFailed | AnswerFailed) else traceback_of(error)
 
 
 def _span(task: Task) -> AbstractContextManager[object]:

@@ -41,6 +41,7 @@ class TaskSubmitter:
         priority: int = 0,
         retries: int | None = None,
         timeout_sec: float | None = None,
+        delay_sec: float | None = None,
         task_id: str | None = None,
         key: str | None = None,
         by: str | None = None,
@@ -49,7 +50,7 @@ class TaskSubmitter:
 
         Only agents in `pool` may claim it, and a higher `priority` goes first. `retries` and `timeout_sec` replace the
         function's own. Calls with the same `task_id` or idempotency `key` submit one task. `by` is recorded as the
-        submitter, by default `current_user()`.
+        submitter, by default `current_user()`. The task waits `delay_sec` seconds before it can be claimed.
 
         Raises `TypeError` or `ValueError` for an invalid argument, and `TaskConflict` if the id or key belongs to a
         different task.
@@ -64,7 +65,7 @@ class TaskSubmitter:
             idempotency_key=key,
             submitted_by=by or current_user(),
         )
-        self._set_constraints(task, retries, timeout_sec)
+        self._set_constraints(task, retries, timeout_sec, delay_sec)
         return self._tasks.submit(task)
 
     def submit_many(
@@ -78,6 +79,7 @@ class TaskSubmitter:
         priority: int = 0,
         retries: int | None = None,
         timeout_sec: float | None = None,
+        delay_sec: float | None = None,
         key: str | None = None,
         by: str | None = None,
     ) -> int:
@@ -108,7 +110,7 @@ class TaskSubmitter:
             )
 
         first, count = task_of(0, {}, {}), 0
-        self._set_constraints(first, retries, timeout_sec)
+        self._set_constraints(first, retries, timeout_sec, delay_sec)
         TaskRecord.of(first, 0.0)  # raises for an invalid option
         checker = RowChecker(self._published(name).get(PARAMETERS), cell_types)
         with TemporaryFile() as file:
@@ -124,7 +126,9 @@ class TaskSubmitter:
                     on_stored(task_ids)
         return count
 
-    def _set_constraints(self, task: Task, retries: int | None, timeout_sec: float | None) -> None:
+    def _set_constraints(
+        self, task: Task, retries: int | None, timeout_sec: float | None, delay_sec: float | None
+    ) -> None:
         if (submitted := self._tasks.get_task(task.id)) is not None:  # perhaps before the function got other options
             task.constraints = dict(submitted.constraints)
         else:
@@ -133,6 +137,8 @@ class TaskSubmitter:
             task.constraints |= function_constraints(published)
         if retries is not None:
             task.constraints |= {"max_retries": retries, "max_attempts": retries + DEFAULT_MAX_ATTEMPTS}
+        if delay_sec is not None:
+            task.constraints["delay_sec"] = delay_sec
         if timeout_sec is not None:
             task.constraints["timeout_sec"] = timeout_sec
 

@@ -59,6 +59,7 @@ _task_ids = click.argument("task_ids", metavar="ID...", nargs=-1, required=True,
 @click.option(
     "--timeout", type=float, metavar="SECONDS", help="How long one attempt may take.  [default: the function's own]"
 )
+@click.option("--delay", type=float, metavar="SECONDS", help="How long it waits before it can start.")
 @click.option("--id", "task_id", help="The task id.  [default: a new one]")
 @click.option("--key", help="Submit it only once, however often this is called with this key.")
 @click.option(
@@ -80,6 +81,7 @@ def submit(
     priority: int,
     retries: int | None,
     timeout: float | None,
+    delay: float | None,
     task_id: str | None,
     key: str | None,
     form: str | None,
@@ -105,6 +107,7 @@ def submit(
     if types and form != "csv":
         raise click.UsageError("--type is for CSV; JSON has its own types")
     options: dict[str, Any] = {"pool": pool, "priority": priority, "retries": retries, "timeout_sec": timeout}
+    options["delay_sec"] = delay
     if form in ("jsonl", "csv"):
         if task_id is not None:
             raise click.UsageError("--id names one task; use --key for rows")

@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
-from converge.app._worker import GiveUp
+from converge.app._endings import GiveUp
 from converge.core._lineage import digest
 
 if TYPE_CHECKING:

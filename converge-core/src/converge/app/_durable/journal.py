@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 from attrs import evolve
 
 from converge.app._attempt import current_replay
+from converge.app._endings import GiveUp, Retry, details_of, reason_of
 from converge.app._handle import StepFailed
 from converge.app._options import seconds_of
-from converge.app._worker import GiveUp, Retry, details_of, reason_of
 from converge.core._typed_values import ValueType
 from converge.core._user_code import call_user_code
 from converge.core.decisions import InvokeTool

@@ -17,7 +17,7 @@ from converge.app._durable.failures import Failures
 from converge.app._durable.identity import Call, Calls, divergence
 from converge.app._durable.order import ResultOrder
 from converge.app._durable.writer import JournalWriter
-from converge.app._worker import GiveUp, Parked, Retry, reason_of
+from converge.app._endings import GiveUp, Parked, Retry, reason_of
 from converge.core._lineage import digest, once_key_of
 from converge.core._user_code import call_user_code
 from converge.core.plain import Plain, copied
@@ -250,7 +250,7 @@ class Replay:
             timer.cancel()
             quiet_sec = self._loop.time() - self._active_at
             is_settled = not self._order.is_busy and self._working <= self._suspended.keys()
-            if self._error is None and is_settled and quiet_sec >= _CHECK_SEC:
+            if not self._is_ending and is_settled and quiet_sec >= _CHECK_SEC:
                 await self._look(quiet_sec)
         raise self._error
 

@@ -11,8 +11,8 @@ from attrs import evolve
 
 from converge.app._attempt import current_attempt, current_replay
 from converge.app._durable.journal import current_journal
+from converge.app._endings import GiveUp
 from converge.app._typed_function import TypedFunction
-from converge.app._worker import GiveUp
 from converge.core._user_code import call_in_thread
 from converge.core.decisions import InvokeTool
 from converge.core.plain import check_text

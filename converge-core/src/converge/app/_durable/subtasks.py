@@ -9,8 +9,8 @@ from uuid import UUID
 from converge.app._attempt import outside_replay
 from converge.app._durable.journal import DEPTH_IN_PAGE
 from converge.app._durable.replay import Replay, Wait
+from converge.app._endings import GiveUp
 from converge.app._handle import Handle, TaskFailed
-from converge.app._worker import GiveUp
 from converge.coordination._journal import IF_CANCELLED
 from converge.core._lineage import digest
 from converge.core.plain import Plain, check, repack

@@ -280,7 +280,7 @@ class TaskStore:
             raise
         with self._lock:
             for place, record in places:
-                self._remember(record, results[place])
+                self._remember(record, None if record.waits_for else results[place])  # it may sleep for days
                 if results[place] is None:
                     if batch[place].expected:
                         self._count("contended", 1)

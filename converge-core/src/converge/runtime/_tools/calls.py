@@ -14,6 +14,7 @@ from converge.core.errors import ToolFailed, ToolNotImportable
 from converge.core.plain import pack
 from converge.core.tools import ISOLATIONS, ToolCall, calling
 from converge.observability.tracing import get_current_traceparent
+from converge.runtime._emitting import StreamWriter, emitting
 from converge.runtime._tools.limits import MAX_RESULT_BYTES, ToolLimits
 from converge.runtime._tools.reference import ToolReference, can_isolate
 from converge.runtime.errors import Refused
@@ -53,6 +54,7 @@ class ToolCalls:
         pool: Callable[[], ToolPool] | None = None,
         isolation: Isolation = "auto",
         claims: Callable[[], Collection[Claim]] = lambda: (),
+        writer: Callable[[str, int], StreamWriter] | None = None,
     ) -> None:
         if isinstance(allowlist, str | bytes):  # `in` would match substrings
             raise TypeError(f"tool_allowlist is a list of names; write [{allowlist!r}]")
@@ -65,6 +67,7 @@ class ToolCalls:
         self._max_result_bytes, self._isolation, self._claims = max_result_bytes, isolation, claims
         self._limits = ToolLimits() if limits is None else limits
         self._pool = pool
+        self._writer = writer  # of what a tool emits, by task and attempt
         self._own_pool: ToolPool | None = None  # made for the first call that needs it
         self._references: dict[str, tuple[Tool, ToolReference | ToolNotImportable]] = {}
         self._numbers: dict[tuple[str, int], Counter[str]] = {}  # the calls of each claim, by tool and parameters
@@ -83,6 +86,13 @@ class ToolCalls:
             raise Refused(f"there is no tool {name!r}; the tools are {', '.join(known) or 'none'}")
         timeout = getattr(tool, "timeout_sec", None) or self._timeout
         call = self._call(decision, timeout)
+        if self._writer is None or call.task_id is None or call.epoch is None:
+            return await self._run(tool, call, decision)
+        async with emitting(self._writer(call.task_id, call.epoch)):
+            return await self._run(tool, call, decision)
+
+    async def _run(self, tool: Tool, call: ToolCall, decision: InvokeTool) -> object:
+        name, timeout = call.tool, call.timeout_sec
         where, reference = self._place(name, tool, timeout)
         if where == "process":
             assert reference is not None  # always set for "process"

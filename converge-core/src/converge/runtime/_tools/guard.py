@@ -27,6 +27,7 @@ from converge.core._user_code import as_exception, describe
 from converge.core.plain import pack
 from converge.core.tools import FunctionTool, ToolCall, calling
 from converge.plugins._reaper import adopt_orphans, die_with_parent, end_orphans
+from converge.runtime._tools.emitting import ItemSender
 from converge.runtime._tools.frames import encode, encode_result, receive
 from converge.runtime._tools.limits import ToolLimits
 from converge.runtime._tools.reference import ToolReference
@@ -183,7 +184,7 @@ def _answer(channel: socket.socket, request: list[Any], limits: ToolLimits, tool
                 _ = tool.parameters  # built at first use, which must not count towards the timeout
             tools.append(tool)
             channel.sendall(encode(["loaded"]))
-        with calling(call), _span_of(call):
+        with calling(call), _span_of(call), ItemSender(channel):
             value = tool.run(params)
             if type(value) is not list and inspect.isawaitable(value):  # task functions skip the slow test
                 value = asyncio.run(_awaited(value))

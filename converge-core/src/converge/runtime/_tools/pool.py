@@ -19,6 +19,7 @@ from converge.core.errors import ToolFailed
 from converge.core.plain import unpack
 from converge.core.tools import ToolCall
 from converge.runtime._main_guard import check_main_guard
+from converge.runtime._tools.emitting import accept_item
 from converge.runtime._tools.frames import READ_BYTES, FrameError, encode, take_frame
 from converge.runtime._tools.limits import MAX_RESULT_BYTES, ToolLimits
 
@@ -37,7 +38,7 @@ LOAD_TIMEOUT_SEC = 60.0
 _DEFAULT_LIMITS = ToolLimits()
 _call_fields = attrgetter(*(name for name, each in fields_dict(ToolCall).items() if each.init))
 _END_TIMEOUT_SEC = 2.0
-_MAX_OVERHEAD = 65_536  # bytes of an answer besides the result: the text of an error and the frame
+_MAX_OVERHEAD = 320 * 1024  # bytes of a frame besides the result: the text of an error, or an emitted item
 _BOOT = (
     "import json, sys; control, path, argv = json.loads(sys.argv[1]); sys.path[:] = path; sys.argv[:] = argv; "
     "from converge.runtime._tools.guard import main; main(control)"
@@ -290,6 +291,11 @@ class ToolWorker:
         raise ToolFailed("its process sent an invalid answer and was killed")
 
     async def _answer(self, max_result_bytes: int) -> list[Any]:
+        while (frame := await self._frame(max_result_bytes))[0] == "emit":
+            await self.loop.sock_sendall(self._channel, await accept_item(frame[-1]))
+        return frame
+
+    async def _frame(self, max_result_bytes: int) -> list[Any]:
         while (answer := take_frame(self._received, max_result_bytes + _MAX_OVERHEAD)) is None:
             if not self._is_watched:
                 self.loop.add_reader(self._channel.fileno(), self._read)

@@ -1,0 +1,54 @@
+"""The exceptions that end an attempt, and how an error is reported."""
+
+import math
+
+from converge.app._handle import AnswerFailed, StepFailed, TaskFailed
+from converge.core._user_code import describe, traceback_of
+from converge.core.errors import ToolFailed
+from converge.core.text import shorten_ids
+
+__all__ = ["GiveUp", "Parked", "Retry", "details_of", "reason_of"]
+
+
+class GiveUp(Exception):
+    """Raise this from a task that cannot succeed. It is FAILED with this message, even if retries are left."""
+
+
+class Retry(Exception):
+    """Raise this from a task that has to wait. It is requeued for any worker, without using up an attempt.
+
+    `after` is the pause in seconds. Without it, a task that is requeued repeatedly waits longer each time, up to 30 s.
+    Raises `ValueError` if `after` is negative or not finite.
+    """
+
+    def __init__(self, after: float = 0.0) -> None:
+        if not 0 <= after < math.inf:
+            raise ValueError(f"after must be a number of seconds, not {after!r}")
+        super().__init__(after)
+        self.after = after
+
+
+class Parked(Retry):
+    """Ends the attempt of a durable task whose branches all wait. It is never raised in user code."""
+
+    def __init__(self, after: float, waits_for: str) -> None:
+        super().__init__(after)
+        self.waits_for = waits_for
+
+
+def reason_of(error: Exception) -> str:
+    """Describe an error from user code, whether raised here, in a worker process or in another agent."""
+    if isinstance(error, ExceptionGroup):  # a TaskGroup's own text names no cause
+        return f"{describe(error)}, first: {reason_of(error.exceptions[0])}"
+    if isinstance(error, StepFailed):
+        return error.reason
+    if isinstance(error, TaskFailed):
+        return f"task {shorten_ids(error.task_id)} failed: {error.reason}"
+    return str(error) if isinstance(error, ToolFailed | AnswerFailed) else describe(error)
+
+
+def details_of(error: Exception) -> str | None:
+    """Return the traceback of what user code raised, or None if there is none, or if another agent has logged it."""
+    if isinstance(error, ToolFailed):
+        return next(iter(getattr(error, "__notes__", ())), None)  # from the process in which it was raised
+    return None if isinstance(error, TaskFailed | AnswerFailed) else traceback_of(error)
