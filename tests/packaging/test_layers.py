@@ -33,7 +33,7 @@ FORBIDDEN = [
     ("converge-storage-sqlite", "converge.extensions.storage.sqlite._rows", "converge.coordination.consensus"),
     ("converge-storage-sqlite", "converge.extensions.storage.sqlite._database", "converge.extensions.storage.memory"),
     ("converge-websocket", "converge.network.transport.websocket._protocol", "converge.policy.trust"),
-    ("converge-llm", "converge.extensions.llm._agent.decisions", "converge.policy.safety"),
+    ("converge-llm", "converge.extensions.llm._agent.decisions", "converge.testing.store._model"),
     ("converge-otel", "converge.extensions.otel._spans", "converge.runtime.loop"),
     ("converge-mcp", "converge.extensions.mcp._messages", "converge.runtime._tools.calls"),
     ("converge-mcp", "converge.extensions.mcp._tools", "converge.extensions.storage.memory"),
@@ -105,8 +105,10 @@ def test_the_linter_reads_every_module_of_every_distribution(tmp_path: Path) -> 
 def test_every_part_of_the_namespace_has_a_layer() -> None:
     parts = {f"converge.{path.name}" for name in NAMES for path in (ROOT / name / "src/converge").iterdir()}
     parts -= {"converge.py.typed", "converge.__pycache__"}
+    folders = [path for name in NAMES for path in (ROOT / name).glob("src/converge/extensions/[a-z]*")]
+    extensions = {f"converge.extensions.{path.name}" for path in folders if path.is_dir()}
     (layers,) = [contract["layers"] for contract in settings()["contracts"] if contract["type"] == "layers"]
-    assert {part for layer in layers for part in layer.split(" | ")} == parts
+    assert {part for layer in layers for part in layer.split(" | ")} == parts - {"converge.extensions"} | extensions
     assert set(settings()["root_packages"]) == parts
     assert not any("ignore_imports" in contract for contract in settings()["contracts"])
 

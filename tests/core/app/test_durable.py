@@ -13,8 +13,9 @@ from converge.app._durable import identity
 from converge.coordination._journal import JournalLog, read_calls
 from converge.coordination.approvals import Approvals
 from converge.coordination.errors import ClaimLost, UnknownTask
+from converge.core.decisions import InvokeTool
 from converge.core.task import TaskState
-from converge.core.tools import current_call
+from converge.core.tools import current_call, tool
 from converge.extensions.storage.memory import MemoryStore
 from converge.testing.simulation import run_in_virtual_time
 
@@ -418,6 +419,47 @@ async def test_a_worker_class_uses_the_same_journal(app, pay, paid):
 
 
 @virtual
+async def test_the_turns_of_a_session_run_in_order_and_delay_no_other_session(app):
+    class Chat(Worker):
+        durable, concurrency = True, 10
+
+        async def work(self, task):
+            history = [*(await current_journal().load_session() or ()), task.objective]
+            await current_journal().save_session(history)
+            await sleep("think", task.objective)
+            return history
+
+    chat = app.add("chat", Chat).returning(tuple[int, ...])
+    turns = [chat.options(session="a", priority=-seconds).submit(seconds) for seconds in (9, 5, 3, 0)]
+    async with app.workers():
+        assert await asyncio.wait_for(chat.options(session="b").ask(1), 2) == (1,)
+        turns[2].cancel()
+    assert await finish(app, turns[3]) == (9, 5, 0)
+
+
+@virtual
+async def test_equal_tool_calls_of_a_worker_run_once_each_under_keys_of_their_own(app, paid):
+    @tool
+    async def charge() -> timedelta:
+        paid.append(current_call().once_key)
+        return timedelta(days=1)
+
+    class Clerk(Worker):
+        durable, tools, needs_approval = True, (charge,), ("InvokeTool:charge",)
+
+        async def work(self, task):
+            outcomes = [await current_journal().execute(InvokeTool("charge"), key=key) for key in "abc"]
+            return [each.value or each.status for each in outcomes]
+
+    handle, approvals = app.add("clerk", Clerk).submit("go"), Approvals(app.tasks.store)
+    for answer in (approvals.approve, approvals.deny, approvals.approve):
+        await work(app)
+        answer(approvals.waiting()[0].id, by="ann")
+    assert await finish(app, handle) == ["P1D", "refused", "P1D"]
+    assert len(paid) == len({*paid}) == 2
+
+
+@virtual
 async def test_limits_of_the_journal_and_unrecorded_effects_are_refused(app, pay, monkeypatch):
     monkeypatch.setattr(identity, "MAX_CALLS", 3)
     news = app.topic("news", int)
@@ -427,7 +469,7 @@ async def test_limits_of_the_journal_and_unrecorded_effects_are_refused(app, pay
         return bytes(9 * 2**20)
 
     cases = {
-        "can return 8 MiB": huge,
+        "the limit is 8 MiB": huge,
         "can make 3 calls": lambda: pay("a"),
         "put it in an @app.step": lambda: news.publish(1),
     }

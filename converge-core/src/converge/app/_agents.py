@@ -14,17 +14,20 @@ from converge.app._durable.journal import current_journal
 from converge.app._endings import details_of, reason_of
 from converge.app._handle import AnswerFailed, Handle, LookedUp
 from converge.app._options import CallOptions, checked, with_options
+from converge.app._streams import as_plain
 from converge.app._typed_function import AppFunction
 from converge.app._worker import BackgroundAgent, Worker
 from converge.application._registry import Registered
 from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC
 from converge.core._task_text import call_text
+from converge.core._typed_values import ValueType
 from converge.core._user_code import call_in_thread, call_user_code
 from converge.core.agent import AgentState
 from converge.core.decisions import Decision, SendMessage
 from converge.core.message import Message
 from converge.core.plain import check_text
 from converge.core.task import Task
+from converge.core.tools import value_schema
 from converge.network.errors import Undeliverable
 from converge.observability.logging import log_with_details
 
@@ -43,6 +46,7 @@ __all__ = ["AgentFunction", "AppAgent", "FunctionAgent", "PluginAgent"]
 P = ParamSpec("P")
 C_co = TypeVar("C_co", covariant=True)
 R_co = TypeVar("R_co", covariant=True)
+_T = TypeVar("_T")
 _STARTING_SEC = (0.1, 0.2, 0.5, 1.0, 2.0, 0.0)  # retry delays while waiting for an agent that is still starting
 _log = logging.getLogger(__name__)
 
@@ -160,32 +164,44 @@ class AppAgent(Registered):
     def __init__(self, client: Client, name: str, make: Callable[[Identity], Agent]) -> None:
         self.name, self._client, self._make = name, client, make
         self._options: CallOptions = {}
+        self._session: str | None = None
+        self._has_sessions = True
 
-    def options(self, **options: Unpack[CallOptions]) -> Self:
-        """Return this agent with options for the tasks that it is given, as `TaskFunction.options` does."""
+    def options(self, *, session: str | None = None, **options: Unpack[CallOptions]) -> Self:
+        """Return this agent with options for the tasks that it is given, as `TaskFunction.options` does.
+
+        The tasks of one `session` run one after the other, across processes, and a model remembers the earlier ones.
+        """
         changed = copy.copy(self)
         changed._options = self._options | checked(self.name, options)
+        if session is not None:
+            check_text(session, f"{self.name}: the session")
+            if not self._has_sessions:
+                raise TypeError(f"{self.name} has no sessions; make its class a subclass of Worker")
+            changed._session = session
         return changed
+
+    def returning(self, kind: type[_T], /) -> TypedAgent[_T]:
+        """Return this agent with results of the type `kind`, whose JSON schema its tasks get as `outputs`."""
+        return TypedAgent(self, value_schema(kind), ValueType(kind).from_plain)
 
     def handle(self, task_id: str) -> Handle[Any]:
         """Return the handle of a task that was submitted elsewhere, as `TaskFunction.handle` does."""
-        return LookedUp(self._client, self.name, task_id, lambda result: result)
+        return self._untyped().handle(task_id)
 
-    def submit(self, objective: Plain, /, **inputs: Plain) -> Handle[Any]:
-        """Submit a task to this agent. Its result is plain data. Raises the same errors as a function's `submit`."""
-        task = Task(objective=objective, inputs=inputs, required_capabilities=[self.name], pool_id=self._pool_id)
-        task.constraints["claim_ttl_sec"] = APP_CLAIM_TTL_SEC
-        return self._client.start(with_options(task, self._options), lambda result: result)
+    def submit(self, objective: Plain, /, **inputs: object) -> Handle[Any]:
+        """Submit a task to this agent. Its result is plain data. Raises the same errors as a function's `submit`.
 
-    def ask(self, objective: Plain, /, **inputs: Plain) -> Coroutine[Any, Any, Any]:
+        Typed inputs, such as dataclasses, become plain data.
+        """
+        return self._untyped().submit(objective, **inputs)
+
+    def ask(self, objective: Plain, /, **inputs: object) -> Coroutine[Any, Any, Any]:
         """Submit a task and wait for its result. Equivalent to `await submit(…)`; mirrors `AgentFunction.ask`."""
-        self._client.check_can_await(f"{self.name}.ask")
-        if current_replay.get() is not None:  # a call is identified in the branch that makes it
-            return self.submit(objective, **inputs)._wait()
-        return self._ask(objective, inputs)
+        return self._untyped().ask(objective, **inputs)
 
-    async def _ask(self, objective: Plain, inputs: dict[str, Plain]) -> Any:  # noqa: ANN401  # plain data
-        return await self.submit(objective, **inputs)
+    def _untyped(self) -> TypedAgent[Any]:
+        return TypedAgent(self, None, lambda result: result)
 
     def agent(self, identity: Identity) -> Agent:
         """Create the agent with this identity, and its name as a capability."""
@@ -202,6 +218,46 @@ class AppAgent(Registered):
 
     def __repr__(self) -> str:
         return f"<AppAgent {self.name}>"
+
+
+class TypedAgent(Generic[R_co]):
+    """An `AppAgent` whose results are converted. Its methods are those of `AppAgent`."""
+
+    def __init__(self, agent: AppAgent, schema: dict[str, Plain] | None, convert: Callable[[Plain], R_co]) -> None:
+        self._agent, self._schema, self._convert = agent, schema, convert
+
+    def options(self, *, session: str | None = None, **options: Unpack[CallOptions]) -> TypedAgent[R_co]:
+        """Return this agent with options for its tasks."""
+        return TypedAgent(self._agent.options(session=session, **options), self._schema, self._convert)
+
+    def handle(self, task_id: str) -> Handle[R_co]:
+        """Return the handle of a task that was submitted elsewhere."""
+        return LookedUp(self._agent._client, self._agent.name, task_id, self._convert)
+
+    def submit(self, objective: Plain, /, **inputs: object) -> Handle[R_co]:
+        """Submit a task."""
+        agent = self._agent
+        task = Task(
+            objective=as_plain(objective, "the objective"),
+            inputs={name: as_plain(value, f"the input {name!r}") for name, value in inputs.items()},
+            outputs=self._schema,
+            constraints={"claim_ttl_sec": APP_CLAIM_TTL_SEC},
+            required_capabilities=[agent.name],
+            pool_id=agent._pool_id,
+        )
+        if agent._session is not None:
+            task.constraints["session"] = agent._session
+        return agent._client.start(with_options(task, agent._options), self._convert)
+
+    def ask(self, objective: Plain, /, **inputs: object) -> Coroutine[Any, Any, R_co]:
+        """Submit a task and wait for its result."""
+        self._agent._client.check_can_await(f"{self._agent.name}.ask")
+        if current_replay.get() is not None:  # a call is identified in the branch that makes it
+            return self.submit(objective, **inputs)._wait()
+        return self._ask(objective, inputs)
+
+    async def _ask(self, objective: Plain, inputs: dict[str, object]) -> R_co:
+        return await self.submit(objective, **inputs)
 
 
 class PluginAgent(AppAgent):

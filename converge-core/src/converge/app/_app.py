@@ -227,6 +227,7 @@ class App(Program):
         else:
             made = AppAgent(self._client, name, lambda identity: kind(identity, *args, **kwargs))
             made._only_works = getattr(getattr(kind, "func", kind), "decide", None) is Worker.decide
+            made._has_sessions = not isinstance(kind, type) or issubclass(kind, Worker)
         self._add(made)
         return made
 

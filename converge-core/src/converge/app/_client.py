@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, TypeVar
 from converge.app._attempt import SHORT_WAIT_SEC, current_attempt, current_replay
 from converge.app._background import BackgroundLoop, at_exit, call_here, running_loop
 from converge.app._handle import Handle
+from converge.app._options import request_of
 from converge.app._stranded import NO_WORKERS, StrandedTasks
 from converge.app._worker import awaiting, current_agent
 from converge.app._writes import BATCH_SIZE, NotStored, PendingWrites, Route, Write
@@ -172,7 +173,7 @@ class Client:
             for task in tasks:
                 inherit_budgets(task, call.budgets)
                 if call.task_id is not None and "parent" not in task.constraints:
-                    key = call._next_key(task.required_capabilities[0], [task.objective, task.inputs])
+                    key = call._next_key(task.required_capabilities[0], request_of(task))
                     task.constraints = {"parent": [call.task_id, call.epoch], "once_key": key, **task.constraints}
         if self._exit_pid != os.getpid():
             self._exit_pid = os.getpid()

@@ -9,6 +9,8 @@ from converge.core.text import shorten_ids
 
 __all__ = ["GiveUp", "Parked", "Retry", "details_of", "reason_of"]
 
+_LONGEST_PARK_SEC = 365 * 86_400.0
+
 
 class GiveUp(Exception):
     """Raise this from a task that cannot succeed. It is FAILED with this message, even if retries are left."""
@@ -29,10 +31,10 @@ class Retry(Exception):
 
 
 class Parked(Retry):
-    """Ends the attempt of a durable task whose branches all wait. It is never raised in user code."""
+    """Ends the attempt of a task that waits without a worker. It is never raised in user code."""
 
     def __init__(self, after: float, waits_for: str) -> None:
-        super().__init__(after)
+        super().__init__(min(after, _LONGEST_PARK_SEC))
         self.waits_for = waits_for
 
 

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, TypedDict
 
 from attrs import evolve
 
-from converge.core.plain import check_text
+from converge.core.plain import Plain, check_text
 from converge.core.text import did_you_mean
 
 if TYPE_CHECKING:
     from converge.core.task import Task
 
-__all__ = ["CallOptions", "checked", "seconds_of", "with_options"]
+__all__ = ["CallOptions", "checked", "request_of", "seconds_of", "with_options"]
 
 
 class CallOptions(TypedDict, total=False):
@@ -60,6 +60,11 @@ def with_options(task: Task, options: CallOptions, row: int | None = None) -> Ta
     if options.get("detached"):
         task.constraints["detached"] = True
     return task
+
+
+def request_of(task: Task) -> Plain:
+    """Return what makes two calls of a function or an agent the same."""
+    return [task.objective, task.inputs, task.constraints.get("session")]
 
 
 def seconds_of(duration: object, what: str) -> float:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from converge.coordination._streams import TaskStream
     from converge.core.plain import Plain
 
-__all__ = ["Stream", "attempt_writer", "emit", "send", "stream"]
+__all__ = ["Stream", "as_plain", "attempt_writer", "emit", "send", "stream"]
 
 _UNCLAIMED_SEC = 5.0
 
@@ -52,7 +52,7 @@ def emit(item: object) -> Awaitable[None]:
     Raises `RuntimeError` outside a task, `TypeError` for an item that cannot be stored, and `ValueError` for one over
     256 KiB. Beyond 1,000,000 items or 64 MiB, later calls raise `ValueError` and the attempt fails.
     """
-    value = _to_plain(item, "the item")
+    value = as_plain(item, "the item")
     if (forward := to_runtime.get()) is not None:
         from converge.coordination._streams import checked_size  # most worker processes never need it
 
@@ -104,7 +104,7 @@ def send(
     """Send an event after `ready`: now or, in an event loop, when the result is awaited."""
     from converge.coordination._events import check_event, send_event  # as above
 
-    plain = _to_plain(value, f"the event {name!r}")
+    plain = as_plain(value, f"the event {name!r}")
     check_event(name, plain, key)
     key = key or replay_id("send", [task_id, name, plain])
 
@@ -176,7 +176,7 @@ def _block_until(ready: Callable[[], Awaitable[object]]) -> None:
         loop.run_until_complete(ready())
 
 
-def _to_plain(value: object, what: str) -> Plain:
+def as_plain(value: object, what: str) -> Plain:
     """Return a copy of `value` as plain data, converted like an argument with a type hint."""
     try:
         check(value)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 from contextlib import contextmanager
 from contextvars import ContextVar
 from itertools import islice
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from converge.app._attempt import Attempt, current_attempt
 from converge.app._endings import GiveUp, Parked, Retry, details_of, reason_of
+from converge.app._writes import may_pass
 from converge.core._budgets import budgets_of
 from converge.core._lineage import once_key_of
 from converge.core._user_code import GRACE_SEC, call_in_thread, call_user_code, cancel_all
@@ -184,6 +186,8 @@ class Worker(BackgroundAgent):
         self._enter_job()
         current_attempt.set(attempt := Attempt(task, self.context))
         try:
+            if "session" in task.constraints:
+                await self._take_turn(task)
             with _span(task), calling(self._call_for(task)):
                 try:
                     result: Any = await self._work_on(attempt)
@@ -199,6 +203,22 @@ class Worker(BackgroundAgent):
         except Exception as error:  # noqa: BLE001  # the task has failed, not the worker
             return FailTask(task.id, reason_of(error), details=details_of(error))
         return ReportTask(task.id, result)  # the runtime fails the task if this cannot be stored
+
+    async def _take_turn(self, task: Task) -> None:
+        """Park `task` until the earlier tasks of its session have ended."""
+        from converge.coordination._sessions import wait_for_turn  # the processes of functions import this module
+
+        tasks = self.context.tasks
+        try:
+            before = await self.context.node.caller(tasks)(wait_for_turn, tasks, task)
+        except Exception as error:
+            if may_pass(error):
+                raise Retry from error
+            raise
+        if before is not None and before == task.parent_id:
+            raise GiveUp("a task cannot ask within its own session, whose turn it has; use another session")
+        if before is not None:
+            raise Parked(math.inf, f"task {before}, the turn before it in its session")
 
     def _work_on(self, attempt: Attempt) -> Awaitable[object]:
         if self.durable:

@@ -34,6 +34,7 @@ _AT_ONCE = 100  # records that are read in one step
 _LOG_EVERY = 10_000  # deletions, while there are more
 _LIST_EVERY_SEC = 3_600.0
 _RECORDS = {
+    "agent-session:": ("sessions_sec", "used_at", "used_at"),
     "approval:": ("approvals_sec", "ended_at", "deadline"),
     "auction:": ("auctions_sec", "ended_at", "closes_at"),  # the latter is one of its rules
     "ballot:": ("ballots_sec", "closed_at", "deadline"),
@@ -65,6 +66,7 @@ class Retention:
     dead_letters_sec: float = field(default=30 * _DAY, validator=_check)
     delegations_sec: float = field(default=30 * _DAY, validator=_check)
     negotiations_sec: float = field(default=30 * _DAY, validator=_check)
+    sessions_sec: float = field(default=30 * _DAY, validator=_check)
 
 
 class Sweeper:

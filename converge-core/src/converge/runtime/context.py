@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from converge.network.network import AgentNetwork
     from converge.observability.metrics import MetricsCollector
     from converge.runtime._agent.approvals import ApprovalGate
+    from converge.runtime._agent.decisions import DecisionRunner
     from converge.runtime.node import Node
 
 __all__ = ["AgentContext"]
@@ -39,6 +40,7 @@ class AgentContext:
     """
 
     _gate: ApprovalGate | None = None
+    _decisions: DecisionRunner | None = None
 
     def __init__(
         self,

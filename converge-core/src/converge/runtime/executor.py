@@ -383,6 +383,12 @@ class StandardExecutor:
                 reason = self._rates.refusal(decision, self._metrics)
         return None if reason is None else Outcome(decision, "refused", error=reason)  # type: ignore[arg-type]  # it may not be a Decision
 
+    def _forbids(self, decision: Decision) -> bool:
+        allowlist = self._tool_calls._allowlist
+        if isinstance(decision, InvokeTool) and allowlist is not None and decision.tool_name not in allowlist:
+            return True
+        return self._not_allowed(decision) is not None
+
     def _not_allowed(self, decision: object) -> str | None:
         if not isinstance(decision, Decision):
             return f"{type(decision).__name__} is not a Decision"

@@ -481,8 +481,7 @@ class AgentRuntime:
                 wake=self._wake,
             )
         )
-        if self._gate is not None:
-            agent.context._gate = self._gate
+        agent.context._gate, agent.context._decisions = self._gate, self._decisions
 
         if self._tasks is not None:
             service = node.tasks(self._tasks)

@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 from attrs import evolve
 
 from converge.app._attempt import current_replay
+from converge.app._durable.decisions import execute
 from converge.app._endings import GiveUp, Retry, details_of, reason_of
 from converge.app._handle import StepFailed
 from converge.app._options import seconds_of
 from converge.core._typed_values import ValueType
 from converge.core._user_code import call_user_code
-from converge.core.decisions import InvokeTool
+from converge.core.agent import Outcome
+from converge.core.decisions import InvokeTool, SendMessage, SubmitTask
 from converge.core.plain import Plain, check, check_text, pack, unpack_own
 from converge.core.task import TaskState
 from converge.core.tools import calling, current_call
@@ -84,14 +86,47 @@ class Journal:
     def approve(self, decision: Decision, *, key: str | None = None) -> Coroutine[Any, Any, Plain]:
         """Ask a person once, wait without a worker, and return their name. Raises `TaskFailed` unless they approve."""
         from converge.app._durable.waits import wait_for_approval  # the processes of functions import this module
-        from converge.coordination.approvals import decision_to_plain
         from converge.policy.approval import ApprovalPolicy
 
         replay, gate = self._replay, self._replay.attempt.context._gate
-        name = decision.tool_name if isinstance(decision, InvokeTool) else type(decision).__name__
-        call = replay.identify("approval", name, [key, decision_to_plain(decision)])  # no answer covers other arguments
+        call = replay.identify("approval", _name_of(decision), [key, _content_of(decision)])
         policy = ApprovalPolicy(()) if gate is None else gate.policy
         return replay.result(call, partial(wait_for_approval, replay, call, decision, policy), self._error_of)
+
+    def execute(self, decision: Decision, *, key: str) -> Coroutine[Any, Any, Outcome]:
+        """Execute a decision as the step `key`, under the executor, limits and approvals of the worker's runtime.
+
+        The value of the outcome is plain data. A denial is the outcome "refused". A submitted task becomes a subtask,
+        and gets an id that is the same in each attempt, unless it has an idempotency key.
+        """
+        check_text(key, "the key of a decision")
+        return self._execute(self._replay.identify("step", _name_of(decision), None, key), decision)
+
+    async def load_session(self) -> Plain:
+        """Return what the earlier tasks of this task's session have saved; None for the first, or without a session."""
+        from converge.coordination._sessions import load_state  # as above
+
+        writer, task = self._replay.writer, self._replay.attempt.task
+        return await writer.on_store(load_state, writer.tasks, task) if "session" in task.constraints else None
+
+    async def save_session(self, state: Plain) -> None:
+        """Leave `state`, of up to 8 MiB, to the next task of the session, if there is a session. Safe to repeat."""
+        from converge.coordination._sessions import save_state  # as above
+
+        writer, task = self._replay.writer, self._replay.attempt.task
+        if "session" in task.constraints:
+            await writer.on_store(save_state, writer.tasks, task, _storable(state, "the state of its session"))
+
+    async def _execute(self, call: Call, decision: Decision) -> Outcome:
+        context = self._replay.attempt.context
+        asks = context._gate is not None and context._gate.needs(type(decision).__name__, decision)
+        asks = asks and not (context._decisions is not None and context._decisions.is_forbidden(decision))
+        body = partial(execute, self._replay, call, decision)
+        try:
+            outcome: Any = await self._step(call, body, decision if asks else None, self._error_of)
+        except StepFailed as failed:
+            return Outcome(decision, "failed" if self._replay.has_ended(call) else "refused", error=failed.reason)
+        return Outcome(decision, outcome["status"], outcome["value"], outcome["error"])
 
     async def _step(
         self,
@@ -191,12 +226,30 @@ def receive(name: str, kind: object = object, *, timeout: float | timedelta | No
     return journal._receive(journal._replay.identify("event", name, None), ValueType(kind), seconds)
 
 
-def _storable(result: object) -> Any:  # noqa: ANN401  # plain data
+def _name_of(decision: Decision) -> str:
+    return decision.tool_name if isinstance(decision, InvokeTool) else type(decision).__name__
+
+
+def _content_of(decision: Decision) -> Plain:
+    """Return what an approval covers: all but the ids and times that each replay makes anew."""
+    from converge.coordination.approvals import decision_to_plain  # as above
+
+    if isinstance(decision, InvokeTool):
+        return decision.params
+    if isinstance(decision, SendMessage):
+        return [decision.message.recipient, [*map(str, decision.message.topics)], decision.message.payload]
+    if isinstance(decision, SubmitTask):
+        task = decision.task
+        return [task.objective, task.inputs, task.pool_id, [*task.required_capabilities]]
+    return decision_to_plain(decision)
+
+
+def _storable(value: object, what: str = "its result") -> Any:  # noqa: ANN401  # plain data
     try:
-        check(result, depth=DEPTH_IN_PAGE)
+        check(value, depth=DEPTH_IN_PAGE)
     except TypeError as error:
-        raise GiveUp(f"its result cannot be stored: {error}") from None
-    if len(packed := pack(result)) > MAX_RESULT_BYTES:
-        limit = f"its result has {len(packed):,} bytes, and a step can return {MAX_RESULT_BYTES // 2**20} MiB"
-        raise GiveUp(f"{limit}; store it elsewhere, and return its key")
+        raise GiveUp(f"{what} cannot be stored: {error}") from None
+    if len(packed := pack(value)) > MAX_RESULT_BYTES:
+        limit = f"{what} has {len(packed):,} bytes, and the limit is {MAX_RESULT_BYTES // 2**20} MiB"
+        raise GiveUp(f"{limit}; store it elsewhere, and use its key")
     return unpack_own(packed)

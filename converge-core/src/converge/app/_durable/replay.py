@@ -34,7 +34,6 @@ _CHECK_SEC, _MAX_CHECK_SEC = 0.02, 1.0  # between looks at a body that waits
 _SHORT_SLEEP_SEC = 1.0
 _SUBTASK_LINGER_SEC = 2.0
 _LINGER_PER_CALL_SEC = 0.001  # about ten times what replaying it costs
-_LONGEST_PARK_SEC = 365 * 86_400.0
 _IDLE_DIVERGED_SEC, _BUSY_DIVERGED_SEC = 3.0, 60.0
 _DRAIN_SEC = 30.0  # for the steps that still run when the body has ended
 _CLEANUP_SEC = 5.0
@@ -284,7 +283,7 @@ class Replay:
         if subtasks:
             await self.writer.on_store(self.writer.tasks._dependents.add, "wake", subtasks)
         more = f" and {len(waits) - 1} more" if len(waits) > 1 else ""
-        raise Parked(min(left, _LONGEST_PARK_SEC), waits[0].text + more)
+        raise Parked(left, waits[0].text + more)
 
     def _prepare_retry(self, error: Exception) -> None:
         is_final = any(self.entries[slot].get("final") for slot in self._failures.escaped(error))

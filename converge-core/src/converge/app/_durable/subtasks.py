@@ -11,6 +11,7 @@ from converge.app._durable.journal import DEPTH_IN_PAGE
 from converge.app._durable.replay import Replay, Wait
 from converge.app._endings import GiveUp
 from converge.app._handle import Handle, TaskFailed
+from converge.app._options import request_of
 from converge.coordination._journal import IF_CANCELLED
 from converge.core._lineage import digest
 from converge.core.plain import Plain, check, repack
@@ -35,7 +36,7 @@ class Subtask(Handle[R_co]):
         super().__init__(client, task, convert)
         self._replay = replay
         name, key = task.required_capabilities[0], task.idempotency_key
-        call = self._call = replay.identify("task", name, [task.objective, task.inputs], key)
+        call = self._call = replay.identify("task", name, request_of(task), key)
         if key is None:
             task.id = str(UUID(digest(replay.writer.log.salt, call.slot)))
             task.constraints["once_key"] = replay.once_key(call)

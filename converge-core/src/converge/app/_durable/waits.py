@@ -104,7 +104,10 @@ async def wait_for_approval(replay: Replay, call: Call, decision: Decision, poli
     async def is_answered() -> bool:
         return not (await writer.on_store(approvals._take_answer, approval_id)).is_open
 
-    await writer.on_store(ask)
+    try:
+        await writer.on_store(ask)
+    except (TypeError, ValueError) as error:
+        return {"error": f"{call.name} needs approval and cannot wait for it: {error}", "final": True}
     while (record := await writer.on_store(approvals._take_answer, approval_id)).is_open:
         until = min(record.expires_at, time.time() + _APPROVAL_CHECK_SEC)
         await replay.wait(Wait(f"approval of {call.name}", until), _poll(is_answered))

@@ -68,7 +68,7 @@ _IMMUTABLE = (
 )
 _CONSTRAINTS = frozenset(
     {"timeout_sec", "deadline", "claim_ttl_sec", "max_retries", "retry_backoff_sec", "max_attempts", "award_only"}
-    | {"cpu", "memory_mb", "budget", "delay_sec", INHERITED, LIMITS, *LINEAGE}
+    | {"cpu", "memory_mb", "budget", "delay_sec", "session", INHERITED, LIMITS, *LINEAGE}
 )
 _STATES = frozenset(state.value for state in TaskState if state is not TaskState.RUNNING)
 _SHAPE: dict[str, tuple[type, ...]] = {
@@ -272,7 +272,8 @@ class TaskRecord:
         Nor do the options of a function's call, which a deploy may change.
         """
         if "once_key" in self.constraints and self.constraints["once_key"] == other.constraints.get("once_key"):
-            return same(self.objective, other.objective) and same(self.inputs, other.inputs)
+            is_same_session = self.constraints.get("session") == other.constraints.get("session")
+            return is_same_session and same(self.objective, other.objective) and same(self.inputs, other.inputs)
         adopted = {*(self.adopted or ())} - other.constraints.keys()
         ignored = dict.fromkeys((INHERITED, LIMITS, *LINEAGE, *adopted))
         return same(self.constraints | ignored, other.constraints | ignored) and all(

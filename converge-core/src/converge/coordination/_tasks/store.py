@@ -329,6 +329,8 @@ class TaskStore:
             versions[key := TASK + record.id] = version
             if record.token:
                 owners[INPUT + record.token] = owners[layout.DUE + record.token] = key
+                if "session" in record.constraints:
+                    owners[layout.TURN + record.token] = key
                 if (parent := parent_of(record.constraints)) is not None:
                     owners[layout.call_prefix(parent.id, record.constraints) + record.token] = key
             if record.is_award_only:

@@ -20,6 +20,7 @@ submitted again under the same id shares none with the earlier one.
 - `task-needs:<token>:<n>`, in the lane `needs/<id>`, stands for a dependency until that has ended. Other
   edges in that lane cancel a subtask, wake a parent or withdraw an approval; see `Dependents`.
 - `child:<parent>:<call>:<token>` lists a subtask under its parent.
+- `task-turn:<token>`, in the lane of its `session_name`, is the place of a task in its session.
 
 `task-wake:<random>`, in the lane `wake-ups`, asks any process to make a parked task ready. A task's journal, events and
 stream are under the prefixes of `owned`.
@@ -35,7 +36,7 @@ from typing import Any, Final
 
 from converge.core._lineage import digest, parent_of
 from converge.core._store.lanes import LANE
-from converge.core.plain import MAX_INT, repack
+from converge.core.plain import MAX_INT, Plain, repack
 
 PREFIX: Final = "task"
 TASK, INPUT, DUE, EDGE = "task:", "input:", "task-due:", "task-needs:"
@@ -43,6 +44,7 @@ READY, WAITING, HELD, ENDED, NEEDS = "ready/", "waiting/", "held/", "ended/", "n
 LATER, DEADLINES, WAKE_UPS = WAITING + "later", "deadlines", "wake-ups"
 CHILDREN, JOURNAL, EVENTS, STREAM = "child:", "journal:", "event:", "stream:"
 LIMITED, SLOTS = WAITING + "limit/", "task-slots:"
+TURN, SESSION = "task-turn:", "agent-session:"
 MAX_INLINE_BYTES: Final = 2048
 SUBMITTING_SEC: Final = 3_600.0
 """How long a side record may wait for its task, which a store without commits writes separately."""
@@ -100,6 +102,9 @@ def split(task: dict[str, Any], token: str) -> dict[str, Any]:
         if not rules.get("detached"):
             action = "abandon" if parent.attempt is None else "cancel"
             sides[f"{EDGE}{token}:parent"] = edge(parent.id, action, task["id"], task["submitted_at"])
+    if "session" in rules:
+        lane = session_name(task.get("required_capabilities", []), rules["session"])
+        sides[TURN + token] = {"task": task["id"], LANE: [lane, 0]}
     if sides:
         task["token"] = token
     return sides
@@ -118,6 +123,11 @@ def rank_of_attempt(attempt: int | None) -> int:
 def wake_up(task_id: str) -> tuple[str, dict[str, Any]]:
     """Return the key and value of a new record that wakes a parked task. Write it in the commit of the news."""
     return f"task-wake:{os.urandom(16).hex()}", {"task": task_id, LANE: [WAKE_UPS, 0]}
+
+
+def session_name(capabilities: list[str], session: Plain) -> str:
+    """Return the key of a session's state, which also names its lane."""
+    return SESSION + digest([*capabilities], session)
 
 
 def owned(family: str, task_id: str) -> str:

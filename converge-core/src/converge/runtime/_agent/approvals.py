@@ -49,6 +49,8 @@ class ApprovalGate:
         self._tasks, self._always = tasks, ApprovalPolicy(always)
         self._attempts: set[tuple[str | None, int]] = set()  # the claims for which decisions wait
         self._allowed: list[Decision] = []  # approved, and being executed now
+        self.cleared: set[int] = set()
+        """The ids of the decision objects whose approval a journal has dealt with."""
         self._outcomes: dict[str, Outcome] = {}  # kept for the next `settle` when the store fails during one
         self._noticed = True  # answers may have arrived before the start
 
@@ -74,7 +76,7 @@ class ApprovalGate:
 
     def needs(self, name: str, decision: Decision) -> bool:
         """Return whether `decision`, handled as a `name`, needs approval; True if the policy raises."""
-        if self.allowed(decision):
+        if self.allowed(decision) or id(decision) in self.cleared:
             return False
         try:
             return self._always.asks(name, decision) or self.policy.asks(name, decision) is not False

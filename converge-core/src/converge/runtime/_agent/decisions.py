@@ -11,7 +11,7 @@ from attrs import evolve
 
 from converge.coordination.errors import TaskError
 from converge.coordination.task_manager import FailedAttempt
-from converge.core._user_code import describe
+from converge.core._user_code import call_user_code, describe
 from converge.core.agent import Agent, Outcome
 from converge.core.clock import backoff
 from converge.core.decisions import ClaimTask, Decision, FailTask, ReleaseTask, ReportTask, SubmitTask
@@ -89,6 +89,28 @@ class DecisionRunner:
             self._tell_agent()  # tell the agent immediately, but only once
         self._was_told = is_told
         return outcomes
+
+    def is_forbidden(self, decision: Decision) -> bool:
+        """Return whether the executor is known to refuse `decision`, so that nobody need be asked about it."""
+        forbids = getattr(self._executor, "_forbids", None)
+        return forbids is not None and bool(forbids(decision))
+
+    async def execute_for_job(self, decision: Decision) -> Outcome:
+        """Execute a decision of a durable job, beside the turns. Its journal has asked for any approval."""
+        cleared = set() if self._gate is None else self._gate.cleared
+        cleared.add(id(decision))
+        try:
+            outcomes: Any = await call_user_code(self._executor.execute, [decision])
+        except Exception as error:  # noqa: BLE001  # an executor is a plugin; the job is told
+            self._reporter.count("converge_execute_failures_total")
+            outcomes = [Outcome(decision, "failed", error=describe(error))]
+        finally:
+            cleared.discard(id(decision))
+        outcome: Outcome = outcomes[0] if outcomes else Outcome(decision, "done")
+        self._log_outcome(outcome)
+        if self._reporter.lifecycle is not None:
+            await self._reporter.lifecycle.notify_outcomes(self._agent, [outcome])
+        return outcome
 
     async def settle_approvals(self, note_activity: Callable[[float], None]) -> bool:
         """Handle answered approvals, and return whether the agent has new outcomes."""

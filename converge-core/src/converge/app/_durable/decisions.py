@@ -1,0 +1,61 @@
+"""Executing an agent's decision as a step."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+from uuid import UUID
+
+from attrs import evolve
+
+from converge.app._streams import as_plain
+from converge.core._budgets import inherit_budgets
+from converge.core._lineage import digest
+from converge.core.decisions import Decision, InvokeTool, SubmitTask
+from converge.core.tools import current_call
+
+if TYPE_CHECKING:
+    from converge.app._durable.identity import Call
+    from converge.app._durable.replay import Replay
+    from converge.core.plain import Plain
+
+__all__ = ["execute"]
+
+_STORE_PAUSE_SEC = 1.0
+
+
+async def execute(replay: Replay, call: Call, decision: Decision) -> Plain:
+    """Execute `decision`, which needs no further approval, and return its outcome as plain data."""
+    attempt = replay.attempt
+    assert attempt.context._decisions is not None  # a runtime has started this job
+    if attempt.stream is not None:  # a tool writes to the stream too
+        await attempt.stream.flush()
+    decision = _bound(replay, call, decision)
+    while True:
+        outcome = await attempt.context._decisions.execute_for_job(decision)
+        if not outcome.is_temporary:
+            break
+        await asyncio.sleep(_STORE_PAUSE_SEC)
+    try:
+        value = as_plain(outcome.value, "its result")
+    except TypeError as error:
+        if isinstance(decision, InvokeTool):
+            return {"status": "failed", "value": None, "error": f"the tool has run, but {error}"}
+        value = None  # such as a pool
+    text = outcome.error and outcome.error.encode(errors="backslashreplace").decode()
+    return {"status": outcome.status, "value": value, "error": text}
+
+
+def _bound(replay: Replay, call: Call, decision: Decision) -> Decision:
+    """Tie a decision to the task: its agent may hold many."""
+    task_id = replay.attempt.task.id
+    if isinstance(decision, InvokeTool) and decision.task_id is None:
+        return evolve(decision, task_id=task_id)
+    if isinstance(decision, SubmitTask):
+        task = decision.task
+        task.constraints = {"parent": [task_id, None], **task.constraints}
+        inherit_budgets(task, current_call().budgets)
+        if task.idempotency_key is None:  # so that a step in flight does not submit a second one
+            task.id = str(UUID(digest(replay.writer.log.salt, call.slot)))
+            task.constraints["once_key"] = replay.once_key(call)
+    return decision

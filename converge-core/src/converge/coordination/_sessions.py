@@ -1,0 +1,66 @@
+"""Sessions: tasks of one agent that run one after the other, and pass a state on."""
+
+from __future__ import annotations
+
+import time
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any
+
+from converge.coordination.errors import ClaimLost
+from converge.core._lineage import journal_id
+from converge.core._store.task_layout import TURN, session_name
+from converge.core.store import update
+
+if TYPE_CHECKING:
+    from converge.coordination.task_manager import TaskManager
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+
+__all__ = ["load_state", "save_state", "wait_for_turn"]
+
+
+def wait_for_turn(tasks: TaskManager, task: Task) -> str | None:
+    """Return the open task that comes before `task` in its session, if any. Its end then wakes `task`."""
+    store = tasks._tasks
+    own = f"{TURN}{(store.last_known(task.id) or store.read_existing(task.id))[0].token}"
+    keys = [*takewhile(lambda key: key != own, (entry.key for entry in store.entries(_key(task))))]
+    ended = []
+    for key in reversed(keys):
+        turn: Any = store.store.get(key)
+        found = None if turn is None else store.read(turn["task"])
+        if found is None or key != f"{TURN}{found[0].token}":  # of a submission that was not stored
+            continue
+        if found[0].is_open:
+            tasks._dependents.add("wake", [(found[0].id, task.id)])
+            return found[0].id
+        ended.append(key)
+    store.remove_sides(ended)
+    return None
+
+
+def load_state(tasks: TaskManager, task: Task) -> Plain:
+    """Return the state that the earlier tasks of the session have left."""
+    return _state_before(tasks.store.get(_key(task)), task)
+
+
+def save_state(tasks: TaskManager, task: Task, state: Plain) -> None:
+    """Leave `state` to the next task. Raises `ClaimLost` if this attempt is over."""
+
+    def saved(record: Plain) -> Plain:
+        now, _ = tasks._tasks.read_existing(task.id)  # after the session, so that a later write of that is a conflict
+        if not now.is_assigned or now.attempt != task.attempt:
+            raise ClaimLost(f"attempt {task.attempt} of task {task.id} is over; its session was not changed", task.id)
+        by = journal_id(task.id, task.constraints)
+        return {"by": by, "before": _state_before(record, task), "state": state, "used_at": time.time()}
+
+    update(tasks._tasks.store, _key(task), saved)
+
+
+def _state_before(record: Plain, task: Task) -> Plain:
+    if not isinstance(record, dict):
+        return None
+    return record["before" if record["by"] == journal_id(task.id, task.constraints) else "state"]
+
+
+def _key(task: Task) -> str:
+    return session_name(task.required_capabilities, task.constraints["session"])
