@@ -256,6 +256,7 @@ async def test_waiting_tasks_hold_no_worker_and_wake_on_time(app):
     async with app.workers():
         await asyncio.sleep(10)
         assert (app.tasks.progress().pending, app.tasks.progress().claimed) == (3, 0)
+        assert app.tasks._cache.claims.task_ids() == []
     await finish(app, handle)
     assert 60 <= time.time() - began < 62
 

@@ -136,6 +136,8 @@ class TaskCache:
             self.claims.remember(record, self._clock.monotonic(), version)
             if self._read_to > version:
                 self._overtaken.add(record.id)
+        elif record.waits_for is not None:  # parked by its holder, so no late report will come
+            self.claims.forget(record.id)
 
     def note_unconfirmed(self, record: TaskRecord) -> None:
         """Watch for a claim whose write has an unknown outcome. It may appear at any later time."""
