@@ -76,7 +76,8 @@ class Replay:
         self._order = ResultOrder((each["order"] for each in self.entries.values() if "order" in each), self._is_idle)
         context = copy_context()
         context.run(current_replay.set, self)
-        main = self._main = asyncio.Task(call_user_code(body), context=context)
+        main = asyncio.Task(call_user_code(body), context=context)
+        self._main: asyncio.Future[object] = main
         main.add_done_callback(lambda _: self._changed.set())
         try:
             await self._watch()
@@ -305,6 +306,8 @@ class Replay:
                     if not branch.cancelling():
                         branch.cancel()
             await self.writer.close(_CLEANUP_SEC if self._owner.cancelling() else None)
+            # Without these cycles a parked task is freed at once, instead of by the next full garbage collection.
+            self._main, self._order, self.journal = self._loop.create_future(), ResultOrder((), bool), None
 
 
 def _branch() -> asyncio.Task[Any]:

@@ -89,6 +89,7 @@ class JournalWriter:
         finally:
             for write in self._writes:
                 write.cancel()
+            self._on_error = _log.debug  # nobody is left to tell
 
     async def _write(self) -> None:
         await asyncio.sleep(0)  # lets `add` return, even under an eager task factory

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 from collections import Counter
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Literal
 from uuid import uuid4
 
@@ -12,7 +13,7 @@ from converge.core._lineage import digest
 from converge.core._user_code import call_in_thread, call_with_timeout
 from converge.core.errors import ToolFailed, ToolNotImportable
 from converge.core.plain import pack
-from converge.core.tools import ISOLATIONS, ToolCall, calling
+from converge.core.tools import ISOLATIONS, ToolCall, calling, current_call
 from converge.observability.tracing import get_current_traceparent
 from converge.runtime._emitting import StreamWriter, emitting
 from converge.runtime._tools.limits import MAX_RESULT_BYTES, ToolLimits
@@ -179,6 +180,9 @@ class ToolCalls:
             call = decision.tool_name
         made.update(("", call))
         key, once_key = f"{claim.task_id}:{claim.attempt}:{made['']}", digest(claim.once_key, call, made[call])
+        with suppress(RuntimeError):  # a replay skips finished calls, so only its step knows which occurrence this is
+            if (current_call().task_id, current_call().tool) == (claim.task_id, decision.tool_name):
+                once_key = current_call().once_key
         return ToolCall(decision.tool_name, self._agent_id, key, *of_claim, timeout, trace, claim.budgets, once_key)
 
     def _claim(self, task_id: str | None) -> Claim | None:
