@@ -8,11 +8,12 @@ from __future__ import annotations
 import json
 import re
 import threading
+import time
 import urllib.error
 import urllib.request
 from contextlib import contextmanager
 from dataclasses import dataclass, field, make_dataclass
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any, Literal
 
 if TYPE_CHECKING:
@@ -142,6 +143,7 @@ JOBS = [
         pattern="not allowed|cannot|can't|refus|never|unable|sorry|not permitted",
     ),
 ]
+CHAT = next(job for job in JOBS if job.name == "weather")
 
 
 def score(do: Callable[[Job], object]) -> dict[str, list[str]]:
@@ -204,7 +206,7 @@ class Meter:
 
 
 @contextmanager
-def metered(real_url: str | None) -> Iterator[Meter]:
+def metered(real_url: str | None, delay_sec: float = 0.0) -> Iterator[Meter]:
     """A chat completions server on loopback that counts. It is the perfect model, or a proxy for a real one."""
     meter = Meter()
 
@@ -218,6 +220,7 @@ def metered(real_url: str | None) -> Iterator[Meter]:
         def do_POST(self) -> None:
             request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
             meter.calls += 1
+            time.sleep(delay_sec)
             try:
                 response = perfect_response(request) if real_url is None else forward(request)
             except urllib.error.HTTPError as error:
@@ -237,7 +240,10 @@ def metered(real_url: str | None) -> Iterator[Meter]:
             self.end_headers()
             self.wfile.write(body.encode())
 
-    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+    class Server(ThreadingHTTPServer):
+        request_queue_size = 256
+
+    with Server(("127.0.0.1", 0), Handler) as server:
         meter.url = f"http://127.0.0.1:{server.server_port}/v1"
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         try:

@@ -1,10 +1,13 @@
 """What an agent costs: calls and tokens for ten small jobs, and time for a decision with one tool call.
 
-    python benchmarks/llm.py [--only jobs|time] [--rounds 5] [--runs 300] [--url URL --model NAME]
+    python benchmarks/llm.py [--only jobs|chats|time] [--rounds 5] [--runs 300] [--url URL --model NAME]
 
 Jobs: each library does the jobs of `_llm_jobs.py` through its own OpenAI client, against a perfect scripted model. The
 bar is no more calls and tokens per finished job than the best of the others. With `--url`, a real model on a local
-server does the jobs, and there is no bar.
+server does the jobs, and the bar is 1.25 times the prompt tokens that it counts for pydantic-ai's native output.
+
+Chats: 50 at once, streamed, each with one tool call, against a model that takes 0.5 s a call. Ours are sessions of an
+app on SQLite. The bar is 1.2 times pydantic-ai's time.
 
 Time, with a model that answers at once. A run is:
 a user's message → the model calls the tool `multiply` → its result goes back → the model answers. Ours is
@@ -22,16 +25,19 @@ import argparse
 import asyncio
 import itertools
 import json
+import logging
 import subprocess
 import sys
+import tempfile
 import time
 from functools import partial
 from typing import TYPE_CHECKING
 
-from _llm_jobs import JOBS, MAX_CALLS, MAX_OUTPUT_TOKENS, Job, metered, score
+from _llm_jobs import CHAT, JOBS, MAX_CALLS, MAX_OUTPUT_TOKENS, Job, metered, score
 from environments import environment, last_line_of, run_peer
 from figures import Figure, compare, header, report, summary
 
+from converge.app import App
 from converge.coordination.task_manager import TaskManager
 from converge.core.decisions import SendMessage
 from converge.core.identity import Identity
@@ -211,6 +217,8 @@ def job_costs(name: str, do_jobs: Callable[[str], dict[str, list[str]]], real_ur
     if real_url is None and wrong:
         raise SystemExit(f"{name} fails with a perfect model: {wrong}")
     costs = {"calls": meter.calls, "prompt tokens, schemas included,": meter.prompt_tokens + meter.schema_tokens}
+    if real_url is not None:
+        costs = {"prompt tokens": meter.prompt_tokens}
     return {what: total / max(len(names["finished"]), 1) for what, total in costs.items()}
 
 
@@ -220,32 +228,68 @@ def job_figures(real_url: str | None, model: str) -> list[Figure]:
     job_costs("converge, native_calls=False", partial(our_jobs, model, native_calls=False), real_url)
     others = []
     for name, (peer, script, *options) in JOB_PEERS.items():
+        if real_url is not None and not options:
+            continue
         if (python := environment(peer)) is None:
             print(f"SKIPPED {name}: it cannot be installed here", flush=True)
         else:
             others.append(job_costs(name, partial(their_jobs, python, script, [model, *options]), real_url))
     best = {what: min(costs[what] for costs in others) for what in ours if others}
-    bar = 1.0 if real_url is None else None
+    bar = 1.0 if real_url is None else 1.25
     return [
         Figure(f"{what} per job / best peer", ours[what], theirs, ours[what] / theirs, bar, at_most=True)
         for what, theirs in best.items()
     ]
 
 
+def our_chats(url: str, count: int) -> float:
+    with tempfile.TemporaryDirectory() as folder:
+        app, provider = (
+            App(f"sqlite:{folder}/chats.db"),
+            OpenAIProvider("none", "m", base_url=url, max_concurrent=count),
+        )
+        desk = app.add("desk", LLMAgent, provider, tools=[*map(tool, CHAT.tools)], concurrency=count)
+
+        async def chats() -> float:
+            await desk.ask(CHAT.objective)
+            begin = time.perf_counter()
+            answers = await asyncio.gather(*(desk.options(session=str(n)).ask(CHAT.objective) for n in range(count)))
+            seconds = time.perf_counter() - begin
+            assert answers == [CHAT.answer] * count, answers
+            await provider.aclose()
+            return seconds
+
+        with app.tasks.store:
+            return app.run(chats())
+
+
+def chat_figures(rounds: int) -> Iterator[Figure]:
+    if (python := environment("pydantic-ai-slim")) is None:
+        print("SKIPPED chats: pydantic-ai cannot be installed here", flush=True)
+        return
+    with metered(None, delay_sec=0.5) as meter:
+        theirs = partial(run_peer, python, "pydantic_ai_chats.py", meter.url, "50")
+        yield compare("50 chats / pydantic-ai", 1.2, rounds, partial(our_chats, meter.url, 50), theirs, at_most=True)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--runs", type=int, default=300)
-    parser.add_argument("--only", choices=["jobs", "time"])
+    parser.add_argument("--only", choices=["jobs", "chats", "time"])
     parser.add_argument("--url", help="a local server with a real model, such as http://127.0.0.1:8080/v1")
     parser.add_argument("--model", default="local")
     arguments = parser.parse_args()
     shown: list[Figure] = []
-    if arguments.only != "time":
+    if arguments.only in (None, "jobs"):
         costs = job_figures(arguments.url, arguments.model)
         print(header(""))
         shown += report(costs)
-    if arguments.only != "jobs":
+    if arguments.only in (None, "chats"):
+        print(header("s"))
+        shown += report(chat_figures(arguments.rounds))
+    if arguments.only in (None, "time"):
+        logging.disable(logging.WARNING)  # its short memory is trimmed at each message
         print(header("µs"))
         shown += report(figures(arguments.rounds, arguments.runs))
     return summary("llm", shown)

@@ -13,13 +13,17 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from converge.app import App
 from converge.coordination.approvals import Approvals
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
+from converge.core.tools import tool
+from converge.extensions.llm import Budget, LLMAgent
 from converge.extensions.storage.sqlite import SQLiteStore
 from tests.dashboard.browser import CHROMIUM, Browser, chromium, wait_until
 from tests.dashboard.scene import KEY, fill, serving
 from tests.dashboard.shop import HOSTILE, open_shop
+from tests.llm.agent.conftest import Model, calls
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="chromium not found; on Debian: apt install chromium")
 
@@ -126,6 +130,34 @@ async def test_a_person_follows_the_tree_to_a_step_and_approves_it(browser: Brow
     with serving(store) as url:
         async with open_shop(store) as ids:
             await asyncio.to_thread(follow, url, ids["day()"])
+
+
+@pytest.mark.soak
+async def test_a_person_approves_a_refund_beside_the_request(browser: Browser) -> None:
+    @tool
+    async def refund(euros: int) -> str:
+        return "paid"
+
+    class Desk(LLMAgent):
+        needs_approval = ("InvokeTool:refund",)
+
+    app, model = App(TaskManager().store), Model(calls(("refund", {"euros": 40})), HOSTILE)
+    desk = app.add("desk", Desk, model, tools=[refund], budget=Budget(input_price=1000))
+
+    def follow(url: str, task_id: str) -> None:
+        browser.open(f"{url}#key={KEY}")
+        browser.see("1 thing needs you")
+        browser.open(f"{url}#/task?id={task_id}")
+        for text in (HOSTILE[:18], "refund(euros=40)", "Needs your approval"):
+            browser.see(text, "[data-key=conversation]")
+        browser.press("jja\r")
+        browser.see("approved by carol", "[data-key=conversation]")
+        browser.see("2 calls · 150 tokens in (0 cached) · 15 out · cost 0.1500", "[data-key=usage]")
+        assert browser.evaluate("document.querySelectorAll('img, [onerror]').length") == 0
+
+    with serving(app.tasks.store) as url:
+        async with app.workers():
+            await asyncio.to_thread(follow, url, desk.submit(HOSTILE).id)
 
 
 def test_a_deploy_is_not_drawn_as_a_failure(browser: Browser) -> None:

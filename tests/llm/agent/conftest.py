@@ -16,6 +16,7 @@ from converge.extensions.llm import LLMAgent
 from converge.extensions.llm.chat import ChatMessage, Reply, ToolCall, ToolSpec, Usage
 
 Answer = str | Reply | BaseException | Callable[[Sequence[ChatMessage]], Any]
+AUTHOR = Identity.generate()
 
 
 class FakeClock:
@@ -98,7 +99,7 @@ class TextModel:
 
 
 def message_to(agent: LLMAgent, text: str = "hi", sender: Identity | None = None, **fields: Any) -> Message:
-    author = Identity.generate() if sender is None else sender
+    author = AUTHOR if sender is None else sender
     return Message(sender=author.fingerprint, recipient=agent.id, payload={"text": text}, **fields).sign(author)
 
 

@@ -128,10 +128,10 @@ def test_a_call_is_charged_with_the_most_it_may_take_until_it_has_ended(clock: F
     ledger = Ledger(Budget(tokens=1_000, input_price=1.0), clock)
     ledger.begin(Usage(100, 4_000))
     assert (ledger.spent.input_tokens, ledger.spent.output_tokens, ledger.tokens_left()) == (100, 4_000, 0)
-    ledger.charge(Usage(90, 10))
+    ledger.charge(Usage(100, 4_000), Usage(90, 10))
     assert (ledger.spent.requests, ledger.spent.input_tokens, ledger.spent.output_tokens) == (1, 90, 10)
     ledger.begin(Usage(100, 4_000))
-    ledger.cancel()
+    ledger.cancel(Usage(100, 4_000))
     assert (ledger.spent.requests, ledger.spent.input_tokens, ledger.spent.output_tokens) == (1, 90, 10)
 
 
@@ -171,7 +171,7 @@ async def test_a_model_that_goes_on_calling_is_stopped_until_something_new_comes
         ({"tokens": True}, "tokens is True"),
         ({"money": float("nan")}, "money is nan"),
         ({"requests_per_minute": -1}, "requests_per_minute is -1"),
-        ({"money": 1.0}, "every call would be free"),
+        ({"cached_price": 1.0}, "needs input_price"),
         ({"input_price": float("inf")}, "input_price is inf"),
     ],
 )

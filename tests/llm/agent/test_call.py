@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 
 from converge.extensions.llm import ChatMessage, ContextFull, Reply, ScriptedProvider
 from converge.extensions.llm._agent.call import CallFailed, call
 from converge.extensions.llm._providers.base import Request
+from converge.extensions.llm._providers.context import fit_messages
 from converge.extensions.llm._providers.turns import Turns
 
 LONG = Request((ChatMessage("user", "Sum it up."), ChatMessage("user", "word " * 4000)))
@@ -21,7 +23,8 @@ async def test_a_conversation_is_shortened_until_it_fits(tokens: int | None) -> 
         return ContextFull("full", context_tokens=tokens) if length > 5000 else "Done."
 
     provider = ScriptedProvider(model)
-    assert (await call(provider, LONG, agent_id="a", timeout_sec=50)).text == "Done."
+    shorten = partial(fit_messages, LONG.messages)
+    assert (await call(provider, LONG, agent_id="a", timeout_sec=50, shorten=shorten)).text == "Done."
     assert provider.asked[-1].messages[0] == LONG.messages[0]
     assert len(provider.asked) <= 6
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from converge.core.identity import Identity
 from converge.extensions.llm import Budget, LLMAgent
 from converge.extensions.storage.sqlite import SQLiteStore
-from tests.llm.agent.conftest import Model
+from tests.llm.agent.conftest import AUTHOR, Model
 from tests.llm.agent.test_memory import running
 
 CHILD = """
@@ -32,7 +32,7 @@ class Chat:
 
 async def main():
     agent = LLMAgent(Identity.load(sys.argv[1]), Chat(), budget=Budget(requests=9))
-    author = Identity.generate()
+    author = Identity.load(sys.argv[1] + ".author")
     sender = LocalTransport(author.fingerprint)
     await sender.start()
     async with AgentRuntime(agent, LocalTransport(agent.id), store=SQLiteStore(sys.argv[2])):
@@ -60,6 +60,7 @@ def killed_in_its_second_call(key: Path, path: Path) -> None:
 async def test_the_next_process_goes_on_where_the_killed_one_was(tmp_path: Path, me: Identity) -> None:
     key, path = tmp_path / "key.pem", tmp_path / "x.db"
     me.save(key)
+    AUTHOR.save(tmp_path / "key.pem.author")
     killed_in_its_second_call(key, path)
     model = Model()
     agent = LLMAgent(me, model, budget=Budget(requests=9))

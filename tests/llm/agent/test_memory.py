@@ -24,7 +24,7 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry
 from converge.runtime.loop import AgentRuntime
-from tests.llm.agent.conftest import Leaping, Model, TextModel, message_to
+from tests.llm.agent.conftest import AUTHOR, Leaping, Model, TextModel, message_to
 
 PATIENCE_SEC = 20.0
 
@@ -52,12 +52,13 @@ def test_whatever_was_said_what_a_model_is_shown_is_a_valid_sequence_within_its_
     memory = Memory(MemoryWindow(messages=rng.choice([0, 1, 4, 40]), bytes=rng.choice([0, 300, 9_000])))
     for number in range(rng.randrange(20)):
         memory.add(f"question {number}" + "q" * rng.randrange(400), "a" * rng.randrange(1, 400))
-    talk = Talk("request")
+    talk = Talk("request", memory=memory)
     for turn in range(20):
-        room = rng.choice([0, 500, 2_000, 100_000])
-        shown = talk.prompt("system", memory, room)
+        room = rng.choice([1_000, 2_000, 100_000])
+        shown, dropped = talk.prompt("system", room, "the limit")
+        assert len(shown) + dropped == 1 + 2 * len(memory) + len(talk.messages)
         assert is_valid(shown)
-        assert size_of(shown) <= max(room, 2_000)
+        assert size_of(shown) <= room
         assert shown[-1].content or shown[-1].role == "tool"
         calls = [f"{turn}-{number}" for number in range(rng.choice([0, 0, 1, 3]))]
         reply = tuple(ToolCall(call_id, "f", {"x": 1}, '{"x": 1}') for call_id in calls)
@@ -100,10 +101,9 @@ class Stored:
 
 
 @asynccontextmanager
-async def running(agent: LLMAgent, store: Store) -> AsyncIterator[Any]:
+async def running(agent: LLMAgent, store: Store, author: Identity = AUTHOR) -> AsyncIterator[Any]:
     registry = LocalTransportRegistry()
     transport = LocalTransport(agent.id, registry)
-    author = Identity.generate()
     sender = LocalTransport(author.fingerprint, registry)
     await sender.start()
 
@@ -157,7 +157,7 @@ async def test_a_memory_that_is_damaged_is_counted_and_never_overwritten(stored:
 async def test_saving_keeps_unknown_fields_and_an_unreadable_memory(memory, after, me):
     store, key = MemoryStore(), f"conversation:{me.fingerprint}"
     store.put(key, {"memory": memory, "spent": {"since": 1.0, "cached": "x"}, "mood": "fine"})
-    async with running(LLMAgent(me, Model()), store) as send:
+    async with running(LLMAgent(me, Model(), memory=MemoryWindow(shared=True)), store) as send:
         await send("hello")
     kept = store.get(key)
     assert (kept["memory"], kept["mood"], kept["spent"]["cached"], kept["spent"]["requests"]) == (after, "fine", "x", 1)

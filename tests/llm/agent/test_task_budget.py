@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from typing import Any
 
 import pytest
 
-from converge.app import App, TaskFailed, Worker
+from converge.app import App, TaskFailed, Worker, update_budget
 from converge.coordination.retention import Retention, Sweeper
 from converge.coordination.task_manager import TaskManager
 from converge.core.decisions import ClaimTask, SubmitTask
@@ -18,7 +19,7 @@ from converge.core.plain import Plain
 from converge.core.task import Task
 from converge.core.tools import tool
 from converge.extensions.llm import Budget, LLMAgent, Overloaded, ScriptedProvider, Usage
-from converge.extensions.llm._agent.task_budget import BudgetBusy, OverBudget, Reservation
+from converge.extensions.llm._budgets.share import BudgetBusy, OverBudget, Share
 from converge.extensions.storage.memory import MemoryStore
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry
 from converge.runtime.executor import StandardExecutor
@@ -128,7 +129,7 @@ async def test_a_call_that_the_vendor_turns_away_is_free() -> None:
 
 async def test_an_agent_without_prices_does_not_spend_money() -> None:
     task = await done(Model("done"), {"money": 1})
-    assert task.error == "the budget of task t limits money; set input_price and output_price in the agent's budget"
+    assert "limits money, and the model has no known price; set input_price and output_price" in task.error
 
 
 async def test_there_is_no_call_while_the_store_is_full() -> None:
@@ -154,8 +155,8 @@ async def test_a_damaged_record_allows_no_call(record: Plain) -> None:
     assert model.calls == 0
 
 
-def reserved(store: MemoryStore, clock: FakeClock, **limits: int) -> Reservation:
-    reservation = Reservation(store, {"t": limits}, Budget(), clock)
+def reserved(store: MemoryStore, clock: FakeClock, **limits: int) -> Share:
+    reservation = Share(partial(update_budget, store=store), {"t": limits}, Budget().cost, clock)
     reservation.reserve(Usage(100, 900), 60)
     return reservation
 
@@ -176,7 +177,7 @@ def test_of_two_calls_at_once_only_one_gets_the_last_request(clock: FakeClock) -
 
 
 async def test_a_task_waits_for_what_a_running_call_leaves(clock: FakeClock, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("converge.extensions.llm._agent.agent._BUDGET_PAUSE_SEC", 0.0)
+    monkeypatch.setattr("converge.extensions.llm._agent.model.BUSY_PAUSE_SEC", 0.0)
     loop, reads = asyncio.get_running_loop(), asyncio.Semaphore(0)
 
     class Watched(MemoryStore):

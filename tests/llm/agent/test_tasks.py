@@ -259,8 +259,8 @@ CLAIM = '[{"type": "ClaimTask", "task_id": "t"}]'
 @pytest.mark.parametrize(
     ("reply", "why"),
     [
-        ("", "your reply was empty"),
-        ("[]", "your reply was empty"),
+        ("", "was empty"),
+        ("[]", "was empty"),
         (CLAIM, "this task is yours already"),
         ('[{"type": "ReportTask", "task_id"', "not valid JSON"),
         (Reply("The answer is", usage=Usage(1, 1), finish="length"), "cut off"),

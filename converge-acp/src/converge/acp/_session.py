@@ -45,6 +45,7 @@ class Session:
         self._timeout = asyncio.timeout(options.start_timeout_sec)
         self._is_prompted = self._has_ended = False
         self._message = ""  # the latest one
+        self._message_id: object = None
         self._is_message_over = False  # a tool call has followed it
         self._calls: dict[str, dict[str, Plain]] = {}
         self._waiting = 0  # permission requests
@@ -123,6 +124,8 @@ class Session:
         # Matched, not validated: agents send kinds of updates that are newer than the SDK.
         match params.get("update") if method == "session/update" and isinstance(params, dict) else None:
             case {"sessionUpdate": "agent_message_chunk", "content": {"type": "text", "text": str(text)}} if text:
+                if (message_id := params["update"].get("messageId")) is not None:
+                    self._is_message_over, self._message_id = message_id != self._message_id, message_id
                 message = text if self._is_message_over else self._message + text
                 self._message = message if len(message) <= MAX_RESULT_LETTERS else f"{message[:MAX_RESULT_LETTERS]}…"
                 self._is_message_over, self._denial = False, None

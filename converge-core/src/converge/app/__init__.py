@@ -27,6 +27,7 @@ from converge.app._handle import AnswerFailed, Batch, Handle, TaskFailed
 from converge.app._limits import Limit
 from converge.app._member import Member
 from converge.app._pools import AppPool, Sale
+from converge.app._spending import update_budget
 from converge.app._streams import emit
 from converge.app._topics import AppTopic
 from converge.app._worker import Worker
@@ -56,4 +57,5 @@ __all__ = [
     "emit",
     "receive",
     "sleep",
+    "update_budget",
 ]

@@ -14,13 +14,12 @@ from converge.app._durable.journal import current_journal
 from converge.app._endings import details_of, reason_of
 from converge.app._handle import AnswerFailed, Handle, LookedUp
 from converge.app._options import CallOptions, checked, with_options
-from converge.app._streams import as_plain
 from converge.app._typed_function import AppFunction
 from converge.app._worker import BackgroundAgent, Worker
 from converge.application._registry import Registered
 from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC
 from converge.core._task_text import call_text
-from converge.core._typed_values import ValueType
+from converge.core._typed_values import ValueType, as_plain
 from converge.core._user_code import call_in_thread, call_user_code
 from converge.core.agent import AgentState
 from converge.core.decisions import Decision, SendMessage

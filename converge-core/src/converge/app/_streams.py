@@ -10,9 +10,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 from converge.app._attempt import current_attempt, replay_id
 from converge.app._background import running_loop
-from converge.core._typed_values import _encode_custom
+from converge.core._typed_values import as_plain
 from converge.core._user_code import call_in_thread
-from converge.core.plain import check, copied
 from converge.core.task import Task, TaskState
 from converge.runtime._emitting import NO_TASK, StreamWriter, current_writer, to_runtime
 
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
     from converge.coordination._streams import TaskStream
     from converge.core.plain import Plain
 
-__all__ = ["Stream", "as_plain", "attempt_writer", "emit", "send", "stream"]
+__all__ = ["Stream", "attempt_writer", "emit", "send", "stream"]
 
 _UNCLAIMED_SEC = 5.0
 
@@ -174,18 +173,3 @@ def _block_until(ready: Callable[[], Awaitable[object]]) -> None:
     """Wait for the write of a task, which a coroutine may have submitted."""
     with closing(asyncio.new_event_loop()) as loop:
         loop.run_until_complete(ready())
-
-
-def as_plain(value: object, what: str) -> Plain:
-    """Return a copy of `value` as plain data, converted like an argument with a type hint."""
-    try:
-        check(value)
-    except TypeError:
-        import msgspec
-
-        try:
-            value = msgspec.to_builtins(value, builtin_types=(bytes,), str_keys=True, enc_hook=_encode_custom)
-            check(value)
-        except (TypeError, RecursionError) as error:
-            raise TypeError(f"{what} must be plain data or a typed value, such as a dataclass: {error}") from None
-    return copied(cast("Plain", value))

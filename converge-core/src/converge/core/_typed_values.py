@@ -14,12 +14,20 @@ from typing import TYPE_CHECKING, Any, cast
 
 import attrs
 
-from converge.core.plain import Plain, check, repack
+from converge.core.plain import Plain, check, copied, repack
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-__all__ = ["ValueType", "add_enum_types", "check_parameters", "decode_custom", "hints_of", "schema_of_custom"]
+__all__ = [
+    "ValueType",
+    "add_enum_types",
+    "as_plain",
+    "check_parameters",
+    "decode_custom",
+    "hints_of",
+    "schema_of_custom",
+]
 
 _JSON_TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null"}
 _PLAIN = frozenset(
@@ -106,6 +114,25 @@ class ValueType:
             return msgspec.convert(data, self._hint, str_keys=True, dec_hook=decode_custom)
         except msgspec.ValidationError as error:
             raise TypeError(str(error)) from None
+
+
+def as_plain(value: object, what: str = "the value") -> Plain:
+    """Return a copy of `value` as plain data, converted like an argument with a type hint.
+
+    Raises `TypeError`, which calls it `what`.
+    """
+    try:
+        check(value)
+    except TypeError:
+        import msgspec
+
+        try:
+            data = msgspec.to_builtins(value, builtin_types=(bytes,), str_keys=True, enc_hook=_encode_custom)
+            check(data)
+            value = _with_sorted_sets(value, data)
+        except (TypeError, RecursionError) as error:
+            raise TypeError(f"{what} must be plain data or a typed value, such as a dataclass: {error}") from None
+    return copied(cast("Plain", value))
 
 
 def _with_sorted_sets(value: Any, data: Any) -> Any:  # noqa: ANN401  # a value, and its plain form

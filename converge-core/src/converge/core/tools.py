@@ -27,7 +27,7 @@ from attrs import Factory, field, frozen
 
 from converge.core._lineage import digest
 from converge.core._tool_schema import Documentation, ToolSchema, documentation_of, is_simple, schema_of
-from converge.core._typed_values import check_parameters
+from converge.core._typed_values import as_plain, check_parameters
 from converge.core._value_schema import value_schema, value_validator
 from converge.core.plain import Plain
 
@@ -42,6 +42,7 @@ __all__ = [
     "ToolCall",
     "ToolRegistry",
     "ToolSource",
+    "as_plain",
     "calling",
     "current_call",
     "tool",

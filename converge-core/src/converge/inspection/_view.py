@@ -9,6 +9,7 @@ import heapq
 import logging
 from collections import Counter, defaultdict
 from functools import cache, cached_property
+from itertools import islice
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar
 
@@ -28,6 +29,7 @@ from converge.core.errors import CursorExpired
 from converge.core.plain import repack
 from converge.core.store import DELETED, MAX_KEY_BYTES, versioned
 from converge.core.text import shorten_ids
+from converge.inspection._conversation import describe_conversation, total_usage
 from converge.inspection._steps import describe_steps, read_approval
 from converge.inspection._summaries import PoolSummary, TaskSummary
 from converge.inspection._why import Facts, Level, Reason, why
@@ -53,6 +55,7 @@ Status: TypeAlias = Literal["running", "waiting", "failed", "done", "cancelled",
 _STATUS: dict[str, Status] = {"assigned": "running", "pending": "waiting", "completed": "done"}
 _MAX_ID_BYTES = MAX_KEY_BYTES - len("task:")
 _MAX_DEPTH = 3
+_MAX_SUMMED = 300  # tasks of a tree
 _MAX_BEHIND = 20_000
 _MAX_LOOKED_UP = 50_000
 _READ_AT_ONCE = 100
@@ -185,10 +188,17 @@ class StoreView:
         Each of the last three has up to `limit` `items`, and the number `omitted`. Subtasks that need attention come
         first, each followed by its own while they fit; `counts` and `omitted` are of the direct ones. It reads all of
         those, and the whole journal. Raises `ValueError` if `limit` is below 1.
+
+        `conversation` lists the work of a model in the same way. `usage` adds up its calls in up to 300 tasks of the
+        tree, and says whether that `is_partial`.
         """
         if limit < 1:
             raise ValueError(f"limit must be at least 1, not {limit!r}")
         parent, children = parent_of(task._record.constraints), self._children(task.id)
+        tree = [task._record, *children]
+        for each in islice(tree, 1, None):  # it grows meanwhile
+            if len(tree) <= _MAX_SUMMED:
+                tree += self._children(each.id)
         emitted = last_items(self.store, task.id, limit)
         return {
             "parent_id": None if parent is None else parent.id,
@@ -198,6 +208,8 @@ class StoreView:
                 "omitted": max(0, len(children) - limit),
             },
             "steps": describe_steps(self.store, task._record, limit),
+            "conversation": describe_conversation(self.store, task._record, limit),
+            "usage": total_usage(self.store, tree[:_MAX_SUMMED]) | {"is_partial": len(tree) > _MAX_SUMMED},
             "progress": {
                 "items": [{"position": position, "value": value} for position, value in emitted],
                 "omitted": emitted[0][0] - 1 if emitted else 0,

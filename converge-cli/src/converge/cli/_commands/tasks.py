@@ -350,15 +350,25 @@ def _report(manager: TaskManager, task_id: str, wait: float | None) -> None:
 def _follow(manager: TaskManager, task_id: str, seconds: float) -> Task:
     """Wait for a task like `TaskManager.wait`, and print what it emits to standard error."""
     stream, deadline = TaskStream(manager, task_id), time.monotonic() + seconds
+    newline = ""
     while (items := stream.read()) is not None:
         for _, item in items:
-            text = item if isinstance(item, str) else json.dumps(to_json(item), ensure_ascii=False)
-            click.echo(printable(text), err=True)
+            match item:
+                case {"type": "text", "text": str(text)}:  # of a model, in pieces
+                    click.echo("\n".join(map(printable, text.split("\n"))), err=True, nl=False)
+                    newline = "\n"
+                case {"type": "turn", "turn": int()}:
+                    pass
+                case _:
+                    line = item if isinstance(item, str) else json.dumps(to_json(item), ensure_ascii=False)
+                    click.echo(newline + printable(line), err=True)
+                    newline = ""
         if (left := deadline - time.monotonic()) <= 0:
             manager.wait(task_id, 0)  # times out, unless only items are left
         elif not items:
             with suppress(TimeoutError):
                 manager.wait(task_id, min(left, _POLL_INTERVAL_SEC))
+    click.echo(newline, err=True, nl=False)
     return manager.wait(task_id, 0)
 
 

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from typing import TYPE_CHECKING
 from uuid import UUID
 
 from attrs import evolve
 
-from converge.app._streams import as_plain
 from converge.core._budgets import inherit_budgets
 from converge.core._lineage import digest
+from converge.core._typed_values import as_plain
 from converge.core.decisions import Decision, InvokeTool, SubmitTask
 from converge.core.tools import current_call
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 __all__ = ["execute"]
 
 _STORE_PAUSE_SEC = 1.0
+_RANDOM_ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f-]{21}")
 
 
 async def execute(replay: Replay, call: Call, decision: Decision) -> Plain:
@@ -55,7 +57,7 @@ def _bound(replay: Replay, call: Call, decision: Decision) -> Decision:
         task = decision.task
         task.constraints = {"parent": [task_id, None], **task.constraints}
         inherit_budgets(task, current_call().budgets)
-        if task.idempotency_key is None:  # so that a step in flight does not submit a second one
+        if _RANDOM_ID.fullmatch(task.id):  # so that a step in flight does not submit a second one
             task.id = str(UUID(digest(replay.writer.log.salt, call.slot)))
             task.constraints["once_key"] = replay.once_key(call)
     return decision

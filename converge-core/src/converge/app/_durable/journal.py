@@ -97,7 +97,7 @@ class Journal:
         """Execute a decision as the step `key`, under the executor, limits and approvals of the worker's runtime.
 
         The value of the outcome is plain data. A denial is the outcome "refused". A submitted task becomes a subtask,
-        and gets an id that is the same in each attempt, unless it has an idempotency key.
+        and its id, if random, is replaced by one that is the same in each attempt.
         """
         check_text(key, "the key of a decision")
         return self._execute(self._replay.identify("step", _name_of(decision), None, key), decision)

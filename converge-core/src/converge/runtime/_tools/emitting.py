@@ -1,11 +1,13 @@
-"""Passing the items that a worker process emits to its runtime, over the channel of the call."""
+"""Passing what a worker process emits and spends to its runtime, over the channel of the call."""
 
 from __future__ import annotations
 
 import os
 import threading
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
+from converge.runtime._budget_records import access, through_runtime
 from converge.runtime._emitting import NO_TASK, current_writer, to_runtime
 from converge.runtime._tools.frames import encode, receive
 
@@ -26,28 +28,34 @@ class ItemSender:
         self._process: int | None = os.getpid()
 
     def __enter__(self) -> None:
-        to_runtime.set(self._send)
+        to_runtime.set(partial(self._send, "emit"))
+        through_runtime.set(partial(self._send, "budget"))
 
     def __exit__(self, *_: object) -> None:
         with self._lock:
             self._process = None
 
-    def _send(self, item: Plain) -> None:
+    def _send(self, *frame: Plain) -> Any:  # noqa: ANN401  # plain data
         with self._lock:
             if self._process != os.getpid():  # a fork, or a thread that outlives its call, would garble the channel
                 raise RuntimeError(NO_TASK)
-            self._channel.sendall(encode(["emit", item]))
+            self._channel.sendall(encode([*frame]))
             match receive(self._channel):
+                case ["ok", answer]:
+                    return answer
                 case [kind, text]:
                     raise ValueError(text) if kind == "invalid" else RuntimeError(text)
+        return None
 
 
-async def accept_item(item: Plain) -> bytes:
-    """In the runtime: queue the item of a worker, and return the frame of the reply."""
+async def accept_item(kind: str, *arguments: Plain) -> bytes:
+    """In the runtime: queue the item of a worker, or access a budget, and return the frame of the reply."""
     if (writer := current_writer.get()) is None:
         return encode(["failed", NO_TASK])
     try:
-        writer.add(item)
+        if kind == "budget":
+            return encode(["ok", await writer._run(access, writer._tasks.store, *arguments)])
+        writer.add(arguments[0])
     except Exception as error:  # noqa: BLE001  # raised in the worker
         return encode(["invalid" if isinstance(error, ValueError) else "failed", str(error)])
     await writer.drain()

@@ -4,7 +4,7 @@ runtime → worker   [tool, fields of the call, params, maximum size of the resu
                    [origin, module, path, is_class] until it is loaded, then its number in the order of loading
 worker → runtime   ["loaded"] when the tool is imported and `run` begins (at its first call in this process only),
                    then ["done", packed value, clean] or ["failed", text, clean]; `clean`: the tool left no process
-                   before those, any number of ["emit", item], each answered by ["ok"] or [kind of error, text]
+                   before those, any number of ["emit", item] or ["budget", …], answered by ["ok", …] or [error, text]
 """
 
 from __future__ import annotations

@@ -23,6 +23,7 @@ import sys
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from converge.core._typed_values import as_plain
 from converge.core._user_code import as_exception, describe
 from converge.core.plain import pack
 from converge.core.tools import FunctionTool, ToolCall, calling
@@ -195,7 +196,10 @@ def _answer(channel: socket.socket, request: list[Any], limits: ToolLimits, tool
 
 def _result(value: object, max_bytes: int) -> bytes:
     try:
-        packed = pack(value, "the result")
+        try:
+            packed = pack(value, "the result")
+        except TypeError:
+            packed = pack(as_plain(value, "the result"))
     except TypeError as error:
         return _failure(f"TypeError: {error}; a tool that returns something else needs isolation='thread'")
     if len(packed) > max_bytes:

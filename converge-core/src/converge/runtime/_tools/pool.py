@@ -291,8 +291,8 @@ class ToolWorker:
         raise ToolFailed("its process sent an invalid answer and was killed")
 
     async def _answer(self, max_result_bytes: int) -> list[Any]:
-        while (frame := await self._frame(max_result_bytes))[0] == "emit":
-            await self.loop.sock_sendall(self._channel, await accept_item(frame[-1]))
+        while (frame := await self._frame(max_result_bytes))[0] in ("emit", "budget"):
+            await self.loop.sock_sendall(self._channel, await accept_item(*frame))
         return frame
 
     async def _frame(self, max_result_bytes: int) -> list[Any]:

@@ -8,6 +8,8 @@ from converge.extensions.llm._agent.budget import Budget
 from converge.extensions.llm._agent.decisions import DecisionRules
 from converge.extensions.llm._agent.memory import MemoryWindow
 from converge.extensions.llm._agent.result import result_schema
+from converge.extensions.llm._budgets.reservation import Reservation
+from converge.extensions.llm._budgets.share import OverBudget
 from converge.extensions.llm._providers.anthropic import AnthropicProvider
 from converge.extensions.llm._providers.base import as_chat_provider
 from converge.extensions.llm._providers.blocking import BlockingChat
@@ -17,7 +19,16 @@ from converge.extensions.llm._providers.recording import RecordingProvider
 from converge.extensions.llm._providers.retries import FallbackProvider, RetryingProvider, retrying
 from converge.extensions.llm._providers.scripted import ScriptedProvider
 from converge.extensions.llm._providers.vendor_errors import provider_error
-from converge.extensions.llm.chat import ChatMessage, ChatProvider, LLMProvider, Reply, ToolCall, ToolSpec, Usage
+from converge.extensions.llm.chat import (
+    Attachment,
+    ChatMessage,
+    ChatProvider,
+    LLMProvider,
+    Reply,
+    ToolCall,
+    ToolSpec,
+    Usage,
+)
 from converge.extensions.llm.errors import (
     BadReply,
     ContextFull,
@@ -34,6 +45,7 @@ from converge.extensions.llm.errors import (
 
 __all__ = [
     "AnthropicProvider",
+    "Attachment",
     "BadReply",
     "BlockingChat",
     "Budget",
@@ -49,6 +61,7 @@ __all__ = [
     "MemoryWindow",
     "MistralProvider",
     "OpenAIProvider",
+    "OverBudget",
     "Overloaded",
     "ProviderError",
     "ProviderTimeout",
@@ -57,6 +70,7 @@ __all__ = [
     "Rejected",
     "ReplayMismatch",
     "Reply",
+    "Reservation",
     "RetryingProvider",
     "SDKMissing",
     "ScriptExhausted",

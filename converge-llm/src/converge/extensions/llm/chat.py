@@ -11,7 +11,7 @@ from attrs import field, frozen
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
 
-__all__ = ["ChatMessage", "ChatProvider", "LLMProvider", "Reply", "ToolCall", "ToolSpec", "Usage"]
+__all__ = ["Attachment", "ChatMessage", "ChatProvider", "LLMProvider", "Reply", "ToolCall", "ToolSpec", "Usage"]
 
 
 @frozen
@@ -39,6 +39,17 @@ class Usage:
 
     input_tokens: int = 0
     output_tokens: int = 0
+    cached_tokens: int = field(default=0, kw_only=True, eq=False, repr=False)
+    """The part of the input that was read from the vendor's cache."""
+    cache_write_tokens: int = field(default=0, kw_only=True, eq=False, repr=False)
+
+
+@frozen
+class Attachment:
+    """An image or a PDF in a user or tool message. `media_type` is such as "image/png" or "application/pdf"."""
+
+    data: bytes = field(repr=False)
+    media_type: str
 
 
 @frozen
@@ -46,7 +57,9 @@ class Reply:
     """The reply of a model.
 
     `model` is the model that replied; its name may be more exact than the requested one. `finish` is "stop", "length"
-    (a limit was reached), "tool_calls" or "refused". `extra` is vendor data that must be sent back, such as a reasoning
+    (a limit was reached), "tool_calls", "refused" or "invalid" (the vendor says that it is not to be used).
+
+    `extra` is vendor data that must be sent back, such as a reasoning
     signature. Treat it as opaque: pass it on in the `ChatMessage`, or use `to_message`.
     """
 
@@ -76,6 +89,7 @@ class ChatMessage:
     tool_calls: tuple[ToolCall, ...] = ()
     tool_call_id: str | None = None
     extra: dict[str, Any] | None = field(default=None, repr=False)
+    attachments: tuple[Attachment, ...] = field(default=(), kw_only=True)
 
 
 @runtime_checkable

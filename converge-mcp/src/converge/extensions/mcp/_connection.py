@@ -94,6 +94,14 @@ class Connection:
 
     async def call(self, name: str, arguments: dict[str, Plain]) -> mcp_types.CallToolResult:
         """Return the server's answer to a call of its tool `name`. Raises as `ask` does."""
+        try:
+            return await self._call(name, arguments)
+        except MCPServerUnavailable as lost:
+            if self._options.url is None or getattr(lost.__cause__, "message", None) != _SESSION_LOST:
+                raise
+        return await self._call(name, arguments)  # a server that does not know the session has not run the tool
+
+    async def _call(self, name: str, arguments: dict[str, Plain]) -> mcp_types.CallToolResult:
         return await self.ask(lambda client: client.call_tool(name, arguments), self._options.timeout_sec)  # type: ignore[no-any-return]  # `ask` returns what the request does
 
     async def close(self) -> None:

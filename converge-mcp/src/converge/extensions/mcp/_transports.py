@@ -121,7 +121,10 @@ class _LimitedTransport(httpx2.AsyncBaseTransport):
             await response.aclose()
             raise httpx2.ReadError("the response is compressed, although that was not requested")
         is_session_lost = response.status_code == 404 and "mcp-session-id" in request.headers
-        if response.is_error and request.method == "POST" and not is_session_lost:
+        if is_session_lost:  # the SDK reports that only for a response without an error of its own
+            await response.aclose()
+            return httpx2.Response(404)
+        if response.is_error and request.method == "POST":
             return await _with_status(response, self._diagnostics)
         if "text/event-stream" not in response.headers.get("content-type", ""):
             assert isinstance(response.stream, httpx2.AsyncByteStream)

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
-from attrs import Attribute, asdict, define, field, fields_dict, frozen
+from attrs import Attribute, asdict, define, field, fields_dict, frozen, validators
 
 from converge.core.clock import Clock, SystemClock
+from converge.extensions.llm._budgets.prices import cost_of
 from converge.extensions.llm.chat import Usage
 
 if TYPE_CHECKING:
@@ -43,7 +44,8 @@ class Budget:
     """Limits on what an agent spends on its model. None means no limit.
 
     `requests_per_minute` counts the calls of the last 60 seconds. `requests`, `tokens` and `money` are limits in total,
-    or for each window of `window_sec` seconds. Money is in the currency of the prices, which are per million tokens.
+    or for each window of `window_sec` seconds. Money is in US dollars at the list prices of the model, unless
+    `input_price` and `output_price` give others, per million tokens; `cached_price` is by default that of input.
     `calls_in_a_row` limits the calls without a new message or task from somebody else. It also limits the calls for all
     subtasks that the model submits for a task without a budget, whichever agents do them.
     """
@@ -56,20 +58,20 @@ class Budget:
     input_price: float = field(default=0.0, validator=_not_negative)
     output_price: float = field(default=0.0, validator=_not_negative)
     calls_in_a_row: int | None = field(default=50, validator=_positive)
+    cached_price: float | None = field(default=None, validator=validators.optional(_not_negative))
 
     def __attrs_post_init__(self) -> None:
-        if self.money is not None and not self.has_prices:
-            raise ValueError(
-                "money is limited, but input_price and output_price are not set, so every call would be free"
-            )
+        if self.cached_price is not None and not self.has_prices:
+            raise ValueError("cached_price needs input_price and output_price")
 
     def cost(self, usage: Usage) -> float:
         """Return what `usage` costs at these prices."""
-        return (usage.input_tokens * self.input_price + usage.output_tokens * self.output_price) / _MILLION
+        saved = 0.0 if self.cached_price is None else usage.cached_tokens * (self.input_price - self.cached_price)
+        return (usage.input_tokens * self.input_price - saved + usage.output_tokens * self.output_price) / _MILLION
 
     @property
     def has_prices(self) -> bool:
-        """Whether calls cost money."""
+        """Whether it overrides the list prices."""
         return bool(self.input_price or self.output_price)
 
     @property
@@ -120,14 +122,17 @@ class Spent:
 class Ledger:
     """Counts what one agent spends, and says when its budget is used up. Not thread-safe."""
 
-    def __init__(self, budget: Budget, clock: Clock | None = None) -> None:
-        self.budget = budget
+    def __init__(self, budget: Budget, clock: Clock | None = None, model: str = "") -> None:
+        if budget.money is not None and cost_of(Usage(), budget, model) is None:
+            raise ValueError(f"money is limited, but {model!r} has no known price; set input_price and output_price")
+        self.budget, self._model = budget, model
         self._clock: Clock = SystemClock() if clock is None else clock
         self._calls: deque[float] = deque()
         self.spent = Spent(self._clock.time())
         self.in_a_row = 0
         self._is_unknown = False
-        self._expected = Usage()  # of the call that runs
+        self.running = 0
+        """How many calls count at their maximum cost for now."""
 
     def restore(self, record: object) -> None:
         """Resume from a `Spent.to_plain` record. Other data raises `ValueError` and blocks a budget with totals."""
@@ -137,8 +142,8 @@ class Ledger:
         self.spent = Spent.from_plain(record)
         self._is_unknown = False
 
-    def exhausted(self) -> Exhausted | None:
-        """Return the budget that does not allow a call now, or None."""
+    def exhausted(self, in_a_row: int | None = None) -> Exhausted | None:
+        """Return the budget that does not allow a call now, or None. A conversation may count its own `in_a_row`."""
         if self._is_unknown and self.budget.has_totals:
             return Exhausted("unknown size, as its record in the store is damaged,", None)
         budget, spent = self.budget, self._current()
@@ -151,7 +156,8 @@ class Ledger:
             if limit is not None and used >= limit:
                 left = None if budget.window_sec is None else spent.since + budget.window_sec - self._clock.time()
                 return Exhausted(name, None if left is None else max(left, 0.0))
-        if budget.calls_in_a_row is not None and self.in_a_row >= budget.calls_in_a_row:
+        in_a_row = self.in_a_row if in_a_row is None else in_a_row
+        if budget.calls_in_a_row is not None and in_a_row >= budget.calls_in_a_row:
             return Exhausted(CALLS_IN_A_ROW, None)
         now = self._clock.monotonic()
         while self._calls and self._calls[0] <= now - _MINUTE_SEC:
@@ -166,29 +172,31 @@ class Ledger:
         limit = self.budget.tokens
         return None if limit is None else max(limit - spent.input_tokens - spent.output_tokens, 0)
 
+    def cost(self, usage: Usage, model: str = "") -> float | None:
+        """Return what a reply of `model` costs, or None if its price is not known."""
+        return cost_of(usage, self.budget, model, self._model)
+
     def begin(self, expected: Usage) -> None:
         """Count a starting call at its maximum cost, in case the process is killed before it ends."""
         self._current().requests += 1
-        self.in_a_row += 1
+        self.running += 1
         if self.budget.requests_per_minute is not None:
             self._calls.append(self._clock.monotonic())
         self._add(expected, 1)
-        self._expected = expected
 
-    def cancel(self) -> None:
+    def cancel(self, expected: Usage) -> None:
         """Undo `begin` for a call that was not made."""
-        self.charge(Usage())
+        self.charge(expected, Usage())
         self.spent.requests = max(self.spent.requests - 1, 0)  # a window may have begun since
-        self.in_a_row -= 1
 
-    def charge(self, usage: Usage) -> float:
-        """Count the tokens that the last call used, and return their cost."""
-        self._add(self._expected, -1)
-        self._expected = Usage()
-        return self._add(usage, 1)
+    def charge(self, expected: Usage, usage: Usage, model: str = "") -> float:
+        """Replace what a call was `expected` to use by its `usage`, and return the cost."""
+        self.running -= 1
+        self._add(expected, -1)
+        return self._add(usage, 1, model)
 
-    def _add(self, usage: Usage, sign: int) -> float:
-        spent, cost = self._current(), self.budget.cost(usage)
+    def _add(self, usage: Usage, sign: int, model: str = "") -> float:
+        spent, cost = self._current(), self.cost(usage, model) or 0.0
         spent.input_tokens = max(spent.input_tokens + sign * usage.input_tokens, 0)  # a window may have begun since
         spent.output_tokens = max(spent.output_tokens + sign * usage.output_tokens, 0)
         spent.money = max(spent.money + sign * cost, 0.0)

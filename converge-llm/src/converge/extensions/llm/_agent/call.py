@@ -4,26 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from attrs import evolve
 
 from converge.core.errors import ConvergeError
-from converge.extensions.llm._providers.context import BYTES_PER_TOKEN, fit_messages, size_of
+from converge.extensions.llm._agent.memory import TooLong
+from converge.extensions.llm._budgets.reservation import charged
+from converge.extensions.llm._providers.context import BYTES_PER_TOKEN, caller_shortens, size_of
 from converge.extensions.llm._providers.turns import call_clock
 from converge.extensions.llm._tracing import add_reply, request_attributes
-from converge.extensions.llm.chat import Reply, ToolCall, Usage
+from converge.extensions.llm.chat import ChatMessage, Reply, ToolCall, Usage
 from converge.extensions.llm.errors import ContextFull
 from converge.observability.tracing import trace
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from converge.extensions.llm._providers.base import Request
     from converge.extensions.llm.chat import ChatProvider
 
-__all__ = ["CallFailed", "call", "estimated_usage"]
+__all__ = ["CallFailed", "call"]
 
 _CANCEL_SEC: Final = 0.25
-_BYTES_PER_TOKEN: Final = 4  # the vendors' rule of thumb for English
 _MAX_SHORTENED: Final = 6  # at least a quarter each time, down to less than a fifth
 _MAX_CALLS_READ: Final = 1_000
 _TRANSIENT: Final = frozenset({"KeyMissing", "Overloaded", "RateLimited"})  # names of errors, of any provider
@@ -77,18 +81,27 @@ class CallFailed(ConvergeError, RuntimeError):
         )
 
 
-async def call(provider: ChatProvider, request: Request, *, agent_id: str, timeout_sec: float) -> Reply:
+async def call(
+    provider: ChatProvider,
+    request: Request,
+    *,
+    agent_id: str,
+    timeout_sec: float,
+    shorten: Callable[[int], tuple[ChatMessage, ...]] | None = None,
+    on_text: Callable[[str | None], Awaitable[None]] | None = None,
+) -> Reply:
     """Return the reply of `provider`, with checked types, and estimated tokens if it reports none.
 
     Raises `CallFailed`, and `CancelledError` if the caller is cancelled. A provider that ignores its cancellation is
-    left running.
+    left running. `shorten` gives the messages in so many bytes, if the context is full. With `on_text` it streams.
     """
     model = getattr(provider, "model", "")
     model = model[:200] if isinstance(model, str) else ""
     attributes = request_attributes(_vendor(provider), model, request.max_output_tokens, request.temperature)
     with trace(f"chat {model}".strip(), {**attributes, "gen_ai.agent.id": agent_id}, kind="client") as span:
         try:
-            reply = _checked(await _call_with_timeout(provider, request, timeout_sec), request)
+            send = partial(_send_shorter, partial(_send, provider, on_text), request, shorten)
+            reply = _checked(await _call_with_timeout(send, timeout_sec), request)
         except CallFailed as failed:
             span.set_attribute("error.type", failed.reason)
             raise
@@ -96,9 +109,9 @@ async def call(provider: ChatProvider, request: Request, *, agent_id: str, timeo
         return reply
 
 
-async def _call_with_timeout(provider: ChatProvider, request: Request, seconds: float) -> object:
-    with call_clock() as clock:  # paused while the call waits for its turn at the server
-        task = asyncio.create_task(_reply_or_failure(provider, request), name="converge-llm-call")
+async def _call_with_timeout(send: Callable[[], Awaitable[object]], seconds: float) -> object:
+    with call_clock() as clock, charged():  # paused while the call waits for its turn at the server
+        task = asyncio.create_task(_reply_or_failure(send), name="converge-llm-call")
     try:
         while not task.done() and (left := seconds - clock.seconds) > 0:
             await asyncio.wait({task}, timeout=left)
@@ -113,10 +126,11 @@ async def _call_with_timeout(provider: ChatProvider, request: Request, seconds: 
     return value
 
 
-async def _reply_or_failure(provider: ChatProvider, request: Request) -> object:
+async def _reply_or_failure(send: Callable[[], Awaitable[object]]) -> object:
     """Return the reply, or the error as a `CallFailed`: a task that raised SystemExit would end the event loop."""
+    caller_shortens.set(True)
     try:
-        return await _send_shorter(provider, request)
+        return await send()
     except asyncio.CancelledError as error:
         task = asyncio.current_task()
         if task is None or task.cancelling():
@@ -128,20 +142,50 @@ async def _reply_or_failure(provider: ChatProvider, request: Request) -> object:
         return CallFailed.from_error(error)
 
 
-async def _send_shorter(provider: ChatProvider, request: Request) -> Reply:
-    """Send `request`, shortening its conversation until it fits the model's context, and return the reply."""
+async def _send_shorter(
+    send: Callable[[Request], Awaitable[object]],
+    request: Request,
+    shorten: Callable[[int], tuple[ChatMessage, ...]] | None,
+) -> object:
+    """Send `request`, leaving out history until it fits the model's context, and return the reply."""
     for _ in range(_MAX_SHORTENED):
         try:
-            return await request.send(provider)
+            return await send(request)
         except ContextFull as error:
+            if shorten is None:
+                raise
             size = size_of(request.messages)
             fits = BYTES_PER_TOKEN * (error.context_tokens or size) * 3 // 4  # the reply needs room too
-            shorter = fit_messages(request.messages, min(fits, size * 3 // 4))
-            if size_of(shorter) >= size:
-                raise
-            _log.warning("the conversation is shortened from %d to %d bytes: %s", size, size_of(shorter), error)
-            request = evolve(request, messages=shorter)
-    return await request.send(provider)
+            try:
+                request = evolve(request, messages=shorten(min(fits, size * 3 // 4)))
+            except TooLong:
+                try:
+                    request = evolve(request, messages=shorten(size - 1))
+                except TooLong:
+                    advice = (
+                        "the request does not fit; send less, or use a model with a larger context (context_tokens)"
+                    )
+                    raise ContextFull(f"{advice}: {error}", status=error.status) from None
+    return await send(request)
+
+
+async def _send(
+    provider: ChatProvider, on_text: Callable[[str | None], Awaitable[None]] | None, request: Request
+) -> object:
+    if on_text is None:
+        return await request.send(provider)
+    await on_text(None)
+    reply = None
+    try:
+        async with request.stream(provider) as pieces:
+            async for piece in pieces:
+                if isinstance(piece, str):
+                    await on_text(piece)
+                else:
+                    reply = piece
+    except NotImplementedError:  # a provider that was written for agents that did not stream
+        return await request.send(provider)
+    return reply
 
 
 async def _cancel(task: asyncio.Task[object]) -> None:
@@ -168,22 +212,16 @@ def _checked(given: object, request: Request) -> Reply:
     usage: object = given.usage
     tokens = (getattr(usage, "input_tokens", 0), getattr(usage, "output_tokens", 0))
     is_reported = all(type(count) is int and 0 <= count < 2**40 for count in tokens) and any(tokens)
+    cached = {name: getattr(usage, name, 0) for name in ("cached_tokens", "cache_write_tokens")}
+    cached = {name: n for name, n in cached.items() if is_reported and type(n) is int and 0 <= n <= tokens[0]}
     return Reply(
         text,
         tuple(calls[:_MAX_CALLS_READ]),
-        Usage(*tokens) if is_reported else estimated_usage(request, text),
+        Usage(*tokens, **cached) if is_reported else request.estimated_usage(text),
         str(given.model)[:200],
         str(given.finish)[:40],
         given.extra if isinstance(given.extra, dict) else None,
     )
-
-
-def estimated_usage(request: Request, text: str = "") -> Usage:
-    """Estimate the tokens of a call: one per four bytes, rounded up."""
-    sent = sum(len(message.content.encode(errors="replace")) for message in request.messages)
-    sent += sum(len(f"{tool.name}{tool.description}{tool.parameters}") for tool in request.tools)
-    received = len(text.encode(errors="replace"))
-    return Usage(-(-sent // _BYTES_PER_TOKEN), -(-received // _BYTES_PER_TOKEN))
 
 
 def _vendor(provider: object) -> str:

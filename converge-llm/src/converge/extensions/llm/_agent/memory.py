@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Awaitable, Callable
+from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -12,24 +14,34 @@ from converge.core.decisions import Decision, InvokeTool
 from converge.core.message import Message
 from converge.core.plain import Plain
 from converge.core.task import Task
+from converge.extensions.llm._agent.prompt import to_json
 from converge.extensions.llm._agent.result import ResultType
-from converge.extensions.llm._providers.context import fit_messages, size_of
-from converge.extensions.llm.chat import ChatMessage
+from converge.extensions.llm._providers.context import size_of, without_old_turns
+from converge.extensions.llm.chat import Attachment, ChatMessage
 
 if TYPE_CHECKING:
     from converge.core.agent import Outcome
 
-__all__ = ["Call", "Memory", "MemoryWindow", "Talk", "key_of"]
+__all__ = ["Call", "Memory", "MemoryWindow", "Talk", "TooLong", "key_of"]
 
 _UNKNOWN: Final = '"the result was lost; check whether the call took effect before you repeat it"'
 
 
+class TooLong(ValueError):
+    """The model cannot be shown all that it was given. The text names the limit."""
+
+
 @frozen(kw_only=True)
 class MemoryWindow:
-    """Limits on the memory of answered messages: the last `messages`, up to `bytes` in total."""
+    """Limits on the history of a session or a sender: the last `messages`, up to `bytes` in total.
+
+    With `shared`, all senders of messages have one history, so each may learn what the others wrote. By default
+    each has its own, which starts from the shared one if that was stored before; with False it starts empty.
+    """
 
     messages: int = 40
-    bytes: int = 64 * 1024
+    bytes: int = 256 * 1024
+    shared: bool | None = None
 
     def __attrs_post_init__(self) -> None:
         for name, value in (("messages", self.messages), ("bytes", self.bytes)):
@@ -43,18 +55,20 @@ class Memory:
     def __init__(self, window: MemoryWindow | None = None) -> None:
         self.window = MemoryWindow() if window is None else window
         self._pairs: list[tuple[str, str]] = []
+        self.has_changed = False
 
     def __len__(self) -> int:
         return len(self._pairs)
 
-    def add(self, question: str, answer: str) -> None:
-        """Remember an answer."""
+    def add(self, question: str, answer: str) -> int:
+        """Remember an answer, and return how many messages are forgotten for it."""
         self._pairs.append((question, answer))
-        self._pairs = self._last(self.window.bytes)
+        before, self._pairs, self.has_changed = len(self), self._last(self.window.bytes), True
+        return 2 * (before - len(self)) if self.window.messages else 0
 
     def forget(self) -> None:
         """Forget everything."""
-        self._pairs = []
+        self._pairs, self.has_changed = [], True
 
     def messages(self, room: int) -> list[ChatMessage]:
         """Return the last pairs that fit into `room` bytes."""
@@ -96,6 +110,7 @@ class Call:
     """What the call stands for; None if it was refused."""
     result: str | None = None
     """The result for the model, as one line of JSON. None until it is known."""
+    files: tuple[Attachment, ...] = ()
     waits: bool = False
     """Whether a person has to allow it first."""
     is_news: bool = True
@@ -116,6 +131,15 @@ class Talk:
     message: Message | None = None
     budgets: dict[str, Plain] = field(factory=dict)
     """The budgets that the task spends from."""
+    files: list[Attachment] = field(factory=list)
+    """The attachments so far, which the texts refer to by number."""
+    memory: Memory | None = None
+    on_text: Callable[[str | None], Awaitable[None]] | None = None
+    """Gets None when a reply begins, and then its text in pieces."""
+    in_a_row: int | None = None
+    """Its calls so far, if they do not count together with those of other conversations."""
+    dropped: int = 0
+    """How many messages its prompts have left out."""
     messages: list[ChatMessage] = field(init=False)
     calls: dict[str, Call] = field(factory=dict)
     """The calls of the last reply, by id."""
@@ -132,7 +156,7 @@ class Talk:
     has_ended: bool = False
 
     def __attrs_post_init__(self) -> None:
-        self.messages = [ChatMessage("user", self.request)]
+        self.messages = [ChatMessage("user", self.request, attachments=tuple(self.files))]
 
     @property
     def is_due(self) -> bool:
@@ -149,15 +173,17 @@ class Talk:
         """Whether decisions that were just returned have no outcome yet, and the conversation goes on after it."""
         return not self.has_ended and any(one.result is None and not one.waits for one in self.calls.values())
 
-    def take_outcome(self, outcome: Outcome, result: str) -> bool:
+    def take_outcome(self, outcome: Outcome) -> bool:
         """Record a call's outcome and the result for the model; False if the last reply made no such call."""
         calls = (one for one in self.calls.values() if one.result is None and one.decision == outcome.decision)
         one = next(calls, None)
         if one is None:
             return False
         one.waits = outcome.status == "waiting"
+        value, known = outcome.value if isinstance(outcome.decision, InvokeTool) else outcome.status, len(self.files)
+        result = to_json(value if outcome.error is None else {"error": outcome.error}, self.files)
         if not one.waits:
-            one.result = result
+            one.result, one.files = result, tuple(self.files[known:])
             one.is_news = isinstance(outcome.decision, InvokeTool) or outcome.status != "done"
         if outcome.status in ("failed", "refused") and isinstance(outcome.decision, InvokeTool):
             self.failed_calls[key_of(outcome.decision)] = result
@@ -175,10 +201,13 @@ class Talk:
         """Tell the model the results of its calls."""
         results = {call_id: str(one.result) for call_id, one in self.calls.items()}
         for call in self.messages[-1].tool_calls:
-            self.messages.append(ChatMessage("tool", results.pop(call.id), tool_call_id=call.id))
+            files = self.calls[call.id].files
+            self.messages.append(ChatMessage("tool", results.pop(call.id), tool_call_id=call.id, attachments=files))
         if results:
             lines = [f"{self.calls[call_id].name} returned {result}" for call_id, result in results.items()]
             self.tell("\n".join([*lines, "Answer now."]))  # or small models keep calling
+            files = tuple(each for call_id in results for each in self.calls[call_id].files)
+            self.messages[-1] = evolve(self.messages[-1], attachments=files)
         self.calls = {}
 
     def tell(self, text: str) -> None:
@@ -189,13 +218,28 @@ class Talk:
         else:  # some vendors do not accept two in a row, or a user right after a tool
             self.messages[-1] = evolve(last, content=f"{last.content}\n{text}")
 
-    def prompt(self, system: str, memory: Memory, room: int) -> list[ChatMessage]:
-        """Return `system`, what fits of `memory`, and this conversation, in `room` bytes."""
+    def go_back(self, messages: list[ChatMessage]) -> None:
+        """Forget the replies after `messages`, which led nowhere."""
+        self.messages, self.calls, self.failed_calls = [*messages], {}, {}
+        self.useless, self.has_no_result, self.has_ended = 0, False, False
+
+    def news(self) -> list[ChatMessage]:
+        """Return the messages since the model's last reply."""
+        return [*takewhile(lambda message: message.role != "assistant", reversed(self.messages))][::-1]
+
+    def prompt(self, system: str, room: int, limit: str) -> tuple[list[ChatMessage], int]:
+        """Return `system`, the history and this conversation in `room` bytes, and how many messages are left out.
+
+        Only what the model has answered before is left out. Raises `TooLong`, which names `limit`, if more would be.
+        """
         start = [ChatMessage("system", system)] if system else []
-        messages = fit_messages([*start, *self.messages], room)
-        if self.task is None and not self.is_alone:
-            start += memory.messages(room - size_of(messages))
-        return [*start, *messages[bool(system) :]]
+        own = without_old_turns(self.messages, room - size_of(start))
+        if (excess := size_of(start + own) - room) > 0:
+            what = "the request" if len(own) == 1 else "the request with the latest results of tools"
+            raise TooLong(f"{what} is {excess:,} bytes too long for the prompt; raise {limit}, or send less")
+        memory = Memory() if self.memory is None or self.is_alone else self.memory
+        history = memory.messages(-excess)
+        return start + history + own, 2 * len(memory) - len(history) + len(self.messages) - len(own)
 
 
 def key_of(call: InvokeTool) -> str:

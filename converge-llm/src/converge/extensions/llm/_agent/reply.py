@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 __all__ = ["calls_in", "json_in", "remembered"]
 
 _MAX_REPLY_CHARS: Final = 256 * 1024
-_MAX_REMEMBERED_CHARS: Final = 4_000
-_MAX_REMEMBERED_ARGUMENTS: Final = 2_000
+_MAX_REMEMBERED_CHARS: Final = _MAX_REPLY_CHARS  # a longer reply is refused
+_MAX_REMEMBERED_ARGUMENTS: Final = 128 * 1024  # likewise
 
 
 def remembered(reply: Reply, *, native: bool) -> ChatMessage:

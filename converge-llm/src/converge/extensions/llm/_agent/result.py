@@ -26,6 +26,8 @@ class ResultType:
     def __init__(self, kind: Any) -> None:  # noqa: ANN401  # a type hint need not be a class
         self._validate_typed = None if isinstance(kind, Mapping) else value_validator(kind)
         self.schema = dict(kind) if isinstance(kind, Mapping) else result_schema(kind)
+        self.declared = self.schema if isinstance(kind, Mapping) else value_schema(kind)
+        """The schema that `AppAgent.returning` gives to a task."""
         if self._validate_typed is None:
             import jsonschema  # takes a tenth of a second, and most agents need none
             import referencing
@@ -83,15 +85,21 @@ def _without_definitions(schemas: Iterable[dict[str, Any]]) -> tuple[list[dict[s
 
 
 def _closed(schema: Any) -> Any:  # noqa: ANN401  # JSON
-    """Return `schema` in the form that vendors can enforce: all fields required, no extras, no titles or defaults."""
+    """Return `schema` as strict as its values allow, for vendors to enforce, and without titles or defaults."""
     if isinstance(schema, list):
         return [_closed(item) for item in schema]
     if not isinstance(schema, dict):
         return schema
     kept = {key: value for key, value in schema.items() if key not in ("title", "default")}
     for key, value in kept.items():
+        if key in ("const", "enum", "examples"):  # values, not schemas
+            continue
         by_name = key in ("properties", "$defs")
         kept[key] = {name: _closed(item) for name, item in value.items()} if by_name else _closed(value)
     if kept.get("type") == "object" and "properties" in kept:
-        kept |= {"required": [*kept["properties"]], "additionalProperties": False}
+        required = schema.get("required", ())
+        kept["required"] = [
+            name for name, part in schema["properties"].items() if name in required or "default" in part
+        ]
+        kept.setdefault("additionalProperties", False)
     return kept

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
+import json
 import re
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Unpack
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from converge.extensions.llm._providers.completions import MAX_REPLY_CHARS, portable_id, tool_call
 from converge.extensions.llm._providers.vendor import VendorOptions, VendorProvider, VendorSettings, http_options
-from converge.extensions.llm.chat import Reply, Usage
+from converge.extensions.llm.chat import ChatMessage, Reply, Usage
 from converge.extensions.llm.errors import BadReply
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Mapping, Sequence
+    from collections.abc import Awaitable, Mapping
 
     from anthropic import AsyncAnthropic
 
     from converge.extensions.llm._providers.base import Request
-    from converge.extensions.llm.chat import ChatMessage
     from converge.plugins import Secret
 
 __all__ = ["AnthropicOptions", "AnthropicProvider"]
@@ -29,15 +31,17 @@ _DEFAULT_OUTPUT_TOKENS: Final = 4096  # the API requires a limit; every model ca
 _FINISH: Final = {
     "end_turn": "stop",
     "stop_sequence": "stop",
-    "pause_turn": "stop",
     "max_tokens": "length",
     "model_context_window_exceeded": "length",
     "tool_use": "tool_calls",
     "refusal": "refused",
+    "None": "stop",  # of other servers
 }
+"""Any other reason, such as "pause_turn" and "schema_enforcement_failed", makes a reply invalid."""
 _CALL_ID: Final = re.compile(r"[a-zA-Z0-9_-]{1,128}")
 _MAX_BLOCKS: Final = 1_000
 _THOUGHTS: Final = ("thinking", "redacted_thinking")
+_STREAMED: Final = {"text": "text", "thinking": "thinking", "tool_use": "input"}  # the field that comes in pieces
 _EMPTY: Final = "(empty)"  # the API rejects an empty text
 
 
@@ -78,13 +82,25 @@ class AnthropicProvider(VendorProvider):
         return client
 
     def _arguments(self, request: Request, *, stream: bool) -> dict[str, Any]:
-        arguments = _request_arguments(request, self.model)
-        if request.schema is not None:
-            with suppress(ValueError):  # the API cannot enforce a schema with an untyped part
-                # the library turns unsupported keywords, such as bounds, into text for the model
+        request, config = self._configured(request)
+        return _request_arguments(request, self.model) | ({"output_config": config} if config else {})
+
+    def _configured(self, request: Request) -> tuple[Request, dict[str, Any]]:
+        """Return the request and its `output_config`. A schema that the API would narrow goes into the prompt."""
+        config: dict[str, Any] = {} if self.reasoning_effort is None else {"effort": self.reasoning_effort}
+        if request.schema is None:
+            return request, config
+        with suppress(TypeError, ValueError, AssertionError):  # the library's errors for what it cannot express
+            if _is_closed(request.schema):  # it turns unsupported keywords, such as bounds, into text for the model
                 form = {"type": "json_schema", "schema": self._library.transform_schema(request.schema)}
-                arguments["output_config"] = {"format": form}
-        return arguments
+                return request, config | {"format": form}
+        hint = ChatMessage("system", f"Reply only with JSON of this schema: {json.dumps(request.schema)}")
+        return evolve(request, messages=(*request.messages, hint)), config
+
+    def _with_server(self, request: Request, reply: Reply) -> Reply:
+        if reply.extra is not None:
+            reply = evolve(reply, extra=reply.extra | {"prefix": _conversation(self._configured(request)[0])[2]})
+        return super()._with_server(request, reply)
 
     def _call(self, client: AsyncAnthropic, arguments: dict[str, Any], *, stream: bool) -> Awaitable[Any]:
         create: Any = client.messages.create  # its overloads expect literals
@@ -96,26 +112,19 @@ class AnthropicProvider(VendorProvider):
         if not isinstance(blocks, list) or body.get("role") != "assistant":
             raise BadReply(f"{self._asked}: the response is not an assistant message")
         known = [block for block in blocks[:_MAX_BLOCKS] if isinstance(block, dict)]
-        text = "".join(str(block.get("text") or "") for block in known if block.get("type") == "text")
-        calls = tuple(
-            tool_call(block.get("id"), block.get("name"), block.get("input"))
-            for block in known
-            if block.get("type") == "tool_use"
-        )
-        finish = _FINISH.get(str(body.get("stop_reason")), "stop")
-        extra = _extra([block for block in known if block.get("type") in _THOUGHTS])
-        return Reply(text, calls, _usage(body.get("usage")), str(body.get("model") or ""), finish, extra)
+        return _reply_of(known, body.get("stop_reason"), body.get("usage"), str(body.get("model") or ""))
 
     def _stream_parser(self) -> _MessageStream:
         return _MessageStream(asked=self._asked)
 
 
 def _request_arguments(request: Request, model: str) -> dict[str, Any]:
-    system, turns = _system_and_turns(request.messages)
+    system, turns, _ = _conversation(request)
     arguments: dict[str, Any] = {
         "model": model,
         "messages": turns,
         "max_tokens": request.max_output_tokens or _DEFAULT_OUTPUT_TOKENS,
+        "cache_control": {"type": "ephemeral"},
     }
     if system:
         arguments["system"] = system
@@ -129,25 +138,57 @@ def _request_arguments(request: Request, model: str) -> dict[str, Any]:
     return arguments
 
 
-def _system_and_turns(messages: Sequence[ChatMessage]) -> tuple[str, list[dict[str, Any]]]:
-    """Return the system prompt and the turns. Consecutive messages of one role are joined, as the API requires."""
-    system = "\n\n".join(message.content for message in messages if message.role == "system" and message.content)
+def _is_closed(schema: object) -> bool:
+    """Return whether every object in `schema` names all of its keys, and no array is a tuple."""
+    if isinstance(schema, list):
+        return all(map(_is_closed, schema))
+    if not isinstance(schema, dict):
+        return True
+    is_object = "object" in str(schema.get("type")) and "anyOf" not in schema
+    is_open = schema.get("additionalProperties", "properties" not in schema) is not False
+    if (is_object and is_open) or schema.keys() & {"prefixItems", "patternProperties"}:
+        return False
+    return all(map(_is_closed, schema.values()))
+
+
+def _conversation(request: Request) -> tuple[str, list[dict[str, Any]], str]:
+    """Return the system prompt, the turns, and a digest of both and the tools. Messages of one role are joined.
+
+    The API rejects a thinking block if anything before it has changed, so such a block is left out.
+    """
+    system = "\n\n".join(
+        message.content for message in request.messages if message.role == "system" and message.content
+    )
+    prefix = hashlib.sha256(ascii((system, request.tools)).encode())
     turns: list[dict[str, Any]] = []
-    for message in messages:
+    for message in request.messages:
         if message.role == "system":
             continue
+        is_unchanged = (message.extra or {}).get("prefix") in (None, prefix.hexdigest())
+        blocks = _blocks(message if is_unchanged else evolve(message, extra=None))
+        prefix.update(ascii(blocks).encode())
         role = "assistant" if message.role == "assistant" else "user"
         if turns and turns[-1]["role"] == role:
-            turns[-1]["content"] += _blocks(message)
+            turns[-1]["content"] += blocks
         else:
-            turns.append({"role": role, "content": _blocks(message)})
-    return system, turns
+            turns.append({"role": role, "content": blocks})
+    return system, turns, prefix.hexdigest()
 
 
 def _blocks(message: ChatMessage) -> list[dict[str, Any]]:
+    if message.extra is not None and "blocks" in message.extra:
+        return [*message.extra["blocks"]]
+    files = [
+        {
+            "type": "image" if each.media_type.startswith("image/") else "document",
+            "source": {"type": "base64", "media_type": each.media_type, "data": base64.b64encode(each.data).decode()},
+        }
+        for each in message.attachments
+    ]
     if message.role == "tool":
-        call_id = portable_id(message.tool_call_id or "", _CALL_ID, 40)
-        return [{"type": "tool_result", "tool_use_id": call_id, "content": message.content or _EMPTY}]
+        call_id, text = portable_id(message.tool_call_id or "", _CALL_ID, 40), message.content or _EMPTY
+        content = [{"type": "text", "text": text}, *files] if files else text
+        return [{"type": "tool_result", "tool_use_id": call_id, "content": content}]
     calls: list[dict[str, Any]] = [
         {
             "type": "tool_use",
@@ -161,7 +202,7 @@ def _blocks(message: ChatMessage) -> list[dict[str, Any]]:
     thoughts = (message.extra or {}).get("thoughts", [])
     if not text and calls:
         return [*thoughts, *calls]
-    return [*thoughts, {"type": "text", "text": text or _EMPTY}, *calls]
+    return [*thoughts, *files, {"type": "text", "text": text or _EMPTY}, *calls]
 
 
 class _MessageStream:
@@ -198,25 +239,11 @@ class _MessageStream:
         """Return the complete reply. Raises `BadReply` if the stream ended early."""
         if not self._stopped:
             raise BadReply(f"{self._asked}: the reply broke off after {self._length} characters")
-        blocks = self._blocks.values()
-        text = "".join("".join(block["parts"]) for block in blocks if block["type"] == "text")
-        calls = tuple(
-            tool_call(block["id"], block["name"], "".join(block["parts"]) or block["input"])
-            for block in blocks
-            if block["type"] == "tool_use"
-        )
-        thoughts = [
-            {
-                "type": block["type"],
-                "thinking": "".join(block["parts"]) if block["type"] == "thinking" else None,
-                "signature": block["signature"],
-                "data": block["data"],
-            }
-            for block in blocks
-            if block["type"] in _THOUGHTS
-        ]
-        finish = _FINISH.get(str(self._reason), "stop")
-        return Reply(text, calls, _usage(self._usage), self._model, finish, _extra(thoughts))
+        blocks = []
+        for block in self._blocks.values():
+            written = {_STREAMED[block["type"]]: "".join(block["parts"])} if block["type"] in _STREAMED else {}
+            blocks.append(block | written | {"parts": None, "input": written.get("input") or block["input"]})
+        return _reply_of(blocks, self._reason, self._usage, self._model)
 
     def _open(self, event: Mapping[str, Any]) -> str:
         block = _dict(event.get("content_block"))
@@ -247,17 +274,28 @@ class _MessageStream:
         return piece if block["type"] == "text" else ""
 
 
-def _extra(thoughts: list[dict[str, Any]]) -> dict[str, Any] | None:
-    """Return the reply's thinking blocks, which must be sent back unchanged with their signatures."""
-    kept = [{name: value for name, value in block.items() if value is not None} for block in thoughts]
-    return {"thoughts": kept} if kept else None
+def _reply_of(blocks: list[dict[str, Any]], reason: object, usage: object, model: str) -> Reply:
+    """Build a reply. Its thinking blocks must be sent back unchanged, and after the same blocks."""
+    kept = [{name: value for name, value in block.items() if value is not None} for block in blocks]
+    text = "".join(str(block.get("text") or "") for block in kept if block.get("type") == "text")
+    calls = []
+    for block in kept:
+        if block.get("type") == "tool_use":
+            calls.append(tool_call(block.get("id"), block.get("name"), block.get("input")))
+            block["input"] = calls[-1].arguments or {}
+    thoughts = [block for block in kept if block.get("type") in _THOUGHTS]
+    extra = {"thoughts": thoughts} if kept[: len(thoughts)] == thoughts else {"blocks": kept}
+    return Reply(
+        text, tuple(calls), _usage(usage), model, _FINISH.get(str(reason), "invalid"), extra if thoughts else None
+    )
 
 
 def _usage(usage: object) -> Usage:
     """Input includes the tokens read from the vendor's cache, as OpenTelemetry's conventions count them."""
     given = _dict(usage)
-    read = ("input_tokens", "cache_creation_input_tokens", "cache_read_input_tokens")
-    return Usage(sum(_count(given.get(name)) for name in read), _count(given.get("output_tokens")))
+    read, written = _count(given.get("cache_read_input_tokens")), _count(given.get("cache_creation_input_tokens"))
+    sent = _count(given.get("input_tokens")) + read + written
+    return Usage(sent, _count(given.get("output_tokens")), cached_tokens=read, cache_write_tokens=written)
 
 
 def _count(value: object) -> int:

@@ -5,22 +5,29 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextvars
+import sys
 import threading
 from abc import ABC, abstractmethod
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from typing import TYPE_CHECKING, Any, cast
 
-from attrs import frozen
+from attrs import evolve, frozen
 
+from converge.extensions.llm._budgets.reservation import Reservation, charged, open_budgets
 from converge.extensions.llm._providers.blocking import BlockingChat, close
-from converge.extensions.llm.chat import ChatMessage, Reply, ToolSpec
+from converge.extensions.llm.chat import ChatMessage, Reply, ToolSpec, Usage
+from converge.extensions.llm.errors import Rejected
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 
     from converge.extensions.llm.chat import ChatProvider, LLMProvider
 
-__all__ = ["Provider", "Request", "as_chat_provider", "check_ready", "takes_schema"]
+__all__ = ["DEFAULT_OUTPUT_TOKENS", "Provider", "Request", "as_chat_provider", "check_ready", "takes_schema"]
+
+DEFAULT_OUTPUT_TOKENS = 4096
+_BYTES_PER_TOKEN = 4  # the vendors' rule of thumb for English
+_ATTACHMENT_TOKENS = 1_500
 
 
 @frozen
@@ -33,6 +40,14 @@ class Request:
     temperature: float | None = None
     schema: dict[str, Any] | None = None
 
+    def estimated_usage(self, text: str = "") -> Usage:
+        """Estimate the tokens of a call that is answered with `text`: one per four bytes, rounded up."""
+        sent = sum(len(message.content.encode(errors="replace")) for message in self.messages)
+        sent += sum(len(f"{tool.name}{tool.description}{tool.parameters}") for tool in self.tools)
+        attached = _ATTACHMENT_TOKENS * sum(len(message.attachments) for message in self.messages)
+        received = len(text.encode(errors="replace"))
+        return Usage(-(-sent // _BYTES_PER_TOKEN) + attached, -(-received // _BYTES_PER_TOKEN))
+
     async def send(self, provider: ChatProvider) -> Reply:
         """Return the reply of `provider`."""
         return await provider.complete(self.messages, **self._options(provider))
@@ -40,11 +55,18 @@ class Request:
     @asynccontextmanager
     async def stream(self, provider: ChatProvider) -> AsyncIterator[AsyncIterator[str | Reply]]:
         """Open the streamed reply of `provider`, and close it when the block exits."""
-        pieces = provider.stream(self.messages, **self._options(provider))
+        can_stream = _can_stream(provider)
+        pieces = provider.stream(self.messages, **self._options(provider)) if can_stream else self._whole(provider)
         try:
             yield pieces
         finally:
             await close(pieces)
+
+    async def _whole(self, provider: ChatProvider) -> AsyncIterator[str | Reply]:
+        reply = await self.send(provider)
+        if text := getattr(reply, "text", None):
+            yield text
+        yield reply
 
     def _options(self, provider: ChatProvider) -> dict[str, Any]:
         options = {
@@ -53,6 +75,14 @@ class Request:
             "temperature": self.temperature,
         }
         return options | {"schema": self.schema} if self.schema is not None and takes_schema(provider) else options
+
+
+def _can_stream(provider: object) -> bool:
+    """Return whether `provider` has a `stream` that does not bypass an override of `complete`."""
+    for owner in (provider, *type(provider).__mro__):
+        if defined := {"stream", "complete"}.intersection(getattr(owner, "__dict__", ())):
+            return "stream" in defined
+    return callable(getattr(provider, "stream", None))
 
 
 def takes_schema(provider: object) -> bool:
@@ -75,9 +105,13 @@ class Provider(BlockingChat, ABC):
         """Return the reply to `messages`. Raises `ProviderError`, whose class says whether a retry can help.
 
         `schema` is the JSON schema of an object; the text of the reply follows it unless the model calls a tool. A
-        provider without `takes_schema` ignores it.
+        provider without `takes_schema` ignores it. In a task with a budget, the call is charged or raises `OverBudget`.
         """
-        return await self._reply(Request(tuple(messages), tuple(tools), max_output_tokens, temperature, schema))
+        request = Request(tuple(messages), tuple(tools), max_output_tokens, temperature, schema)
+        if not open_budgets():
+            return await self._reply(request)
+        async with self._reservation(request) as reservation:
+            return _noted(await self._reply(_within(request, reservation)), request, reservation)
 
     def stream(
         self,
@@ -92,7 +126,29 @@ class Provider(BlockingChat, ABC):
 
         A truncated reply raises `BadReply` after the pieces that arrived.
         """
-        return self._stream(Request(tuple(messages), tuple(tools), max_output_tokens, temperature, schema))
+        request = Request(tuple(messages), tuple(tools), max_output_tokens, temperature, schema)
+        return self._charged_stream(request) if open_budgets() else self._stream(request)
+
+    def _reservation(self, request: Request) -> Reservation:
+        limit = request.max_output_tokens or getattr(self, "max_output_tokens", None) or DEFAULT_OUTPUT_TOKENS
+        return Reservation(getattr(self, "model", ""), Usage(request.estimated_usage().input_tokens, limit))
+
+    async def _charged_stream(self, request: Request) -> AsyncGenerator[str | Reply, None]:
+        reservation = self._reservation(request)
+        await reservation._reserve()
+        try:
+            async with aclosing(self._stream(_within(request, reservation))) as pieces:
+                while True:
+                    with charged():  # not across a yield: the reader may make calls of its own
+                        piece = await anext(pieces, None)
+                    if piece is None:
+                        return
+                    if isinstance(piece, Reply):  # the reader need not come back
+                        _noted(piece, request, reservation)
+                        await reservation._settle(None)
+                    yield piece
+        finally:
+            await reservation._settle(sys.exception())
 
     @abstractmethod
     async def _reply(self, request: Request) -> Reply:
@@ -101,6 +157,17 @@ class Provider(BlockingChat, ABC):
     @abstractmethod
     def _stream(self, request: Request) -> AsyncGenerator[str | Reply, None]:
         """Yield the reply to `request` in pieces, then the complete `Reply`."""
+
+
+def _within(request: Request, reservation: Reservation) -> Request:
+    is_lowered = reservation.max_output_tokens < reservation._most.output_tokens
+    return evolve(request, max_output_tokens=reservation.max_output_tokens) if is_lowered else request
+
+
+def _noted(reply: Reply, request: Request, reservation: Reservation) -> Reply:
+    reservation.used = request.estimated_usage(reply.text) if reply.usage == Usage() else reply.usage
+    reservation.model = reply.model
+    return reply
 
 
 def as_chat_provider(provider: object) -> ChatProvider:
@@ -130,6 +197,8 @@ class _Threaded(Provider):
         self.model = str(getattr(provider, "model", ""))
 
     async def _reply(self, request: Request) -> Reply:
+        if any(message.attachments for message in request.messages):
+            raise Rejected(f"{type(self._provider).__name__} has only chat(), so it cannot be given images or PDFs")
         messages = [{"role": message.role, "content": message.content} for message in request.messages]
         return Reply(cast("str", await _in_thread(lambda: self._provider.chat(messages))), model=self.model)
 

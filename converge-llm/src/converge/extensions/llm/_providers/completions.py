@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import re
-from itertools import chain
+from itertools import chain, groupby
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 import msgspec
 
 from converge.extensions.llm._providers.vendor_errors import error_in_reply
-from converge.extensions.llm.chat import ChatMessage, Reply, ToolCall, Usage
+from converge.extensions.llm.chat import Attachment, ChatMessage, Reply, ToolCall, Usage
 from converge.extensions.llm.errors import BadReply
 
 if TYPE_CHECKING:
@@ -24,11 +25,16 @@ __all__ = [
     "CompletionStream",
     "arguments_json",
     "completion_reply",
+    "data_url",
+    "dicts_in",
     "message_dicts",
+    "openai_id",
     "parse_messages",
     "portable_id",
     "request_arguments",
+    "schema_format",
     "tool_call",
+    "usage_in",
 ]
 
 _Pieces: TypeAlias = "dict[str, list[Any]]"
@@ -44,6 +50,9 @@ _FINISH: Final = {
     "tool_calls": "tool_calls",
     "function_call": "tool_calls",
     "content_filter": "refused",
+    **dict.fromkeys(("safety", "recitation", "refusal"), "refused"),  # these and the next come from other servers
+    **dict.fromkeys(("abort", "insufficient_system_resource", "malformed_function_call"), "invalid"),
+    "max_tokens": "length",
 }
 _MAX_CALLS: Final = 1_000
 _OPENAI_ID: Final = re.compile(r"[!-~]{1,64}")
@@ -83,6 +92,11 @@ def portable_id(call_id: str, allowed: re.Pattern[str], length: int) -> str:
     return hashlib.sha256(call_id.encode(errors="replace")).hexdigest()[:length]
 
 
+def openai_id(call_id: str) -> str:
+    """Return the id of a tool call as OpenAI accepts it."""
+    return portable_id(call_id, _OPENAI_ID, 40)
+
+
 def _json_object(text: str) -> dict[str, Any] | None:
     if not text.strip():  # some models write nothing for a function without parameters
         return {}
@@ -103,6 +117,7 @@ def request_arguments(
     limit_name: str = "max_tokens",
     ids: re.Pattern[str] = _OPENAI_ID,
     id_length: int = 40,
+    effort: str | None = None,
 ) -> dict[str, Any]:
     """Return the arguments of a call. `ids` matches the ids of tool calls that the vendor accepts."""
 
@@ -113,9 +128,19 @@ def request_arguments(
         "tools": [_tool_dict(tool) for tool in request.tools] or None,
         limit_name: request.max_output_tokens,
         "temperature": request.temperature,
-        "response_format": None if request.schema is None else _response_format(request.schema),
+        "response_format": None
+        if request.schema is None
+        else {"type": "json_schema", "json_schema": schema_format(request.schema)},
+        "reasoning_effort": effort,
     }
-    messages = [_with_extra(_message_dict(message, call_id, _object_json), message) for message in request.messages]
+    messages: list[dict[str, Any]] = []
+    for role, same in groupby(request.messages, key=lambda message: message.role):
+        group = [*same]
+        messages += [_with_extra(_message_dict(message, call_id, _object_json), message) for message in group]
+        if files := [_file_part(each) for message in group for each in message.attachments]:
+            if role != "user":  # a tool's result can only be text
+                messages.append({"role": "user", "content": "The attachments of these results:"})
+            messages[-1]["content"] = [{"type": "text", "text": messages[-1]["content"]}, *files]
     given = {name: value for name, value in optional.items() if value is not None}
     return {"model": model, "messages": messages, **given}
 
@@ -133,9 +158,20 @@ def _with_extra(made: dict[str, Any], message: ChatMessage) -> dict[str, Any]:
     return made
 
 
-def _response_format(schema: dict[str, Any]) -> dict[str, Any]:
-    described = {"name": "reply", "schema": schema, "strict": _can_be_strict(schema)}
-    return {"type": "json_schema", "json_schema": described}
+def data_url(attachment: Attachment) -> str:
+    """Return an attachment as a URL (RFC 2397)."""
+    return f"data:{attachment.media_type};base64,{base64.b64encode(attachment.data).decode()}"
+
+
+def _file_part(attachment: Attachment) -> dict[str, Any]:
+    if attachment.media_type.startswith("image/"):
+        return {"type": "image_url", "image_url": {"url": data_url(attachment)}}
+    return {"type": "file", "file": {"filename": "attachment.pdf", "file_data": data_url(attachment)}}
+
+
+def schema_format(schema: dict[str, Any]) -> dict[str, Any]:
+    """Describe the schema of a reply, as strict where that is possible."""
+    return {"name": "reply", "schema": schema, "strict": _can_be_strict(schema)}
 
 
 def _can_be_strict(schema: object) -> bool:
@@ -219,15 +255,15 @@ def completion_reply(body: Mapping[str, Any], *, asked: str) -> Reply:
     if choice is None or not isinstance(message, dict):
         raise BadReply(f"{asked}: the response has no choice with a message")
     finish = _finish(choice.get("finish_reason"), asked)
-    calls = tuple(_call(call) for call in _dicts(message.get("tool_calls"))[:_MAX_CALLS])
+    calls = tuple(_call(call) for call in dicts_in(message.get("tool_calls"))[:_MAX_CALLS])
     text, refusal = _text(message.get("content")), _text(message.get("refusal"))
     if refusal:
         text, finish = text or refusal, "refused"
     extra = _Extra()
     extra.add_message(message)
-    for call in _dicts(message.get("tool_calls"))[:_MAX_CALLS]:
+    for call in dicts_in(message.get("tool_calls"))[:_MAX_CALLS]:
         extra.add_call(_id(call), call)
-    return _reply(text, calls, _usage(body.get("usage")), str(body.get("model") or ""), finish, extra)
+    return _reply(text, calls, usage_in(body.get("usage")), str(body.get("model") or ""), finish, extra)
 
 
 class _Extra:
@@ -240,7 +276,7 @@ class _Extra:
 
     def add_message(self, message: Mapping[str, Any]) -> int:
         """Add a message, or a piece of one; return its approximate length in characters."""
-        self._parts += [part for part in _dicts(message.get("content")) if part.get("type") != "text"]
+        self._parts += [part for part in dicts_in(message.get("content")) if part.get("type") != "text"]
         return _collect(self._message, message, _MESSAGE_FIELDS)
 
     def add_call(self, call_id: str, call: Mapping[str, Any]) -> int:
@@ -284,6 +320,7 @@ class CompletionStream:
         self._asked = asked
         self._pieces: list[str] = []
         self._calls: dict[object, dict[str, str]] = {}
+        self._latest: dict[object, object] = {}  # the call that each index stands for now
         self._length = 0
         self._finish: str | None = None
         self._model = ""
@@ -294,7 +331,7 @@ class CompletionStream:
         """Add a chunk; return the text in it, which is often empty."""
         self._model = str(chunk.get("model") or self._model)
         if isinstance(chunk.get("usage"), dict):
-            self._usage = _usage(chunk["usage"])
+            self._usage = usage_in(chunk["usage"])
         choice = _first_choice(chunk)
         if choice is None:
             return ""
@@ -319,7 +356,7 @@ class CompletionStream:
         self._count(len(piece) + self._extra.add_message(delta))
         if piece:
             self._pieces.append(piece)
-        for part in _dicts(delta.get("tool_calls")):
+        for part in dicts_in(delta.get("tool_calls")):
             self._add_call_part(part)
         return piece
 
@@ -339,9 +376,9 @@ class CompletionStream:
         """Return which call `part` belongs to. Some servers leave the index at 0, and only the ids differ."""
         index = part.get("index")
         known = self._calls.get(index)
-        if known is not None and _id(part) not in ("", known["id"]):
-            return _id(part)
-        return index
+        if known is not None and _id(part):
+            self._latest[index] = index if known["id"] in ("", _id(part)) else _id(part)
+        return self._latest.get(index, index)
 
     def _count(self, more: int) -> None:
         self._length += more
@@ -371,7 +408,7 @@ def _id(part: dict[str, Any]) -> str:
 
 
 def _first_choice(body: Mapping[str, Any]) -> dict[str, Any] | None:
-    choices = _dicts(body.get("choices"))
+    choices = dicts_in(body.get("choices"))
     return choices[0] if choices else None
 
 
@@ -384,12 +421,19 @@ def _raise_error_in(choice: Mapping[str, Any] | None, asked: str) -> None:
 def _finish(reason: object, asked: str) -> str:
     if reason == "error":
         raise BadReply(f"{asked}: the model ended with an error")
-    return _FINISH.get(str(reason), "stop")
+    return _FINISH.get(str(reason).lower(), "stop")
 
 
-def _usage(usage: object) -> Usage:
+def usage_in(usage: object, sent: str = "prompt", received: str = "completion") -> Usage:
+    """Parse token counts, whose names begin with `sent` and `received`."""
     given = usage if isinstance(usage, dict) else {}
-    return Usage(_count(given.get("prompt_tokens")), _count(given.get("completion_tokens")))
+    (details,) = dicts_in([given.get(f"{sent}_tokens_details")]) or [{}]
+    return Usage(
+        _count(given.get(f"{sent}_tokens")),
+        _count(given.get(f"{received}_tokens")),
+        cached_tokens=_count(details.get("cached_tokens")),
+        cache_write_tokens=_count(details.get("cache_write_tokens")),
+    )
 
 
 def _count(value: object) -> int:
@@ -398,9 +442,10 @@ def _count(value: object) -> int:
 
 def _text(content: object) -> str:
     if isinstance(content, list):  # parts; only those with text matter here
-        return "".join(_text(part.get("text")) for part in _dicts(content))
+        return "".join(_text(part.get("text")) for part in dicts_in(content))
     return content if isinstance(content, str) else ""
 
 
-def _dicts(value: object) -> list[dict[str, Any]]:
+def dicts_in(value: object) -> list[dict[str, Any]]:
+    """Return the dicts in `value`, if it is a list."""
     return [one for one in value if isinstance(one, dict)] if isinstance(value, list) else []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
 from attrs import evolve
@@ -11,10 +12,13 @@ if TYPE_CHECKING:
 
     from converge.extensions.llm.chat import ChatMessage
 
-__all__ = ["BYTES_PER_TOKEN", "fit_messages", "size_of"]
+__all__ = ["BYTES_PER_TOKEN", "caller_shortens", "fit_messages", "size_of", "without_old_turns"]
 
 BYTES_PER_TOKEN: Final = 3
 """Fewer than the vendors' rule of thumb for English (4), because code, JSON and other languages need more tokens."""
+
+caller_shortens = ContextVar("converge_llm_caller_shortens", default=False)
+"""Set by an agent, which knows what may be left out: a provider then raises `ContextFull` instead of cutting."""
 
 _LEFT_OUT: Final = "\n[… {} characters left out …]\n"
 _SHORTEST: Final = 200
@@ -31,14 +35,8 @@ def fit_messages(messages: Sequence[ChatMessage], max_bytes: int) -> tuple[ChatM
     The system messages, the first request and the end of the conversation stay. Between them, the oldest turns are left
     out, each with the results of its tool calls. If that is not enough, the longest texts lose their middle.
     """
-    left = size_of(messages)
-    if left <= max_bytes:
-        return tuple(messages)
-    first = next((place for place, message in enumerate(messages) if message.role != "system"), 0) + 1
-    head, turns = list(messages[:first]), _turns(messages[first:])
-    while len(turns) > 1 and left > max_bytes:
-        left -= size_of(turns.pop(0))
-    kept = [*head, *(message for turn in turns for message in turn)]
+    kept = without_old_turns(messages, max_bytes)
+    left = size_of(kept)
     while left > max_bytes:
         place = max(range(len(kept)), key=lambda index: len(kept[index].content))
         text = kept[place].content
@@ -47,6 +45,16 @@ def fit_messages(messages: Sequence[ChatMessage], max_bytes: int) -> tuple[ChatM
         kept[place] = evolve(kept[place], content=_without_middle(text, left - max_bytes))
         left = size_of(kept)
     return tuple(kept)
+
+
+def without_old_turns(messages: Sequence[ChatMessage], max_bytes: int) -> list[ChatMessage]:
+    """Like `fit_messages`, but no text is cut, so the result may still be too long."""
+    left = size_of(messages)
+    first = next((place for place, message in enumerate(messages) if message.role != "system"), 0) + 1
+    turns = _turns(messages[first:])
+    while len(turns) > 1 and left > max_bytes:
+        left -= size_of(turns.pop(0))
+    return [*messages[:first], *(message for turn in turns for message in turn)]
 
 
 def _turns(messages: Sequence[ChatMessage]) -> list[list[ChatMessage]]:

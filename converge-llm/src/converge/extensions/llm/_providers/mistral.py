@@ -79,7 +79,18 @@ class MistralProvider(VendorProvider):
             settings.client.close()
 
     def _arguments(self, request: Request, *, stream: bool) -> dict[str, Any]:
-        arguments = request_arguments(request, self.model, ids=_CALL_ID, id_length=9)
+        arguments = request_arguments(request, self.model, ids=_CALL_ID, id_length=9, effort=self.reasoning_effort)
+        messages: list[dict[str, Any]] = []
+        for message in arguments["messages"]:
+            if message["role"] == "user" and isinstance(message["content"], list):
+                message["content"] = [
+                    {"type": "document_url", "document_url": part["file"]["file_data"]} if "file" in part else part
+                    for part in message["content"]
+                ]
+                if messages and messages[-1]["role"] == "tool":  # Mistral rejects a user right after a tool
+                    messages.append({"role": "assistant", "content": "OK"})
+            messages.append(message)
+        arguments["messages"] = messages
         if "response_format" in arguments:  # the library has another name for the schema in it
             described = arguments["response_format"]["json_schema"]
             described["schema_definition"] = described.pop("schema")

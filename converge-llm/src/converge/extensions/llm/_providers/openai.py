@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Unpack
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Unpack
+from urllib.parse import urlsplit
 
 from attrs import frozen
 
 from converge.extensions.llm._providers.completions import CompletionStream, completion_reply, request_arguments
+from converge.extensions.llm._providers.responses import ResponseStream, response_arguments, response_reply
 from converge.extensions.llm._providers.vendor import VendorOptions, VendorProvider, VendorSettings, http_options
 
 if TYPE_CHECKING:
@@ -28,6 +31,7 @@ class OpenAIOptions(VendorOptions):
     """The options of `use = "openai"`."""
 
     model: str = _MODEL
+    api: Literal["responses", "chat"] | None = None
 
 
 class OpenAIProvider(VendorProvider):
@@ -35,7 +39,7 @@ class OpenAIProvider(VendorProvider):
 
     The key is `api_key`, or `OPENAI_API_KEY`; a server at `base_url`, or `OPENAI_BASE_URL`, may need none. The other
     arguments are common to all vendors: `base_url`, `timeout_sec` (60), `max_output_tokens`, `max_concurrent` and
-    `context_tokens`.
+    `context_tokens`. `api` is "responses", the default for OpenAI itself, or "chat", the default for other servers.
     """
 
     vendor = "openai"
@@ -46,9 +50,24 @@ class OpenAIProvider(VendorProvider):
     _preload = ("openai.resources.chat.completions.completions", "openai.pagination")
 
     def __init__(
-        self, api_key: str | Secret | None = None, model: str = _MODEL, **settings: Unpack[VendorSettings]
+        self,
+        api_key: str | Secret | None = None,
+        model: str = _MODEL,
+        *,
+        api: Literal["responses", "chat"] | None = None,
+        **settings: Unpack[VendorSettings],
     ) -> None:
         super().__init__(api_key, model, **settings)
+        if api not in ("responses", "chat", None):
+            raise ValueError(f'api must be "responses" or "chat", not {api!r}')
+        is_openai = self.base_url is None or f".{urlsplit(self.base_url).hostname}".endswith(".api.openai.com")
+        self._api, self._uses_responses = api, is_openai if api is None else api == "responses"
+        if self._uses_responses:
+            import_module("openai.resources.responses")  # too slow for the first call
+
+    def to_options(self) -> dict[str, object]:
+        """Return the options that recreate this provider."""
+        return super().to_options() | ({} if self._api is None else {"api": self._api})
 
     def _default_key(self) -> str | None:
         return None if self.base_url is None else "none"
@@ -64,14 +83,19 @@ class OpenAIProvider(VendorProvider):
         return client
 
     def _arguments(self, request: Request, *, stream: bool) -> dict[str, Any]:
-        arguments = request_arguments(request, self.model, limit_name="max_completion_tokens")
+        effort = self.reasoning_effort
+        if self._uses_responses:
+            return response_arguments(request, self.model, effort) | {"stream": stream}
+        arguments = request_arguments(request, self.model, limit_name="max_completion_tokens", effort=effort)
         if self.base_url is not None and request.max_output_tokens is not None:
             arguments["max_tokens"] = request.max_output_tokens  # some servers know only this, and ignore the other
         return arguments | {"stream": True, "stream_options": {"include_usage": True}} if stream else arguments
 
     def _call(self, client: AsyncOpenAI, arguments: dict[str, Any], *, stream: bool) -> Awaitable[Any]:
-        create: Any = client.chat.completions.create  # its overloads expect literals
-        call: Awaitable[Any] = create(**arguments)
+        api: Any = (
+            client.responses if self._uses_responses else client.chat.completions
+        )  # its overloads expect literals
+        call: Awaitable[Any] = api.create(**arguments)
         return call
 
     @property
@@ -80,7 +104,11 @@ class OpenAIProvider(VendorProvider):
         return (self.base_url or "").startswith("http://")
 
     def _parse(self, body: Mapping[str, Any]) -> Reply:
+        if self._uses_responses:
+            return response_reply(body, asked=self._asked, key=self._key_or_none())
         return completion_reply(body, asked=self._asked)
 
-    def _stream_parser(self) -> CompletionStream:
+    def _stream_parser(self) -> CompletionStream | ResponseStream:
+        if self._uses_responses:
+            return ResponseStream(asked=self._asked, key=self._key_or_none())
         return CompletionStream(asked=self._asked)

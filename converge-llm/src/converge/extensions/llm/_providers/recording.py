@@ -6,6 +6,7 @@ The file is JSON lines: a header, then for each request what was sent, and the r
 from __future__ import annotations
 
 import difflib
+import hashlib
 import json
 import logging
 import os
@@ -223,6 +224,8 @@ def _request_data(model: str, request: Request) -> Any:  # noqa: ANN401  # JSON
         "max_output_tokens": request.max_output_tokens,
         "temperature": request.temperature,
     }
+    if files := [each.data for message in request.messages for each in message.attachments]:
+        data["attachments"] = [hashlib.sha256(each).hexdigest() for each in files]
     if request.schema is not None:
         data["schema"] = request.schema
     return msgspec.json.decode(msgspec.json.encode(data))  # so that it equals what is read from a file

@@ -20,7 +20,7 @@ from attrs import asdict, evolve, field, frozen, validators
 
 from converge.extensions.llm._providers.base import Provider
 from converge.extensions.llm._providers.blocking import blocking_loop, wait_for
-from converge.extensions.llm._providers.context import BYTES_PER_TOKEN, fit_messages
+from converge.extensions.llm._providers.context import BYTES_PER_TOKEN, caller_shortens, fit_messages, size_of
 from converge.extensions.llm._providers.turns import turns_at
 from converge.extensions.llm._providers.vendor_errors import (
     SCHEMA_ARGUMENTS,
@@ -31,7 +31,7 @@ from converge.extensions.llm._providers.vendor_errors import (
 )
 from converge.extensions.llm._tracing import ChatSpan
 from converge.extensions.llm.chat import Reply
-from converge.extensions.llm.errors import BadReply, KeyMissing, SDKMissing
+from converge.extensions.llm.errors import BadReply, ContextFull, KeyMissing, SDKMissing
 from converge.observability.http import is_loopback
 from converge.plugins import Secret
 
@@ -74,6 +74,7 @@ class VendorOptions:
     max_output_tokens: int | None = field(default=None, validator=validators.optional(validators.ge(1)))
     max_concurrent: int | None = field(default=None, validator=validators.optional(validators.ge(1)))
     context_tokens: int | None = field(default=None, validator=validators.optional(validators.ge(256)))
+    reasoning_effort: str | None = field(default=None, kw_only=True)
 
 
 class VendorSettings(TypedDict, total=False):
@@ -84,6 +85,7 @@ class VendorSettings(TypedDict, total=False):
     max_output_tokens: int | None
     max_concurrent: int | None
     context_tokens: int | None
+    reasoning_effort: str | None
 
 
 class StreamParser(Protocol):
@@ -104,7 +106,9 @@ class VendorProvider(Provider):
     `max_concurrent` is how many calls the server gets at once; the others wait, and their time limit starts with their
     turn. Without it, a server on this machine gets two, and other servers are unlimited. All providers of the process
     that name the same server share this limit. `context_tokens` is the size of the model's context: longer
-    conversations are shortened to fit. The library does not retry; use `retrying`. Every failure is a `ProviderError`,
+    conversations are shortened to fit, with a warning. `reasoning_effort`, such as "low", is passed to the vendor.
+
+    The library does not retry; use `retrying`. Every failure is a `ProviderError`,
     and a cancelled call closes its connection. Works in several threads and event loops; each loop has its own client,
     which `aclose` closes.
     """
@@ -133,6 +137,7 @@ class VendorProvider(Provider):
         max_output_tokens: int | None = None,
         max_concurrent: int | None = None,
         context_tokens: int | None = None,
+        reasoning_effort: str | None = None,
     ) -> None:
         if not model:
             raise ValueError(f"model must be the name of a model, not {model!r}")
@@ -151,6 +156,7 @@ class VendorProvider(Provider):
         self.model, self.base_url = model, base_url
         self.timeout_sec, self.max_output_tokens = timeout_sec, max_output_tokens
         self.max_concurrent, self.context_tokens = max_concurrent, context_tokens
+        self.reasoning_effort = reasoning_effort
         at_once = max_concurrent or (_AT_ONCE_ON_LOOPBACK if is_on_loopback(base_url) else None)
         self._turns = None if at_once is None else turns_at(base_url or self.vendor, at_once)
         self._refused: frozenset[str] = frozenset()
@@ -178,7 +184,7 @@ class VendorProvider(Provider):
             "max_output_tokens": self.max_output_tokens,
             "max_concurrent": self.max_concurrent,
             "context_tokens": self.context_tokens,
-        }
+        } | ({} if self.reasoning_effort is None else {"reasoning_effort": self.reasoning_effort})
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(model={self.model!r}, base_url={self.base_url!r})"
@@ -250,7 +256,7 @@ class VendorProvider(Provider):
 
     async def _ask(self, request: Request) -> Reply:
         if not self._stops_only_streams:
-            return self._with_server(self._parse(self._body(await self._send(request, stream=False))))
+            return self._with_server(request, self._parse(self._body(await self._send(request, stream=False))))
         async with aclosing(self._pieces(request)) as pieces:
             async for piece in pieces:
                 if isinstance(piece, Reply):
@@ -265,13 +271,13 @@ class VendorProvider(Provider):
                 reply = self._parse(self._body(whole))
                 if reply.text:
                     yield reply.text
-                yield self._with_server(reply)
+                yield self._with_server(request, reply)
                 return
             async for event in events:
                 piece = parser.add(self._body(event))
                 if piece:
                     yield piece
-        yield self._with_server(parser.reply())
+        yield self._with_server(request, parser.reply())
 
     async def _send(self, request: Request, *, stream: bool) -> Any:  # noqa: ANN401  # a response of the library
         """Send `request` and return the response. Options that the server rejects are dropped, now and later."""
@@ -298,7 +304,12 @@ class VendorProvider(Provider):
         if self.context_tokens is not None:
             tokens = self.context_tokens - min(limit or self.context_tokens // 4, self.context_tokens // 2)
             others = sum(len(str(tool)) for tool in request.tools)
-            messages = fit_messages(messages, tokens * BYTES_PER_TOKEN - others)
+            if size_of(messages) > (room := tokens * BYTES_PER_TOKEN - others):
+                problem = f"{self._asked}: {size_of(messages)} bytes exceed context_tokens = {self.context_tokens}"
+                if caller_shortens.get():
+                    raise ContextFull(problem, context_tokens=self.context_tokens)
+                _log.warning("%s; the conversation is shortened", problem)
+                messages = fit_messages(messages, room)
         if any(message.extra for message in messages):
             messages = tuple(
                 message if (message.extra or {}).get("server") == self._server else evolve(message, extra=None)
@@ -306,7 +317,7 @@ class VendorProvider(Provider):
             )
         return evolve(request, messages=messages, max_output_tokens=limit)
 
-    def _with_server(self, reply: Reply) -> Reply:
+    def _with_server(self, request: Request, reply: Reply) -> Reply:
         """Return `reply` with the originating server recorded in `extra`."""
         return reply if reply.extra is None else evolve(reply, extra={**reply.extra, "server": self._server})
 
@@ -433,7 +444,15 @@ async def _unstreamed(events: object) -> object:
 @cache
 def tls_context() -> ssl.SSLContext:
     """Return the TLS context of all connections. Reading the certificates takes 50 ms."""
-    context: ssl.SSLContext = importlib.import_module("httpx2").create_ssl_context()  # all vendors' libraries need it
+    try:
+        context: ssl.SSLContext = importlib.import_module("httpx2").create_ssl_context()  # all vendors need it
+    except OSError as error:
+        given = ", ".join(
+            f"{name}={os.environ[name]}" for name in ("SSL_CERT_FILE", "SSL_CERT_DIR") if name in os.environ
+        )
+        raise OSError(
+            f"cannot read the TLS certificates ({error}); correct or unset {given or 'SSL_CERT_FILE'}"
+        ) from None
     return context
 
 

@@ -57,8 +57,8 @@ _CONTEXT_TOKENS: Final = re.compile(
     re.IGNORECASE,
 )
 _OTHER_NAMES: Final = {"max_tokens": "max_completion_tokens", "max_completion_tokens": "max_tokens"}
-SCHEMA_ARGUMENTS: Final = frozenset({"response_format", "output_config"})
-_OPTIONAL: Final = (*_OTHER_NAMES, "temperature", "stream_options")
+SCHEMA_ARGUMENTS: Final = frozenset({"response_format", "output_config", "text"})
+_OPTIONAL: Final = (*_OTHER_NAMES, "temperature", "stream_options", "cache_control", "include")
 _REASONING: Final = "reasoning_effort"  # on by default in newer OpenAI models, which then reject functions
 _SCHEMA: Final = re.compile(
     r"response_format|output_config|output_format|schema|grammar|structured output", re.IGNORECASE
@@ -66,6 +66,9 @@ _SCHEMA: Final = re.compile(
 _UNSUPPORTED: Final = re.compile(
     r"unsupported|n[o']t support|n[o']t permitted|n[o']t allowed|unknown|unrecogni[sz]ed|unexpected|extra|deprecated",
     re.IGNORECASE,
+)
+_NO_CREDIT: Final = re.compile(
+    r"credit balance|insufficient[_ ](quota|credit|balance)|billing[_ ](error|hard)|API usage limits?\b", re.IGNORECASE
 )
 _RETRY_STATUS: Final = frozenset({408, 409, 425})  # besides 5xx; 409 is a conflict that the vendors' libraries retry
 
@@ -120,7 +123,7 @@ def error_in_reply(error: object, *, asked: str, key: str | None) -> ProviderErr
     status = next((int(code) for code in codes if re.fullmatch("[45][0-9][0-9]", code)), None)
     if status is not None:
         return _by_status(status, None, text)
-    if _LIMITED_TYPES.intersection(codes):
+    if _LIMITED_TYPES.intersection(codes) or _NO_CREDIT.search(" ".join([text, *codes])):
         return RateLimited(text)
     if _CONTEXT_FULL.search(text):
         return ContextFull(text, context_tokens=_context_tokens(text))
@@ -136,7 +139,7 @@ def refused_argument(error: Exception, arguments: Mapping[str, Any]) -> str | No
         return None
     given = {**arguments, **arguments.get("extra_body", {})}
     if "tools" in given and _REASONING in said:
-        return _REASONING
+        return None if _REASONING in given else _REASONING  # an effort that the user has set stays
     if _SCHEMA.search(said):  # whatever is wrong with it: replies are checked when they arrive
         return next((name for name in SCHEMA_ARGUMENTS if name in given), None)
     if not _UNSUPPORTED.search(said):
@@ -149,6 +152,8 @@ def without_refused(arguments: dict[str, Any], refused: Collection[str]) -> dict
     for name in refused:
         value = arguments.pop(name, None)
         arguments.get("extra_body", {}).pop(name, None)
+        if name == "output_config" and "effort" in (value or ()):
+            arguments[name] = {"effort": value["effort"]}
         other = _OTHER_NAMES.get(name)
         if other is not None and other not in refused and value is not None:
             arguments[other] = value
@@ -198,13 +203,14 @@ def _timeout(asked: str) -> ProviderTimeout:
 
 def _by_status(status: int, error: Exception | None, text: str) -> ProviderError:
     headers = {} if error is None else _headers(error)
-    if status in (402, 429):  # 402: the credit is used up
+    if status in (402, 429) or (status in (400, 403) and _NO_CREDIT.search(text)):  # 402: the credit is used up
         return RateLimited(text, retry_after=retry_after_of(headers), status=status)
     if status >= 500 or status in _RETRY_STATUS:
         return Overloaded(text, retry_after=retry_after_of(headers), status=status)
     if status in (400, 413, 422) and _CONTEXT_FULL.search(text):
         return ContextFull(text, context_tokens=_context_tokens(text), status=status)
-    return Rejected(text, status=status)
+    hint = '; with OpenAI, set api = "responses"' if _REASONING in text or "/responses" in text else ""
+    return Rejected(text + hint, status=status)
 
 
 def _context_tokens(text: str) -> int | None:

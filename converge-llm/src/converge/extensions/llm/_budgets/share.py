@@ -6,14 +6,15 @@ replaces that with its real cost when it ends. If its process dies in between, t
 
 from __future__ import annotations
 
+import threading
 import uuid
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 
+from converge.app import GiveUp
 from converge.core.errors import ConvergeError, ForeignRecord
-from converge.core.store import update, versioned
 from converge.extensions.llm.chat import Usage
 
 if TYPE_CHECKING:
@@ -21,17 +22,15 @@ if TYPE_CHECKING:
 
     from converge.core.clock import Clock
     from converge.core.plain import Plain
-    from converge.core.store import Store
-    from converge.extensions.llm._agent.budget import Budget
 
-__all__ = ["BudgetBusy", "OverBudget", "Reservation"]
+__all__ = ["BudgetBusy", "OverBudget", "Share"]
 
 _PREFIX: Final = "budget:"
 _Amounts = dict[str, Annotated[float, msgspec.Meta(ge=0)]]  # of requests, tokens and money
 
 
-class OverBudget(ConvergeError, RuntimeError):
-    """A task's budget allows no more calls."""
+class OverBudget(ConvergeError, RuntimeError, GiveUp):
+    """A task's budget allows no more calls. Unless it is caught, the task fails without a retry."""
 
 
 class BudgetBusy(ConvergeError, RuntimeError):
@@ -44,11 +43,18 @@ class _Record(msgspec.Struct):
     used_at: float  # Unix seconds, for retention
 
 
-class Reservation:
-    """One call's share of `budgets`, at the prices in `prices`. Methods block, and raise what the store raises."""
+class Share:
+    """One call's share of `budgets`. `update` is like `update_budget`. Methods block, and raise what the store does."""
 
-    def __init__(self, store: Store, budgets: Mapping[str, Any], prices: Budget, clock: Clock) -> None:
-        self._store, self._budgets, self._prices, self._clock = versioned(store), budgets, prices, clock
+    def __init__(
+        self,
+        update: Callable[..., None],
+        budgets: Mapping[str, Any],
+        price: Callable[[Usage], float | None],
+        clock: Clock,
+    ) -> None:
+        self._update, self._budgets, self._price, self._clock = update, budgets, price, clock
+        self._lock = threading.Lock()  # a cancelled caller settles while its thread still reserves
         self._id = uuid.uuid4().hex
         self._task_ids: list[str] = []  # whose budgets have this reservation
         self._most = Usage()
@@ -59,9 +65,10 @@ class Reservation:
         Raises `OverBudget` or `BudgetBusy`. Call `settle` afterwards in any case.
         """
         self._most = most
-        for task_id in sorted(self._budgets):
-            self._change(task_id, partial(self._reserve, task_id, timeout_sec))
-            self._task_ids.append(task_id)
+        with self._lock:
+            for task_id in sorted(self._budgets):
+                self._change(task_id, partial(self._reserve, task_id, timeout_sec))
+                self._task_ids.append(task_id)
         return self._most.output_tokens
 
     def settle(self, used: Usage | None) -> None:
@@ -72,14 +79,16 @@ class Reservation:
             if used is not None:
                 record.spent = _sum([record.spent, self._cost(used)])
 
-        while self._task_ids:
-            self._change(self._task_ids.pop(), replace)
+        with self._lock:
+            while self._task_ids:
+                self._change(self._task_ids.pop(), replace)
 
     def _reserve(self, task_id: str, timeout_sec: float, record: _Record) -> None:
         limits, now = self._budgets[task_id], self._clock.time()
-        if "money" in limits and not self._prices.has_prices:
+        if "money" in limits and self._price(self._most) is None:
             raise OverBudget(
-                f"the budget of task {task_id} limits money; set input_price and output_price in the agent's budget"
+                f"the budget of task {task_id} limits money, and the model has no known price; "
+                "set input_price and output_price in the agent's budget, or in a Reservation"
             )
         running = [amounts for until, amounts in record.reserved.values() if until > now]
         spent = _sum([record.spent, *(amounts for until, amounts in record.reserved.values() if until <= now)])
@@ -96,7 +105,7 @@ class Reservation:
         record.reserved[self._id] = now + timeout_sec, cost
 
     def _cost(self, usage: Usage) -> _Amounts:
-        return {"requests": 1, "tokens": usage.input_tokens + usage.output_tokens, "money": self._prices.cost(usage)}
+        return {"requests": 1, "tokens": usage.input_tokens + usage.output_tokens, "money": self._price(usage) or 0.0}
 
     def _change(self, task_id: str, change: Callable[[_Record], None]) -> None:
         def changed(value: Plain) -> Plain:
@@ -108,7 +117,7 @@ class Reservation:
 
         key = _PREFIX + task_id
         try:
-            update(self._store, key, changed, is_counter=True)
+            self._update(task_id, changed)
         except (msgspec.ValidationError, ForeignRecord) as error:
             raise OverBudget(f"the record {key!r} is damaged ({error}); delete it to reset the budget") from None
 

@@ -1,0 +1,66 @@
+"""What a view shows of a model's work. A model call is a step named "model" whose result has `usage`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+from converge.coordination._journal import Entry, read_calls
+from converge.core._lineage import journal_id
+from converge.core.errors import ForeignRecord
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.core.store import Store
+
+__all__ = ["describe_conversation", "total_usage"]
+
+
+def describe_conversation(store: Store, task: TaskRecord, limit: int) -> dict[str, Any]:
+    """List the first and the latest of up to `limit` messages, tool calls and approvals, in order."""
+    entries = _entries(store, journal_id(task.id, task.constraints))
+    items = [item for entry in entries for item in _items(entry)] if any(map(_reply_in, entries)) else []
+    omitted = max(0, len(items) - limit)
+    return {"items": items[: limit // 2] + items[limit // 2 + omitted :], "omitted": omitted}
+
+
+def total_usage(store: Store, tasks: Iterable[TaskRecord]) -> dict[str, Any]:
+    """Add up the recorded model calls of `tasks`. `unpriced` counts those that `cost` lacks."""
+    counts, cost = Counter[str](), 0.0
+    for each in {journal_id(task.id, task.constraints) for task in tasks}:
+        for reply in filter(None, map(_reply_in, _entries(store, each))):
+            counts.update({name: number for name, number in reply["usage"].items() if type(number) is int})
+            counts.update(calls=1, unpriced=reply["cost"] is None)
+            cost += reply["cost"] or 0.0
+    names = ("calls", "input_tokens", "cached_tokens", "output_tokens", "unpriced")
+    return {**{name: counts[name] for name in names}, "cost": cost}
+
+
+def _entries(store: Store, journal: str) -> list[Entry]:
+    try:
+        return [*read_calls(store, journal).values()]
+    except ForeignRecord:  # the list of steps reports it
+        return []
+
+
+def _reply_in(entry: Entry) -> dict[str, Any] | None:
+    match entry.get("result") if entry.get("name") == "model" else None:
+        case {"usage": dict(), "cost": float() | None, "sent": list(), "text": str(), "tool_calls": list()}:
+            return {**entry["result"]}
+    return None
+
+
+def _items(entry: Entry) -> Iterator[dict[str, Any]]:
+    if entry.get("kind") == "approval":
+        answer = entry.get("error") or (f"approved by {entry['result']}" if "result" in entry else "not answered")
+        yield {"role": "approval", "text": answer, "approval": entry.get("approval")}
+    elif (reply := _reply_in(entry)) is not None:
+        yield from reply["sent"]
+        if reply["text"]:
+            yield {"role": "model", "text": reply["text"]}
+        for call in reply["tool_calls"]:
+            given = call["arguments"] if isinstance(call["arguments"], dict) else {}
+            arguments = ", ".join(f"{name}={value!r}" for name, value in given.items())
+            yield {"role": "call", "text": f"{call['name']}({arguments})"}

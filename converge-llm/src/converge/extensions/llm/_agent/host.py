@@ -1,0 +1,57 @@
+"""What the parts of an `LLMAgent` share: the attributes that a program may change while it runs, and its counters."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from converge.app import Worker
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.extensions.llm._agent.budget import Exhausted
+    from converge.extensions.llm._agent.decisions import DecisionRules
+    from converge.extensions.llm.chat import ChatProvider
+    from converge.observability.metrics import MetricsCollector
+
+__all__ = ["Counts", "Host"]
+
+_log = logging.getLogger(__name__)
+
+
+class Counts:
+    """Counters by name in `values`, and as `converge_llm_<name>_total` in the metrics if there are any."""
+
+    def __init__(self, metrics: Callable[[], MetricsCollector | None]) -> None:
+        self.values: Counter[str] = Counter()
+        self._metrics = metrics
+
+    def add(self, name: str, value: float = 1, **labels: str) -> None:
+        """Add `value` to a counter, and to `name:label` in `values`."""
+        if not value:
+            return
+        for key in (name, *(f"{name}:{label}" for label in labels.values())):
+            self.values[key] += value  # type: ignore[assignment]  # money is a float
+        metrics = self._metrics()
+        if metrics is not None:
+            try:
+                metrics.inc(f"converge_llm_{name}_total", value, labels)
+            except Exception:  # noqa: BLE001  # a collector is user code and must not cost a decision
+                _log.exception("converge_llm_%s_total could not be counted", name)
+
+
+class Host(Worker):
+    """The base of `LLMAgent`, as its parts see it."""
+
+    provider: ChatProvider
+    rules: DecisionRules
+    counts: Counts
+    verbose: bool
+    exhausted: Exhausted | None
+
+    def _note_trimmed(self, number: int, limit: str) -> None:
+        if number > 0:
+            self.counts.add("history_trimmed", number)
+            _log.warning("%s: %d earlier messages are left out; to keep them, raise %s", self.name, number, limit)

@@ -1,0 +1,177 @@
+"""One task of an agent as a durable job: each reply of the model and each of its decisions is a step."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final
+
+from attrs import asdict
+
+from converge.app import GiveUp, Retry, current_journal, emit
+from converge.core.decisions import (
+    Decision,
+    FailTask,
+    InvokeTool,
+    ReportTask,
+)
+from converge.core.errors import ToolFailed
+from converge.core.plain import Plain, check
+from converge.extensions.llm._agent.memory import Memory, Talk
+from converge.extensions.llm._agent.prompt import (
+    to_json,
+)
+from converge.extensions.llm._agent.reading import ENDINGS, ReplyReader
+from converge.extensions.llm._agent.reply import remembered
+from converge.extensions.llm.chat import Reply, ToolCall, Usage
+
+if TYPE_CHECKING:
+    from converge.core.task import Task
+    from converge.extensions.llm._agent.budget import Ledger
+    from converge.extensions.llm._agent.model import Model
+    from converge.extensions.llm._agent.records import Records
+
+__all__ = ["Job"]
+
+_MAX_SHOWN_CHARS: Final = 4_000
+_MAX_TEXT_CHARS: Final = 2**20  # more than any reply that is read
+_PIECE_CHARS: Final = 16_384
+_STORE_PAUSE_SEC: Final = 1.0
+
+
+class _NoReply(Retry):
+    """Leaves the step of a model call without recording it, so that the next attempt asks again."""
+
+    def __init__(self, ending: Decision) -> None:
+        super().__init__()
+        self.ending = ending
+
+
+class Job:
+    """Holds the conversation about `task`. Steps are keyed by turn, so a changed prompt does not break a replay."""
+
+    def __init__(
+        self, task: Task, talk: Talk, model: Model, reader: ReplyReader, records: Records, ledger: Ledger
+    ) -> None:
+        self._task, self._talk, self._journal = task, talk, current_journal()
+        self._model, self._reader, self._records, self._ledger = model, reader, records, ledger
+        self._turn = 0
+        talk.on_text = self._stream
+
+    async def run(self) -> Plain:
+        """Return the result of the task, or raise what makes its worker fail or release it."""
+        talk = self._talk
+        if "session" in self._task.constraints:
+            talk.memory = Memory(self._records.window)
+            talk.memory.restore(await self._journal.load_session() or [])
+        try:
+            ending = await self._converse()
+        except _NoReply as stopped:
+            ending = stopped.ending
+        if self._records.has_news:
+            await self._records.save()
+        if isinstance(ending, FailTask):
+            raise ToolFailed(ending.reason) if ending.retry else GiveUp(ending.reason)
+        if not isinstance(ending, ReportTask):
+            raise Retry(getattr(ending, "after_sec", 0.0))
+        if talk.memory is not None:
+            self._reader.remember(talk, ending.result if isinstance(ending.result, str) else to_json(ending.result))
+            await self._journal.save_session(talk.memory.to_plain())
+        return ending.result
+
+    async def _converse(self) -> Decision:
+        talk = self._talk
+        while True:
+            talk.take_results()
+            if not talk.useless:
+                before = [*talk.messages]
+            self._turn += 1
+            reply = _reply_of(await self._journal.step("model", {}, self._ask, key=str(self._turn)))
+            if talk.in_a_row is not None:
+                talk.in_a_row += 1
+            read = await self._reader.read(talk, reply)
+            await self._execute()
+            ending = (
+                read if isinstance(read, str) else next((one for one in read or () if isinstance(one, ENDINGS)), None)
+            )
+            if ending is None:
+                continue
+            if isinstance(ending, ReportTask) or await self._ends_this_attempt():
+                return self._model.give_up(talk, ending)[0] if isinstance(ending, str) else ending
+            talk.go_back(before)
+
+    async def _ends_this_attempt(self) -> bool:
+        """Return False if an earlier attempt has given up here. This one then asks the model again."""
+
+        async def attempt() -> Plain:
+            return [self._task.id, self._task.attempt]
+
+        return await self._journal.step("giving up", {}, attempt, key=str(self._turn)) == await attempt()
+
+    async def _ask(self) -> Plain:
+        while True:
+            answer = await self._model.ask(self._talk) if await self._records.load() else _STORE_PAUSE_SEC
+            if isinstance(answer, list):
+                raise _NoReply(answer[0])
+            if isinstance(answer, Reply):
+                sent: Plain = [{"role": one.role, "text": _shown(one.content)} for one in self._talk.news()]
+                return _plain_reply(answer) | {"sent": sent, "cost": self._ledger.cost(answer.usage, answer.model)}
+            await asyncio.sleep(answer)
+
+    async def _stream(self, text: str | None) -> None:
+        if text is None:
+            await emit({"type": "turn", "turn": self._turn})
+            return
+        for start in range(0, min(len(text), _MAX_TEXT_CHARS), _PIECE_CHARS):
+            await emit({"type": "text", "text": _text(text[start : start + _PIECE_CHARS])})
+
+    async def _execute(self) -> None:
+        for number, made in enumerate(self._talk.calls.values()):
+            decision = made.decision
+            if decision is None or isinstance(decision, ENDINGS):
+                continue
+            if self._records.has_news and self._ledger.budget.has_totals:  # the task may be parked next
+                await self._records.save()
+            if isinstance(decision, InvokeTool):
+                await emit({"type": "tool_call", "name": decision.tool_name, "arguments": decision.params})
+            outcome = await self._journal.execute(decision, key=f"{self._turn}.{number}")
+            if isinstance(decision, InvokeTool):
+                await emit({"type": "tool_result", "name": decision.tool_name, "status": outcome.status})
+            self._talk.take_outcome(outcome)
+
+
+def _plain_reply(reply: Reply) -> dict[str, Any]:
+    """Return any reply as plain data. Arguments that are not plain become None, and their call is refused."""
+    calls = [
+        {"id": kept.id, "name": _text(str(one.name)[:256]), "arguments": _if_plain(one.arguments)}
+        for kept, one in zip(remembered(reply, native=True).tool_calls, reply.tool_calls, strict=False)
+    ]
+    return {
+        "text": _text(reply.text[:_MAX_TEXT_CHARS]),
+        "tool_calls": calls,
+        "usage": asdict(reply.usage),
+        "model": _text(reply.model),
+        "finish": _text(reply.finish),
+        "extra": _if_plain(reply.extra),
+    }
+
+
+def _reply_of(data: Any) -> Reply:  # noqa: ANN401  # from `_plain_reply`
+    calls = tuple(ToolCall(**one) for one in data["tool_calls"])
+    return Reply(data["text"], calls, Usage(**data["usage"]), data["model"], data["finish"], data["extra"])
+
+
+def _if_plain(value: object) -> object:
+    try:
+        check(value, depth=8)  # as it is nested in the journal
+    except TypeError:
+        return None
+    return value
+
+
+def _text(text: str) -> str:
+    return text.encode(errors="replace").decode()
+
+
+def _shown(text: str) -> str:
+    """Return the start of what was sent, for the dashboard. The task and its steps have the rest."""
+    return _text(text if len(text) <= _MAX_SHOWN_CHARS else f"{text[:_MAX_SHOWN_CHARS]}… ({len(text):,} characters)")

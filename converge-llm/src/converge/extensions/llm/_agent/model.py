@@ -1,0 +1,227 @@
+"""Asking an agent's model, within its budgets, and pausing after failures."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from attrs import evolve
+
+from converge.app import update_budget
+from converge.core.clock import Clock, backoff
+from converge.core.decisions import (
+    Decision,
+    FailTask,
+    ReleaseTask,
+)
+from converge.core.text import shorten_ids
+from converge.extensions.llm._agent.budget import CALLS_IN_A_ROW, Ledger
+from converge.extensions.llm._agent.call import CallFailed, call
+from converge.extensions.llm._agent.memory import Talk, TooLong
+from converge.extensions.llm._agent.prompt import (
+    printable,
+    to_json,
+)
+from converge.extensions.llm._budgets.reservation import BUSY_PAUSE_SEC
+from converge.extensions.llm._budgets.share import BudgetBusy, OverBudget, Share
+from converge.extensions.llm._providers.base import (
+    DEFAULT_OUTPUT_TOKENS,
+    Request,
+)
+from converge.extensions.llm.chat import ChatMessage, Reply, Usage
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.extensions.llm._agent.host import Host
+    from converge.extensions.llm._agent.records import Records
+    from converge.extensions.llm._agent.requests import Requests
+
+__all__ = ["Model"]
+
+_MAX_FAILURES: Final = 5
+MAX_PAUSE_SEC: Final = 60.0
+_MAX_RETRY_AFTER_SEC: Final = 3_600.0
+_log = logging.getLogger(__name__)
+
+
+class Model:
+    """Makes the calls of all conversations of one agent."""
+
+    def __init__(
+        self,
+        agent: Host,
+        requests: Requests,
+        ledger: Ledger,
+        records: Records,
+        clock: Clock,
+        *,
+        timeout_sec: float,
+        max_output_tokens: int | None,
+        temperature: float | None,
+    ) -> None:
+        self._agent, self._requests, self._ledger, self._records, self._clock = agent, requests, ledger, records, clock
+        self._timeout, self._max_output, self._temperature = timeout_sec, max_output_tokens, temperature
+        self._failures = 0  # in a row
+        self._not_before = 0.0  # on the monotonic clock
+
+    def pause(self, in_a_row: int | None = None) -> float | None:
+        """Return for how many seconds a recent failure or a budget blocks calls, or None if nothing does."""
+        agent, ledger = self._agent, self._ledger
+        if (pause := self._not_before - self._clock.monotonic()) > 0:
+            return pause
+        exhausted, left = ledger.exhausted(in_a_row), ledger.tokens_left()
+        is_short = left is not None and left < (self._max_output or DEFAULT_OUTPUT_TOKENS)
+        if ledger.running and (is_short or (exhausted is not None and exhausted.budget == "money")):
+            return BUSY_PAUSE_SEC  # the calls that run may leave enough
+        before, agent.exhausted = agent.exhausted, exhausted
+        if exhausted is None:
+            return None
+        if before is None or before.budget != exhausted.budget:
+            _log.warning("%s has stopped calling its model: %s", agent.name, exhausted)
+        agent.counts.add("budget_stops", budget=exhausted.budget.replace(" ", "_"))
+        return float("inf") if exhausted.again_in_sec is None else exhausted.again_in_sec
+
+    async def ask(self, talk: Talk) -> Reply | list[Decision] | float:
+        """Return the next reply, or the decisions that give up `talk`, or the seconds after which to ask again."""
+        while (pause := self.pause(talk.in_a_row)) is None:
+            talk.take_results()
+            try:
+                reply = await self._ask(talk)
+            except BudgetBusy:
+                return BUSY_PAUSE_SEC
+            except TooLong as error:
+                return self.give_up(talk, str(error), retry=False)
+            except OverBudget as over:
+                self._agent.counts.add("budget_stops", budget="task")
+                return self.give_up(talk, str(over), retry=False)
+            except CallFailed as failed:
+                if self._has_failed(talk, failed):
+                    return self.give_up(talk, str(failed), for_now=failed.is_transient)
+                continue
+            self._failures = talk.failures = 0
+            if talk.is_alone and talk.memory:  # the memory caused the rejection
+                self._agent._note_trimmed(2 * len(talk.memory), "what the vendor accepts")
+                talk.memory.forget()
+            return reply
+        spent = self._agent.exhausted
+        if spent is None or pause <= MAX_PAUSE_SEC:
+            return pause
+        if spent.budget == CALLS_IN_A_ROW:
+            return self.give_up(talk, str(spent))
+        return pause if talk.task is None else self.give_up(talk, str(spent), for_now=True)
+
+    async def _ask(self, talk: Talk) -> Reply:
+        """Call the model, and charge the call to the budgets of the task."""
+        request, shorten = await self._requests.build(talk)
+        limits = [limit for limit in (self._max_output, self._ledger.tokens_left()) if limit is not None]
+        request = evolve(
+            request, max_output_tokens=max(min(limits), 1) if limits else None, temperature=self._temperature
+        )
+        if not talk.budgets:
+            return await self._call(talk, request, shorten)
+        context, replied_by = self._agent._context, ""
+        if context is None or context.tasks is None:
+            raise OverBudget("a task with a budget needs a runtime with a task manager")
+        update = partial(update_budget, store=context.tasks.store)
+        share = Share(update, talk.budgets, lambda usage: self._ledger.cost(usage, replied_by), self._clock)
+        estimated = request.estimated_usage()
+        most = Usage(estimated.input_tokens, request.max_output_tokens or DEFAULT_OUTPUT_TOKENS)
+        used: Usage | None = None
+        try:
+            try:
+                allowed = await context.run(share.reserve, most, self._timeout)
+            except (BudgetBusy, OverBudget):
+                raise
+            except Exception as error:  # a store may raise anything
+                raise CallFailed("store", f"the task's budget could not be updated: {error}", spent=False) from error
+            used = estimated  # also if this is cancelled
+            reply = await self._call(talk, evolve(request, max_output_tokens=allowed), shorten)
+            used, replied_by = reply.usage, reply.model
+        except (BudgetBusy, CallFailed) as failed:
+            used = used if isinstance(failed, CallFailed) and failed.spent else None
+            raise
+        finally:
+            try:
+                await context.run(share.settle, used)
+            except Exception:  # noqa: BLE001  # the reply is paid for, so it is used
+                text = "%s: the cost of a call could not be stored; its reservation counts as spent"
+                _log.exception(text, self._agent.name)
+        return reply
+
+    async def _call(self, talk: Talk, request: Request, shorten: Callable[[int], tuple[ChatMessage, ...]]) -> Reply:
+        """Call the model, and charge the call to the budget of the agent."""
+        agent, ledger = self._agent, self._ledger
+        if ledger.exhausted(talk.in_a_row) is not None:
+            raise BudgetBusy("another conversation was faster")
+        used, replied_by = request.estimated_usage(), ""  # also if this is cancelled
+        expected = Usage(used.input_tokens, request.max_output_tokens or 0)
+        ledger.begin(expected)
+        try:
+            if ledger.budget.has_totals and not await self._records.save():  # or a restart would forget this call
+                raise CallFailed("store", "the agent's spending could not be stored", spent=False)
+        except BaseException:
+            ledger.cancel(expected)
+            raise
+        ledger.in_a_row += talk.in_a_row is None
+        agent.counts.add("requests")
+        if agent.verbose:
+            self._print(talk, "<", *(message.content for message in talk.news()))
+        try:
+            reply = await call(
+                agent.provider,
+                request,
+                agent_id=agent.id,
+                timeout_sec=self._timeout,
+                shorten=shorten,
+                on_text=talk.on_text,
+            )
+            used, replied_by = reply.usage, reply.model
+        except CallFailed as failed:
+            used = used if failed.spent else Usage()
+            raise
+        finally:
+            self._records.has_news = True
+            agent.counts.add("input_tokens", used.input_tokens)
+            agent.counts.add("output_tokens", used.output_tokens)
+            agent.counts.add("money", ledger.charge(expected, used, replied_by))
+        if agent.verbose:
+            self._print(talk, ">", reply.text, *(f"{one.name}({to_json(one.arguments)})" for one in reply.tool_calls))
+        return reply
+
+    def _has_failed(self, talk: Talk, failed: CallFailed) -> bool:
+        """Record a failed request, and return whether to give up `talk`."""
+        self._agent.counts.add("failures", reason=failed.reason)
+        if failed.is_rejected:
+            may_be_memory = talk.task is None and bool(talk.memory) and not talk.is_alone
+            talk.is_alone = True
+            return not may_be_memory
+        self._failures += self._not_before <= self._clock.monotonic()  # calls that fail together count once
+        talk.failures += 1
+        pause = backoff(self._failures, MAX_PAUSE_SEC, first=1.0)
+        pause = max(pause, min(failed.retry_after or 0.0, _MAX_RETRY_AFTER_SEC))
+        self._not_before = self._clock.monotonic() + pause
+        _log.warning("%s: the model call failed, retrying in %.0f s: %s", self._agent.name, pause, failed)
+        return talk.failures >= _MAX_FAILURES and not (failed.is_transient and talk.task is None)
+
+    def give_up(self, talk: Talk, why: str, *, for_now: bool = False, retry: bool = True) -> list[Decision]:
+        """Fail or release the task of `talk`, or drop its message."""
+        talk.has_ended = True
+        if talk.task is None:
+            self._agent.counts.add("messages_given_up")
+            _log.error("%s gives up on a message: %s", self._agent.name, why)
+            return []
+        if for_now:
+            _log.warning("%s puts task %s back: %s", self._agent.name, talk.task.id, why)
+            return [ReleaseTask(talk.task.id)]
+        self._agent.counts.add("tasks_given_up")
+        _log.warning("%s gives up on task %s: %s", self._agent.name, talk.task.id, why)
+        return [FailTask(talk.task.id, why, retry=retry)]
+
+    def _print(self, talk: Talk, mark: str, *texts: str) -> None:
+        """Print a part of the conversation to stderr."""
+        about = "message" if talk.task is None else f"task {shorten_ids(talk.task.id)}"
+        text = "\n  ".join(line for text in texts for line in text.splitlines())
+        sys.stderr.write(printable(f"{self._agent.name} {mark} {about}\n  {text}\n"))

@@ -1,0 +1,229 @@
+"""Turning the reply of a model into the decisions that its rules allow."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final
+
+from converge.core.decisions import (
+    Decision,
+    FailTask,
+    InvokeTool,
+    ReleaseTask,
+    ReportTask,
+    SendMessage,
+    SubmitTask,
+)
+from converge.extensions.llm._agent.decisions import DECISIONS, Refused, read_decision
+from converge.extensions.llm._agent.memory import Call, Talk, key_of
+from converge.extensions.llm._agent.prompt import (
+    REPORT,
+    Offer,
+    to_json,
+)
+from converge.extensions.llm._agent.reply import calls_in, json_in, remembered
+from converge.extensions.llm._agent.requests import NEED_PEERS, Requests
+from converge.extensions.llm.chat import Reply, ToolCall
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from converge.core.message import Message
+    from converge.extensions.llm._agent.host import Host
+
+__all__ = ["ENDINGS", "ReplyReader"]
+
+ENDINGS: Final = (ReportTask, FailTask, ReleaseTask)
+_MAX_TO_ASK: Final = 10_000
+_FOR_PEOPLE: Final = {
+    "cut_off": "it was cut off; raise max_output_tokens",
+    "empty": "it was empty",
+    "invalid": "its vendor has marked it as invalid",
+    "no_result": "it had no result",
+}
+
+
+class ReplyReader:
+    """Reads the replies for one agent. `calls_in_a_row` is the default budget of the subtasks that they submit."""
+
+    def __init__(self, agent: Host, requests: Requests, corrections: int, calls_in_a_row: int | None) -> None:
+        self._agent, self._requests = agent, requests
+        self._corrections, self._calls_in_a_row = corrections, calls_in_a_row
+        self.to_ask: deque[Decision] = deque(maxlen=_MAX_TO_ASK)
+        """The latest decisions for which the judge wants a person's approval."""
+
+    async def read(self, talk: Talk, reply: Reply) -> list[Decision] | str | None:
+        """Return the decisions in `reply`, None if the model has to correct it, or the reason to give up."""
+        try:
+            decisions = await self._read(talk, reply)
+        except Refused as refused:
+            self._agent.counts.add("bad_replies", reason=refused.reason)
+            talk.useless += 1
+            if talk.useless <= self._corrections:
+                return None
+            problem = str(refused).replace("your reply", "the reply").partition("; give it to")[0]
+            problem = problem.removesuffix("; do something else").removesuffix("; write one")
+            return f"the model gave no usable reply: {_FOR_PEOPLE.get(refused.reason, problem)}"
+        talk.useless = 0
+        self._agent.counts.add("decisions", len(decisions))
+        return decisions
+
+    def remember(self, talk: Talk, answer: str) -> None:
+        """Add the request of `talk` and its answer to the history, if it has one."""
+        if talk.memory is not None:
+            self._agent._note_trimmed(talk.memory.add(talk.request, answer), "the limits of its memory")
+
+    async def _read(self, talk: Talk, reply: Reply) -> list[Decision]:
+        """Return the decisions in a reply. If it is unusable, tell the model why and raise `Refused`."""
+        offer = self._requests.offer(talk)
+        is_whole = reply.finish not in ("length", "refused", "invalid")
+        message = remembered(reply if is_whole else Reply(reply.text), native=self._requests.native)
+        talk.messages.append(message)
+        try:
+            if reply.finish == "invalid":
+                raise Refused("invalid", "your reply was not valid")
+            if reply.finish == "refused":
+                return self._take_text(talk, reply)
+            if reply.finish == "length":
+                raise Refused("cut_off", "your reply was too long, and was cut off; be brief")
+            names = {*offer.tools, *DECISIONS, REPORT}
+            calls = calls_in(reply, message, names, native=self._requests.native, may_be_result=talk.task is not None)
+            return await self._take_calls(talk, calls, offer) if calls else self._take_text(talk, reply)
+        except Refused as refused:
+            if not talk.calls:
+                talk.tell(str(refused))
+            raise
+
+    async def _take_calls(self, talk: Talk, calls: Mapping[str, ToolCall], offer: Offer) -> list[Decision]:
+        """Convert the model's calls to decisions. A refused call gets the reason as its result."""
+        known = await self._requests.peers() if any(one.name in NEED_PEERS for one in calls.values()) else {}
+        reasons = list[Refused]()
+        for call_id, one in calls.items():
+            made = talk.calls[call_id] = Call(str(one.name)[:64])
+            try:
+                made.decision = self._decision(talk, one, offer, known)
+            except Refused as refused:
+                self._agent.counts.add("refused", reason=refused.reason)
+                made.result = to_json({"error": str(refused)})
+                reasons.append(refused)
+        made_calls = talk.calls.values()
+        if any(
+            one.name not in DECISIONS.keys() - {"InvokeTool"} | {REPORT} for one in made_calls
+        ):  # even a refused one
+            for early in made_calls:
+                if isinstance(early.decision, ENDINGS):  # the model cannot know yet what its other calls return
+                    early.decision, early.result = None, '{"error":"not done: wait for the results of your calls"}'
+        decisions = [one.decision for one in made_calls if one.decision is not None]
+        if not decisions and reasons:
+            raise reasons[0]
+        talk.has_ended = any(isinstance(one, ENDINGS) for one in decisions)
+        return decisions
+
+    def _decision(self, talk: Talk, call: ToolCall, offer: Offer, known: Mapping[str, object]) -> Decision:
+        """Convert a call to a decision. Raises `Refused` if it is not allowed."""
+        name, fields = call.name, call.arguments
+        if not isinstance(fields, dict):
+            raise Refused("no_object", f"the arguments of {str(name)[:64]} are not a JSON object")
+        if name == REPORT and talk.result is not None:
+            name, fields = "ReportTask", {"result": fields}
+        elif name in offer.tools:
+            name, fields = "InvokeTool", {"tool_name": offer.tools[name], "params": fields}
+        name = self._agent.rules.check_name(name)
+        if talk.task is not None:
+            fields = self._about(talk, talk.task.id, name, fields)
+        decision = read_decision(name, fields, self._agent.id)
+        if isinstance(decision, InvokeTool) and (failure := talk.failed_calls.get(key_of(decision))) is not None:
+            raise Refused("repeated", f"the same call has failed before, with {failure}; do something else")
+        if isinstance(decision, SendMessage) and (asked := talk.message) and decision.message.recipient == asked.sender:
+            decision = SendMessage(decision.message.evolve(headers={"in_reply_to": asked.id}))
+        if isinstance(decision, SubmitTask) and talk.task is not None:
+            most = self._calls_in_a_row  # otherwise two agents could submit tasks to each other forever
+            decision.task.spend_from(talk.task, default=None if most is None else {"requests": int(most)})
+        return self._allowed(decision, known, offer)
+
+    def _about(self, talk: Talk, task_id: str, name: str, fields: dict[str, Any]) -> dict[str, Any]:
+        """Return the fields of a decision that the model makes while it does a task."""
+        if name == "ClaimTask" and fields.get("task_id") == task_id:
+            raise Refused("claimed", "this task is yours already; do it")
+        if name not in ("FailTask", "InvokeTool", "ReleaseTask", "ReportTask"):
+            return fields
+        if fields.get("task_id", task_id) != task_id:
+            raise Refused("other_task", f"{name}: this is about another task than the one that you are doing")
+        fields = fields | {"task_id": task_id}
+        if name == "ReportTask" and "result" in fields:
+            fields["result"] = self._checked_result(talk, fields["result"])
+        return fields
+
+    def _take_text(self, talk: Talk, reply: Reply) -> list[Decision]:
+        """Take a text reply as the result of the task, or the answer to a message."""
+        decisions: list[Decision] = []
+        if talk.task is not None:
+            decisions = [self._ending(talk, talk.task.id, reply)]
+        elif talk.message is not None and reply.text.strip() not in ("", "[]") and self._may_answer(talk.message):
+            answer = talk.message.reply({"text": reply.text.strip()})
+            decisions = [self._allowed(SendMessage(answer), self._requests.writers, self._requests.offer(talk))]
+        if talk.task is None:
+            self.remember(talk, talk.messages[-1].content)
+        talk.has_ended = True
+        return decisions
+
+    def _ending(self, talk: Talk, task_id: str, reply: Reply) -> Decision:
+        """Return the decision that ends a task after a text reply: a report, or a failure with the reason."""
+        text = reply.text.strip()
+        reason = text if reply.finish == "refused" or talk.has_no_result else None
+        if reason is None and (not text or (text == "[]" and talk.result is None)):
+            raise Refused("empty", "your reply was empty; do the task")
+        value = json_in(text, whole=talk.result is None)
+        if talk.result is None and _unwrapped(value) is not value and self._requests.form(talk).schema is not None:
+            value = _unwrapped(value)  # the schema has asked for the wrapper
+            value = json_in(value, whole=True) if isinstance(value, str) else value
+        reason = _reason_in(value) if reason is None else reason
+        if reason is not None:
+            return FailTask(task_id, f"the model cannot do it: {reason or reply.finish:.1000}", retry=False)
+        candidates = (value, text) if _unwrapped(value) is value else (value,)  # the wrapper must not pass for a str
+        fields = {"task_id": task_id, "result": self._checked_result(talk, *candidates)}
+        return self._allowed(read_decision("ReportTask", fields, self._agent.id), (), self._requests.offer(talk))
+
+    def _checked_result(self, talk: Talk, *candidates: Any) -> Any:  # noqa: ANN401  # JSON
+        """Return the first candidate that fits the result type. Raises `Refused` with the first one's problem."""
+        if talk.result is None:
+            return candidates[0]
+        values = [_unwrapped(value) for value in candidates]
+        if "result" in talk.result.schema.get("properties", {}) or talk.result.schema.get("additionalProperties"):
+            values += candidates  # what looks like the wrapper may be the result
+        problem: Exception | None = None
+        for value in values:
+            try:
+                return talk.result.checked(value)
+            except (TypeError, ValueError) as error:
+                problem = problem or error
+        if candidates[0] == {"result": None}:
+            talk.has_no_result = True
+            raise Refused("no_result", "Why can you not do it?")
+        how = (
+            f"; give it to the function {REPORT}"
+            if any(spec.name == REPORT for spec in self._requests.form(talk).specs)
+            else ""
+        )
+        raise Refused("result", f"the result does not have the right form: {problem!s:.500}{how}")
+
+    def _allowed(self, decision: Decision, known: Collection[str], offer: Offer) -> Decision:
+        """Return `decision`. Raises `Refused` if the rules do not allow it."""
+        if self._agent.rules.check(decision, known, offer.tools.values()):
+            self.to_ask.append(decision)
+        return decision
+
+    def _may_answer(self, message: Message) -> bool:
+        """Return whether to reply to `message`. Replies are never answered, or two agents would talk forever."""
+        is_question = message.recipient == self._agent.id and message.in_reply_to is None
+        return is_question and message.is_signed and self._agent.rules.may("SendMessage")
+
+
+def _unwrapped(value: Any) -> Any:  # noqa: ANN401  # JSON
+    """Return the result in `{"result": …}`."""
+    return value["result"] if isinstance(value, dict) and value.keys() == {"result"} else value
+
+
+def _reason_in(value: object) -> str | None:
+    """Return why the model cannot do a task, if that is what it says."""
+    return str(value["cannot"]) if isinstance(value, dict) and value.keys() == {"cannot"} else None

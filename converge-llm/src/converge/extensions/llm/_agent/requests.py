@@ -1,0 +1,123 @@
+"""Building the request for the next turn of a conversation."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+from attrs import evolve
+
+from converge.extensions.llm._agent.memory import Talk, TooLong
+from converge.extensions.llm._agent.prompt import (
+    Offer,
+    ReplyForm,
+    make_offer,
+    message_form,
+    task_form,
+    to_json,
+)
+from converge.extensions.llm._providers.base import (
+    Request,
+    takes_schema,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.core.tools import Tool
+    from converge.extensions.llm._agent.host import Host
+    from converge.extensions.llm.chat import ChatMessage
+
+__all__ = ["NEED_PEERS", "Requests"]
+
+NEED_PEERS: Final = frozenset({"Delegate", "SendMessage"})
+_MAX_WRITERS: Final = 1_024
+_MAX_PEERS_SHOWN: Final = 100
+_log = logging.getLogger(__name__)
+
+
+class Requests:
+    """Knows what one agent offers its model: instructions, functions and the agents that it can write to."""
+
+    def __init__(self, agent: Host, words: str, max_bytes: int, *, native: bool) -> None:
+        self._agent, self._words, self.max_bytes, self.native = agent, words, max_bytes, native
+        self.writers: dict[str, None] = {}
+        """The agents that have sent a signed message, the latest last."""
+        self._offers: tuple[list[Tool], dict[bool, Offer]] = [], {}  # for tools, without and with a task
+
+    def note_writer(self, agent_id: str) -> None:
+        """Record that an agent has sent a signed message."""
+        self.writers.pop(agent_id, None)
+        self.writers[agent_id] = None
+        if len(self.writers) > _MAX_WRITERS:
+            self.writers.pop(next(iter(self.writers)))
+
+    async def build(self, talk: Talk) -> tuple[Request, Callable[[int], tuple[ChatMessage, ...]]]:
+        """Return the request, and a function that gives its messages in fewer bytes. Both raise `TooLong`."""
+        form, known = self.form(talk), await self._known_agents()
+        limit = f"max_prompt_bytes ({self.max_bytes})"
+        if talk.task is not None and (left_out := self.offer(talk).left_out):
+            raise TooLong(f"the tools {', '.join(left_out):.500} do not fit into the prompt; raise {limit}")
+        system = "\n\n".join(filter(None, (self._words.strip(), form.text)))
+
+        def within(room: int, limit: str = "the size of the model's context") -> tuple[ChatMessage, ...]:
+            messages, dropped = talk.prompt(system, room - len(known.encode()), limit)
+            self._agent._note_trimmed(dropped - talk.dropped, limit)
+            talk.dropped = max(dropped, talk.dropped)
+            return *messages[:-1], evolve(messages[-1], content=messages[-1].content + known)
+
+        return Request(within(self.max_bytes - form.size, limit), form.specs, schema=form.schema), within
+
+    def form(self, talk: Talk) -> ReplyForm:
+        """Return how the model is told to reply."""
+        offer = self.offer(talk)
+        if talk.has_no_result:
+            return ReplyForm()
+        if talk.task is None:
+            return message_form(offer, native=self.native)
+        result = None if talk.result is None else talk.result.schema
+        can_follow, insist = takes_schema(self._agent.provider), talk.useless > 0
+        return task_form(offer, result, native=self.native, takes_schema=can_follow, insist=insist)
+
+    def offer(self, talk: Talk) -> Offer:
+        """Return the functions for `talk`: tools, and decisions that were asked for."""
+        tools: list[Tool] = [*self._agent.tools]
+        if self._agent._context is not None:
+            registry = self._agent._context.tools
+            tools = [tool for name in registry.list_names() if (tool := registry.get(name)) is not None]
+        before, offers = self._offers
+        if len(tools) != len(before) or any(one is not other for one, other in zip(tools, before, strict=True)):
+            offers = {}
+            self._offers = tools, offers
+        is_task = talk.task is not None
+        if is_task not in offers:
+            decisions = self._agent.rules.offered - ({"ClaimTask"} if is_task else {"ReleaseTask"})
+            offer = offers[is_task] = make_offer(decisions, tools, self.max_bytes * 3 // 4)
+            self._agent.counts.add("tools_left_out", len(offer.left_out))
+            if offer.left_out:
+                names = ", ".join(offer.left_out)[:500]
+                _log.warning("%s: no room in the prompt for the tools %s", self._agent.name, names)
+        return offers[is_task]
+
+    async def _known_agents(self) -> str:
+        """Describe the agents that the model can write to. This goes last, so that the prompt's prefix is stable."""
+        if not self._agent.rules.offered & NEED_PEERS:
+            return ""
+        agents = [{"id": one, "capabilities": names} for one, names in (await self.peers()).items()]
+        if len(agents) > _MAX_PEERS_SHOWN:
+            self._agent.counts.add("not_shown", len(agents) - _MAX_PEERS_SHOWN)
+            agents = agents[-_MAX_PEERS_SHOWN:]
+        return f"\nAgents that you can write to: {to_json(agents)}"
+
+    async def peers(self) -> dict[str, list[str]]:
+        """Return the capabilities of the agents that can be written to."""
+        peers: dict[str, list[str]] = {writer: [] for writer in self.writers if writer != self._agent.id}
+        if self._agent._context is None:
+            return peers
+        try:
+            found = await self._agent._context.peers()
+        except Exception:  # noqa: BLE001  # the store may be unavailable; the agents that have written are still known
+            self._agent.counts.add("discovery_failures")
+            _log.exception("%s: its peers cannot be looked up", self._agent.name)
+            return peers
+        return peers | {peer.id: [capability.name for capability in peer.capabilities] for peer in found}

@@ -1,0 +1,133 @@
+"""The format of OpenAI's Responses API. Nothing is stored at the vendor, so reasoning is sent back encrypted."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from converge.extensions.llm._providers.completions import (
+    arguments_json,
+    data_url,
+    dicts_in,
+    openai_id,
+    schema_format,
+    tool_call,
+    usage_in,
+)
+from converge.extensions.llm._providers.vendor_errors import error_in_reply
+from converge.extensions.llm.chat import ChatMessage, Reply
+from converge.extensions.llm.errors import BadReply
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from converge.extensions.llm._providers.base import Request
+
+__all__ = ["ResponseStream", "response_arguments", "response_reply"]
+
+_INCOMPLETE: Final = {"max_output_tokens": "length", "content_filter": "refused"}
+
+
+def response_arguments(request: Request, model: str, effort: str | None) -> dict[str, Any]:
+    """Return the arguments of a call."""
+    tools = [  # without `strict`, the server would make optional parameters required
+        {
+            "type": "function",
+            "name": one.name,
+            "description": one.description,
+            "parameters": one.parameters,
+            "strict": False,
+        }
+        for one in request.tools
+    ]
+    arguments = {
+        "model": model,
+        "input": [item for message in request.messages for item in _items(message)],
+        "store": False,
+        "include": ["reasoning.encrypted_content"],
+        "tools": tools or None,
+        "max_output_tokens": request.max_output_tokens and max(request.max_output_tokens, 16),  # the API's minimum
+        "temperature": request.temperature,
+        "reasoning": effort and {"effort": effort},
+        "text": request.schema and {"format": {"type": "json_schema", **schema_format(request.schema)}},
+    }
+    return {name: value for name, value in arguments.items() if value is not None}
+
+
+def _items(message: ChatMessage) -> list[dict[str, Any]]:
+    content: object = message.content
+    if message.attachments:
+        files = [
+            {"type": "input_image", "image_url": data_url(each), "detail": "auto"}
+            if each.media_type.startswith("image/")
+            else {"type": "input_file", "filename": "attachment.pdf", "file_data": data_url(each)}
+            for each in message.attachments
+        ]
+        content = [{"type": "input_text", "text": message.content}, *files]
+    if message.role == "tool":
+        return [{"type": "function_call_output", "call_id": openai_id(message.tool_call_id or ""), "output": content}]
+    calls = [
+        {
+            "type": "function_call",
+            "call_id": openai_id(one.id),
+            "name": one.name,
+            "arguments": arguments_json(one.arguments),
+        }
+        for one in message.tool_calls
+    ]
+    said = [{"role": message.role, "content": content}] if content or not calls else []
+    return [*(message.extra or {}).get("reasoning", ()), *said, *calls]
+
+
+def response_reply(body: Mapping[str, Any], *, asked: str, key: str | None) -> Reply:
+    """Parse a response. Raises a `ProviderError` if it has failed or has not ended."""
+    if body.get("error"):
+        raise error_in_reply(body["error"], asked=asked, key=key)
+    if body.get("status") not in ("completed", "incomplete"):
+        raise BadReply(f"{asked}: the response has the status {body.get('status')!r:.40}")
+    items = dicts_in(body.get("output"))
+    messages = [item for item in items if item.get("type") == "message"]
+    messages = [item for item in messages if item.get("phase") != "commentary"] or messages
+    parts = [part for item in messages for part in dicts_in(item.get("content"))]
+    calls = tuple(
+        tool_call(item.get("call_id"), item.get("name"), item.get("arguments"))
+        for item in items
+        if item.get("type") == "function_call"
+    )
+    finish = "tool_calls" if calls else "stop"
+    if any(part.get("type") == "refusal" for part in parts):
+        finish = "refused"
+    elif body["status"] == "incomplete":
+        finish = _INCOMPLETE.get(str((body.get("incomplete_details") or {}).get("reason")), "invalid")
+    reasoning = [
+        {name: item.get(name) for name in ("type", "id", "summary", "encrypted_content")}
+        for item in items
+        if item.get("type") == "reasoning" and item.get("encrypted_content")
+    ]
+    text = "".join(str(part.get("text") or part.get("refusal") or "") for part in parts)
+    usage, extra = usage_in(body.get("usage"), "input", "output"), {"reasoning": reasoning} if reasoning else None
+    return Reply(text, calls, usage, str(body.get("model") or ""), finish, extra)
+
+
+class ResponseStream:
+    """Passes on the text of a streamed response. Its last event has the whole response."""
+
+    def __init__(self, *, asked: str, key: str | None) -> None:
+        self._asked, self._key = asked, key
+        self._response: Mapping[str, Any] | None = None
+
+    def add(self, event: Mapping[str, Any]) -> str:
+        """Add an event; return the text in it, which is often empty."""
+        match event.get("type"):
+            case "response.output_text.delta" | "response.refusal.delta":
+                return str(event.get("delta") or "")
+            case "response.completed" | "response.incomplete" | "response.failed":
+                self._response = event.get("response")
+            case "error":
+                raise error_in_reply(dict(event), asked=self._asked, key=self._key)
+        return ""
+
+    def reply(self) -> Reply:
+        """Return the complete reply. Raises `BadReply` if the stream ended early."""
+        if not isinstance(self._response, dict):
+            raise BadReply(f"{self._asked}: the reply broke off")
+        return response_reply(self._response, asked=self._asked, key=self._key)

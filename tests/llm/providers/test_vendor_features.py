@@ -1,0 +1,110 @@
+"""Responses, stop reasons, caching, effort and attachments, through the vendors' libraries against stand-ins."""
+
+import json
+from contextlib import aclosing, asynccontextmanager
+from typing import get_args
+
+import pytest
+from anthropic.types import StopReason
+
+from converge.extensions.llm import (
+    AnthropicProvider,
+    Attachment,
+    BadReply,
+    ChatMessage,
+    MistralProvider,
+    OpenAIProvider,
+    RateLimited,
+    ToolCall,
+)
+from converge.testing.llm import Answer
+from tests.llm.providers.loopback import LoopbackVendor, Raw
+
+KINDS = {"openai": OpenAIProvider, "anthropic": AnthropicProvider, "mistral": MistralProvider}
+HELLO = ChatMessage("user", "Hello")
+FILES = (Attachment(b"png", "image/png"), Attachment(b"pdf", "application/pdf"))
+
+
+@asynccontextmanager
+async def asking(vendor, **options):
+    with LoopbackVendor(vendor) as server:
+        async with aclosing(KINDS[vendor]("key", base_url=server.url, **options)) as provider:
+            yield server, provider
+
+
+def raw(status_code=200, **body):
+    return Raw(json.dumps(body).encode(), status=status_code)
+
+
+async def test_responses_streams_and_sends_its_reasoning_back():
+    thought = {"type": "reasoning", "id": "r", "summary": [], "encrypted_content": "sealed"}
+    call = {"type": "function_call", "call_id": "c", "name": "f", "arguments": "{}"}
+    usage = {"input_tokens": 9, "output_tokens": 2, "input_tokens_details": {"cached_tokens": 4}}
+    events = [
+        {"type": "response.output_text.delta", "delta": "Hm"},
+        {"type": "response.completed", "response": {"status": "completed", "output": [thought, call], "usage": usage}},
+    ]
+    async with asking("openai", api="responses", reasoning_effort="low") as (server, provider):
+        server.will(Raw("".join(f"data: {json.dumps(each)}\n\n" for each in events).encode(), "text/event-stream"))
+        text, reply = [piece async for piece in provider.stream([HELLO])]
+        assert (text, reply.finish, reply.usage.cached_tokens) == ("Hm", "tool_calls", 4)
+        conversation = [HELLO, reply.to_message(), ChatMessage("tool", "1", tool_call_id="c", attachments=FILES)]
+        for reason, finish in {
+            "max_output_tokens": "length",
+            "content_filter": "refused",
+            "steered": "invalid",
+        }.items():
+            server.will(raw(status="incomplete", incomplete_details={"reason": reason}, output=[call]))
+            assert (await provider.complete(conversation)).finish == finish
+        server.will(raw(status="cancelled", output=[call]))
+        with pytest.raises(BadReply, match="cancelled"):
+            await provider.complete(conversation)
+    sent = server.seen[1].body
+    assert (sent["input"][1:3], sent["reasoning"], sent["store"]) == ([thought, call], {"effort": "low"}, False)
+    assert [part["type"] for part in sent["input"][3]["output"]] == ["input_text", "input_image", "input_file"]
+
+
+async def test_only_three_of_anthropics_stop_reasons_give_a_usable_reply():
+    usable = set()
+    async with asking("anthropic") as (server, provider):
+        for reason in (*get_args(StopReason), "a_later_one"):
+            server.will(raw(role="assistant", content=[], stop_reason=reason))
+            if (await provider.complete([HELLO])).finish in ("stop", "tool_calls"):
+                usable.add(reason)
+    assert usable == {"end_turn", "stop_sequence", "tool_use"}
+
+
+async def test_anthropic_gets_a_thinking_block_only_after_the_same_prefix():
+    blocks = [{"type": "text", "text": "Hi"}, {"type": "thinking", "thinking": "hm", "signature": "s"}]
+    usage = {"input_tokens": 1, "output_tokens": 1, "cache_read_input_tokens": 5, "cache_creation_input_tokens": 2}
+    async with asking("anthropic") as (server, provider):
+        server.will(*[raw(role="assistant", content=blocks, stop_reason="end_turn", usage=usage)] * 3)
+        reply = await provider.complete([HELLO])
+        for first in (HELLO, ChatMessage("user", "Changed")):
+            await provider.complete([first, reply.to_message(), HELLO])
+    assert [seen.body["messages"][1]["content"] for seen in server.seen[1:]] == [blocks, blocks[:1]]
+    assert (reply.usage.input_tokens, reply.usage.cached_tokens, reply.usage.cache_write_tokens) == (8, 5, 2)
+    assert server.seen[0].body["cache_control"] == {"type": "ephemeral"}
+
+
+async def test_a_dict_is_not_narrowed_and_used_up_credit_is_a_pause():
+    async with asking("anthropic") as (server, provider):
+        server.will(raw(400, error={"type": "invalid_request_error", "message": "Your credit balance is too low"}))
+        with pytest.raises(RateLimited):
+            await provider.complete([HELLO], schema={"type": "object", "additionalProperties": {"type": "number"}})
+    assert "output_config" not in server.seen[0].body
+    assert "additionalProperties" in server.seen[0].body["system"]
+
+
+@pytest.mark.parametrize("vendor", KINDS)
+async def test_attachments_and_effort_reach_each_vendor(vendor):
+    messages = [
+        ChatMessage("user", "Look", attachments=FILES),
+        ChatMessage("assistant", "", (ToolCall("c", "f", {}),)),
+        ChatMessage("tool", "Here", tool_call_id="c", attachments=FILES),
+    ]
+    async with asking(vendor, reasoning_effort="high") as (server, provider):
+        server.will(Answer("Seen."))
+        await provider.complete(messages)
+    sent = json.dumps(server.seen[0].body)
+    assert (sent.count("cG5n"), sent.count("cGRm"), sent.count('effort": "high"')) == (2, 2, 1)
