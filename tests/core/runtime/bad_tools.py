@@ -141,7 +141,7 @@ def who() -> dict[str, object]:
 
 @tool
 def odd() -> object:
-    return {1, 2}
+    return object()
 
 
 @tool

@@ -123,7 +123,7 @@ async def only_idle_workers(count: int) -> None:
         ("kill_itself", {}, "its process was ended by signal 9, as when it is out of memory or processor time"),
         ("allocate", {"mib": 3000}, "MemoryError"),
         ("close_everything", {}, "it ended its process with exit code 70"),
-        ("odd", {}, "TypeError: the result: builtins.set is not plain data"),
+        ("odd", {}, "TypeError: the result must be plain data or a typed value"),
         ("large", {"size": 2_000_000}, "ValueError: the result takes 2000005 bytes, and at most 1048576 are allowed"),
         ("large", {"size": "x"}, "ToolParameterError: tool 'large': Expected `int`, got `str`"),
     ],

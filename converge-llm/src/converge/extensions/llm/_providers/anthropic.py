@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Unpack
 
 from attrs import evolve, frozen
 
+from converge.extensions.llm._providers.base import Request
 from converge.extensions.llm._providers.completions import MAX_REPLY_CHARS, portable_id, tool_call
 from converge.extensions.llm._providers.vendor import VendorOptions, VendorProvider, VendorSettings, http_options
 from converge.extensions.llm.chat import ChatMessage, Reply, Usage
 from converge.extensions.llm.errors import BadReply
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Mapping
+    from collections.abc import Awaitable, Mapping, Sequence
 
     from anthropic import AsyncAnthropic
 
-    from converge.extensions.llm._providers.base import Request
     from converge.plugins import Secret
 
 __all__ = ["AnthropicOptions", "AnthropicProvider"]
@@ -173,6 +173,11 @@ def _conversation(request: Request) -> tuple[str, list[dict[str, Any]], str]:
         else:
             turns.append({"role": role, "content": blocks})
     return system, turns, prefix.hexdigest()
+
+
+def _system_and_turns(messages: Sequence[ChatMessage]) -> tuple[str, list[dict[str, Any]]]:
+    """Return the system prompt and the turns. Released programs import this as `request_messages`."""
+    return _conversation(Request(tuple(messages)))[:2]
 
 
 def _blocks(message: ChatMessage) -> list[dict[str, Any]]:
