@@ -16,12 +16,12 @@ from attrs import evolve
 
 from converge.coordination._pools import PoolPolicies, PoolRecord, read_spec
 from converge.coordination.errors import ForeignRecord, PoolExists, UnknownPool
+from converge.core._store.memory import MemoryStore
 from converge.core._store.notices import LastRead
 from converge.core._store.records import Follower, Records
 from converge.core.pool import Pool
 from converge.core.store import DELETED, Change, Store, versioned
 from converge.core.topic import Topic
-from converge.extensions.storage.memory import MemoryStore
 from converge.plugins import PluginManager, default_manager
 from converge.policy.admission import admits
 from converge.policy.trust import is_trusted
