@@ -2,8 +2,10 @@
 
 import asyncio
 import functools
+import gc
 import time
 import uuid
+import weakref
 from datetime import timedelta
 
 import pytest
@@ -259,6 +261,27 @@ async def test_waiting_tasks_hold_no_worker_and_wake_on_time(app):
         assert app.tasks._cache.claims.task_ids() == []
     await finish(app, handle)
     assert 60 <= time.time() - began < 62
+
+
+@virtual
+async def test_a_parked_task_is_freed_without_the_garbage_collector(app):
+    replays = weakref.WeakSet()
+
+    @app.task(durable=True)
+    async def nap() -> None:
+        replays.add(current_journal()._replay)
+        await sleep("nap", timedelta(days=1))
+
+    nap.submit()
+    gc.disable()
+    try:
+        async with app.workers():
+            await asyncio.sleep(0.01)
+            assert len(replays) == 1
+            await asyncio.sleep(10)
+            assert not replays
+    finally:
+        gc.enable()
 
 
 @virtual

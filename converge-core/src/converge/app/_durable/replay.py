@@ -298,8 +298,9 @@ class Replay:
         try:
             if self._main.cancel():  # first, so that it winds up its own branches
                 await asyncio.wait([self._main], timeout=_CLEANUP_SEC)
-            if self._main.done() and not self._main.cancelled():
-                self._main.exception()  # retrieved, so that asyncio does not report it as lost
+            if self._main.done():  # or asyncio reports its error as lost, and keeps a cancellation in a cycle
+                with suppress(asyncio.CancelledError):
+                    self._main.exception()
         finally:
             if left := [*self._suspended, *self._working]:
                 for branch in (*left, *branches_of(self)):
@@ -308,6 +309,7 @@ class Replay:
             await self.writer.close(_CLEANUP_SEC if self._owner.cancelling() else None)
             # Without these cycles a parked task is freed at once, instead of by the next full garbage collection.
             self._main, self._order, self.journal = self._loop.create_future(), ResultOrder((), bool), None
+            self._calls, self._failures = Calls({}), Failures()
 
 
 def _branch() -> asyncio.Task[Any]:
