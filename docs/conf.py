@@ -1,7 +1,9 @@
 """Sphinx: MyST Markdown, the furo theme; no network at build time."""
 
+import re
 import sys
 from pathlib import Path
+from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parent))
 
@@ -19,3 +21,16 @@ add_module_names = False
 autodoc_member_order = "bysource"
 autodoc_preserve_defaults = True
 toc_object_entries_show_parents = "hide"
+
+
+def _relink_readme(_app: object, path: Path, _parent: str, content: list[str]) -> None:
+    """Point the README's links at the pages of the site. Links to other files of the repository become text."""
+    if path.name != "README.md":
+        return
+    text = re.sub(r"\[([^\]]*)\]\((?!docs/|https?:|#)[^)]*\)", r"\1", content[0])
+    content[0] = text.replace("](docs/", "](")
+
+
+def setup(app: Any) -> None:  # noqa: ANN401  # only `make docs` installs Sphinx
+    """Adapt the README, which `index.md` includes."""
+    app.connect("include-read", _relink_readme)

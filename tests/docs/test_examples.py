@@ -16,7 +16,6 @@ from converge.plugins import default_manager
 from tests.docs.reader import PAGES, ROOT, Block, Reader, blocks_of, free_port
 
 OWN_TESTS = {
-    "docs/first-hour.md": "tests/docs/test_first_hour_page.py",
     "docs/simulation.md": "tests/docs/test_simulation_page.py",
     "docs/write-a-store.md": "tests/core/testing/test_write_a_store_page.py",
     "docs/write-a-transport.md": "tests/core/testing/test_write_a_transport_page.py",

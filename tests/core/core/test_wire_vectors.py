@@ -23,9 +23,7 @@ from tests.core.core.independent_wire import PURPOSE, Refused, opened, root_of, 
 
 PAGE = Path(__file__).parents[3] / "docs" / "reference" / "wire-format.md"
 TEXT = PAGE.read_text(encoding="utf-8")
-DATA: dict[str, list[dict[str, Any]]] = json.loads(
-    re.findall(r"^```json\n(.*?)^```", TEXT, re.DOTALL | re.MULTILINE)[0]
-)
+DATA: dict[str, list[dict[str, Any]]] = json.loads(PAGE.with_name("wire-vectors.json").read_bytes())
 VECTORS = DATA["vectors"]
 BATCHES = [[vector for vector in VECTORS if vector["name"].startswith(f"batch of {size}")] for size in (3, 5)]
 SIGNED = [vector for vector in VECTORS if vector["private_key"]]

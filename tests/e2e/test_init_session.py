@@ -1,4 +1,4 @@
-"""The first hour, typed into real terminals: each command prints exactly what the page says."""
+"""A project from `converge init`, in real terminals: each command prints exactly what `init_session.txt` shows."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ from converge.network.discovery import DiscoveryQuery, DiscoveryService
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-ROOT = Path(__file__).parents[2]
 PATIENCE_SEC = 60.0
 ERROR = "FileNotFoundError: [Errno 2] No such file or directory: 'notes.txt'"
 FAILED = f"of 2 of task words, count(path='notes.txt'), failed: {ERROR}"
@@ -35,9 +34,8 @@ TIME ERROR    converge.runtime.loop: count: attempt 2 {FAILED}
     {ERROR}"""
 
 
-def steps(page: str) -> list[tuple[str, str]]:
-    """The commands on a page, each with its output."""
-    text = "".join(re.findall(r"```console\n(.*?)```", page, re.DOTALL))
+def steps(text: str) -> list[tuple[str, str]]:
+    """The commands of a transcript, each with its output."""
     return [(command, seen(output)) for command, output in re.findall(r"(?m)^\$ (.*)\n((?:(?!\$ ).*\n)*)", text)]
 
 
@@ -49,7 +47,7 @@ def seen(output: str) -> str:
     return "\n".join(line.rstrip(" ^~") for line in text.splitlines()).strip()
 
 
-STEPS = steps((ROOT / "docs/first-hour.md").read_text())
+STEPS = steps(Path(__file__).with_name("init_session.txt").read_text())
 
 
 class Terminal:
@@ -123,7 +121,7 @@ def notes_is(code: str) -> Callable[[StoreView], bool]:
     return lambda view: ("notes", 2, code) in [(task.id, task.attempt, view.why(task).code) for task in view.tasks()]
 
 
-def test_the_first_hour(tmp_path: Path) -> None:
+def test_a_new_project_runs_explains_itself_and_survives_a_kill(tmp_path: Path) -> None:
     project, left = tmp_path / "shop", [*STEPS]
     with ExitStack() as stack:
 
