@@ -12,6 +12,7 @@ import pytest
 from mcp.server.lowlevel.server import Server
 from starlette.applications import Starlette
 from starlette.middleware.gzip import GZipMiddleware
+from starlette.responses import Response
 
 from converge.extensions.mcp import MCPServerUnavailable, MCPTool, MCPTools
 from converge.mcp_server._http import serve_http
@@ -33,6 +34,22 @@ class GzipServer(JsonServer):
     def streamable_http_app(self, **options: Any) -> Starlette:
         app = super().streamable_http_app(**options)
         app.add_middleware(GZipMiddleware)
+        return app
+
+
+class SessionServer(JsonServer):
+    """Speaks only the versions of the protocol that have sessions."""
+
+    def streamable_http_app(self, **options: Any) -> Starlette:
+        def only_sessions(app: Any) -> Any:
+            async def handle(scope: Any, receive: Any, send: Any) -> None:
+                is_probe = (b"mcp-method", b"server/discover") in scope.get("headers", ())
+                await (Response(status_code=400) if is_probe else app)(scope, receive, send)
+
+            return handle
+
+        app = super().streamable_http_app(**options)
+        app.add_middleware(only_sessions)
         return app
 
 
@@ -100,6 +117,18 @@ async def test_a_server_that_is_started_anew_is_found_again() -> None:
     async with serving(server(), int(url.rpartition(":")[2].split("/")[0])):
         assert await tools["echo"].run({"text": "3"}) == "3"
         await made.close()
+
+
+@pytest.mark.soak
+async def test_no_call_fails_or_runs_twice_after_a_restart_that_ends_the_session() -> None:
+    SEEN.clear()
+    async with serving(server(SessionServer)) as url:
+        made = MCPTools(url=url, timeout_sec=20)
+        echo = by_name(await made.open())["echo"]
+    async with serving(server(SessionServer), int(url.rpartition(":")[2].split("/")[0])):
+        results = await asyncio.gather(*(echo.run({"text": text}) for text in "abcde"), return_exceptions=True)
+        await made.close()
+    assert (results, len(SEEN)) == ([*"abcde"], 5)
 
 
 async def test_a_url_where_nobody_is_is_an_error_that_names_it_without_its_query() -> None:

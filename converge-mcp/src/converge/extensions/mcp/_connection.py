@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, contextmanager, suppress
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl, urlsplit
@@ -17,7 +17,7 @@ from converge.extensions.mcp._errors import MCPServerUnavailable, MCPToolError
 from converge.plugins.processes import Diagnostics, reveal_secrets
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Iterator
     from contextlib import AbstractAsyncContextManager
 
     import mcp_types
@@ -35,6 +35,7 @@ _CLOSE_SEC = 8.0
 """How long a server may take to exit; longer than all timeouts in `_transports` combined."""
 
 _LAST_WORDS_SEC = 1.0
+_DRAIN_SEC = 5.0
 _SESSION_LOST = "Session terminated"
 _log = logging.getLogger(__name__)
 
@@ -47,6 +48,21 @@ class _Session:
     diagnostics: Diagnostics
     ended: asyncio.Event = Factory(asyncio.Event)
     task: asyncio.Task[None] | None = None
+    is_unknown: bool = False  # to the server
+    calls: int = 0
+    idle: asyncio.Event = Factory(asyncio.Event)
+
+    @contextmanager
+    def calling(self) -> Iterator[None]:
+        """Count a running call."""
+        self.calls += 1
+        self.idle.clear()
+        try:
+            yield
+        finally:
+            self.calls -= 1
+            if not self.calls:
+                self.idle.set()
 
 
 class Connection:
@@ -75,8 +91,10 @@ class Connection:
                 run = self._current()
                 client = await asyncio.shield(run.ready)
                 try:
-                    answer = await request(client)
+                    with run.calling():
+                        answer = await request(client)
                 except MCPError as error:
+                    run.is_unknown |= self._options.url is not None and error.message == _SESSION_LOST
                     if self._is_loss(error, run):
                         raise await self._lost(run, error) from error
                     self._failures = 0
@@ -151,6 +169,9 @@ class Connection:
                 if not run.ready.done():
                     run.ready.set_result(client)
                 await run.ended.wait()
+                if run.is_unknown:  # a call is repeated only after its own rejection, which shows that it has not run
+                    with suppress(TimeoutError):
+                        await asyncio.wait_for(run.idle.wait(), _DRAIN_SEC)
                 if not self._closed:
                     _log.warning("lost %s; the next call of one of its tools restarts it", self._options.label)
         except asyncio.CancelledError as error:
@@ -175,8 +196,7 @@ class Connection:
     def _is_loss(self, error: MCPError, run: _Session) -> bool:
         from mcp_types import CONNECTION_CLOSED
 
-        session_lost = self._options.url is not None and error.message == _SESSION_LOST
-        return run.ended.is_set() or error.code == CONNECTION_CLOSED or session_lost
+        return run.ended.is_set() or error.code == CONNECTION_CLOSED or run.is_unknown
 
     async def _lost(self, run: _Session, error: BaseException) -> MCPServerUnavailable:
         self._count_loss(run)
