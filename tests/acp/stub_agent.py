@@ -57,6 +57,10 @@ def work(prompt: str, mode: str) -> dict[str, Any]:  # a case for each scenario
                 note("notes", text)
                 update("of_a_later_version")
                 say("noted ", text)
+            case ["say", text, message_id]:
+                update("agent_message_chunk", content={"type": "text", "text": text}, messageId=message_id)
+            case ["call"]:
+                update("tool_call", toolCallId="c", title="Look")
             case ["describe"]:
                 say(json.dumps([prompt, mode, dict(os.environ), ask("fs/read_text_file", path="/")["error"]["code"]]))
             case ["ask", kind]:

@@ -10,9 +10,10 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import pytest
+from acp.schema import StopReason
 
 from converge.acp import ACPAgent
 from converge.coordination.approvals import ApprovalRecord, Approvals
@@ -69,6 +70,19 @@ async def test_two_agents_do_ten_tasks_once_each(team: Team) -> None:
     done = await asyncio.gather(*(team.ended(team.submit(f"note {number}")) for number in range(10)))
     assert [task.result for task in done] == [f"noted {number}" for number in range(10)]
     assert sorted((team.folder / "notes").read_text().split()) == [*"0123456789"]
+
+
+async def test_the_result_is_the_last_message_alone_and_whole(team: Team) -> None:
+    await team.add()
+    for objective in ("say Hm 1, say Do 2, say ne 2", "say Do 1, call, say ne 1"):
+        assert (await team.ended(team.submit(objective))).result == "Done"
+
+
+@pytest.mark.soak
+async def test_only_a_turn_that_has_ended_gives_a_result(team: Team) -> None:
+    await team.add()
+    ended = {reason: await team.ended(team.submit(f"note x, stop {reason}")) for reason in get_args(StopReason)}
+    assert [reason for reason, task in ended.items() if task.state == TaskState.COMPLETED] == ["end_turn"]
 
 
 async def test_it_gets_the_task_and_its_options_and_nothing_else(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
