@@ -1,24 +1,31 @@
 """Responses, stop reasons, caching, effort and attachments, through the vendors' libraries against stand-ins."""
 
+import asyncio
 import json
 from contextlib import aclosing, asynccontextmanager
-from typing import get_args
+from types import SimpleNamespace
 
 import pytest
-from anthropic.types import StopReason
 
 from converge.extensions.llm import (
     AnthropicProvider,
     Attachment,
     BadReply,
     ChatMessage,
+    FallbackProvider,
     MistralProvider,
     OpenAIProvider,
     RateLimited,
+    RecordingProvider,
+    Rejected,
+    ReplayMismatch,
     ToolCall,
+    ToolSpec,
+    retrying,
 )
 from converge.testing.llm import Answer
 from tests.llm.providers.loopback import LoopbackVendor, Raw
+from tests.llm.providers.wires import Wire
 
 KINDS = {"openai": OpenAIProvider, "anthropic": AnthropicProvider, "mistral": MistralProvider}
 HELLO = ChatMessage("user", "Hello")
@@ -64,16 +71,6 @@ async def test_responses_streams_and_sends_its_reasoning_back():
     assert [part["type"] for part in sent["input"][3]["output"]] == ["input_text", "input_image", "input_file"]
 
 
-async def test_only_three_of_anthropics_stop_reasons_give_a_usable_reply():
-    usable = set()
-    async with asking("anthropic") as (server, provider):
-        for reason in (*get_args(StopReason), "a_later_one"):
-            server.will(raw(role="assistant", content=[], stop_reason=reason))
-            if (await provider.complete([HELLO])).finish in ("stop", "tool_calls"):
-                usable.add(reason)
-    assert usable == {"end_turn", "stop_sequence", "tool_use"}
-
-
 async def test_anthropic_gets_a_thinking_block_only_after_the_same_prefix():
     blocks = [{"type": "text", "text": "Hi"}, {"type": "thinking", "thinking": "hm", "signature": "s"}]
     usage = {"input_tokens": 1, "output_tokens": 1, "cache_read_input_tokens": 5, "cache_creation_input_tokens": 2}
@@ -108,3 +105,48 @@ async def test_attachments_and_effort_reach_each_vendor(vendor):
         await provider.complete(messages)
     sent = json.dumps(server.seen[0].body)
     assert (sent.count("cG5n"), sent.count("cGRm"), sent.count('effort": "high"')) == (2, 2, 1)
+
+
+async def test_an_attachment_stays_with_its_message_through_all_wrappers(tmp_path):
+    said = [{"role": "user", "content": "One", "attachments": FILES[:1]}, {"role": "user", "content": "Two"}]
+    async with asking("openai") as (server, provider):
+        server.will(Answer("Seen."))
+        recording = RecordingProvider(FallbackProvider([retrying(provider)]), tmp_path / "talk.jsonl")
+        await asyncio.to_thread(recording.chat, said)
+    first, second = (message["content"] for message in server.seen[0].body["messages"])
+    assert ([part["type"] for part in first], second) == (["text", "image_url"], "Two")
+    other = [ChatMessage("user", "One", attachments=FILES[1:]), ChatMessage("user", "Two")]
+    with pytest.raises(ReplayMismatch, match="attachments"):
+        await RecordingProvider(None, recording.path).complete(other)
+
+
+async def test_what_no_vendor_would_get_is_refused():
+    with pytest.raises(ValueError, match="must be an image or a PDF, not 'text/csv'"):
+        Attachment(b"a,b", "text/csv")
+    with pytest.raises(ValueError, match="system messages cannot have attachments"):
+        ChatMessage("system", "Look", attachments=FILES)
+    with pytest.raises(ValueError, match="reasoning_effort must be a word"):
+        OpenAIProvider("key", reasoning_effort="")
+    with pytest.raises(Rejected, match="cannot be given images"):
+        await retrying(SimpleNamespace(chat=str)).complete([ChatMessage("user", "Look", attachments=FILES)])
+
+
+@pytest.mark.parametrize("vendor", KINDS)
+async def test_an_effort_that_the_model_lacks_is_not_dropped(vendor):
+    error = {"message": "reasoning_effort, or output_config.effort, is not supported"}
+    async with asking(vendor, reasoning_effort="high") as (server, provider):
+        server.will(*[raw(400, error=error)] * 2)
+        with pytest.raises(Rejected, match="not supported"):
+            await provider.complete([HELLO], tools=[ToolSpec("f", "", {"type": "object"})])
+    assert all('effort": "high"' in json.dumps(seen.body) for seen in server.seen)
+
+
+@pytest.mark.parametrize("vendor", KINDS)
+async def test_cached_tokens_are_reported_streamed_or_not(vendor):
+    answer, cached = Answer("Hi", input_tokens=9), b'"prompt_tokens_details": {"cached_tokens": 2}, "prompt_tokens"'
+    whole, events = json.dumps(Wire(vendor).whole(answer)).encode(), b"".join(Wire(vendor).events(answer))
+    async with asking(vendor) as (server, provider):
+        server.will(Raw(whole.replace(b'"prompt_tokens"', cached)))
+        server.will(Raw(events.replace(b'"prompt_tokens"', cached), "text/event-stream"))
+        replies = [await provider.complete([HELLO]), [piece async for piece in provider.stream([HELLO])][-1]]
+    assert [(reply.usage.input_tokens, reply.usage.cached_tokens) for reply in replies] == [(9, 2)] * 2

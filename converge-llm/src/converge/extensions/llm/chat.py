@@ -51,6 +51,10 @@ class Attachment:
     data: bytes = field(repr=False)
     media_type: str
 
+    def __attrs_post_init__(self) -> None:
+        if not self.media_type.startswith("image/") and self.media_type != "application/pdf":
+            raise ValueError(f"an attachment must be an image or a PDF, not {self.media_type!r}; send text as content")
+
 
 @frozen
 class Reply:
@@ -90,6 +94,10 @@ class ChatMessage:
     tool_call_id: str | None = None
     extra: dict[str, Any] | None = field(default=None, repr=False)
     attachments: tuple[Attachment, ...] = field(default=(), kw_only=True)
+
+    def __attrs_post_init__(self) -> None:
+        if self.attachments and self.role not in ("user", "tool"):
+            raise ValueError(f"{self.role} messages cannot have attachments; put them into a user or tool message")
 
 
 @runtime_checkable

@@ -13,6 +13,7 @@ from attrs import evolve, frozen
 
 from converge.extensions.llm._providers.base import Request
 from converge.extensions.llm._providers.completions import MAX_REPLY_CHARS, portable_id, tool_call
+from converge.extensions.llm._providers.schemas import is_closed, without_narrow_formats
 from converge.extensions.llm._providers.vendor import VendorOptions, VendorProvider, VendorSettings, http_options
 from converge.extensions.llm.chat import ChatMessage, Reply, Usage
 from converge.extensions.llm.errors import BadReply
@@ -91,9 +92,9 @@ class AnthropicProvider(VendorProvider):
         if request.schema is None:
             return request, config
         with suppress(TypeError, ValueError, AssertionError):  # the library's errors for what it cannot express
-            if _is_closed(request.schema):  # it turns unsupported keywords, such as bounds, into text for the model
-                form = {"type": "json_schema", "schema": self._library.transform_schema(request.schema)}
-                return request, config | {"format": form}
+            if is_closed(request.schema):  # it turns unsupported keywords, such as bounds, into text for the model
+                schema = self._library.transform_schema(without_narrow_formats(request.schema))
+                return request, config | {"format": {"type": "json_schema", "schema": schema}}
         hint = ChatMessage("system", f"Reply only with JSON of this schema: {json.dumps(request.schema)}")
         return evolve(request, messages=(*request.messages, hint)), config
 
@@ -136,19 +137,6 @@ def _request_arguments(request: Request, model: str) -> dict[str, Any]:
     if request.temperature is not None:  # the library no longer has the argument, but the models take it
         arguments["extra_body"] = {"temperature": request.temperature}
     return arguments
-
-
-def _is_closed(schema: object) -> bool:
-    """Return whether every object in `schema` names all of its keys, and no array is a tuple."""
-    if isinstance(schema, list):
-        return all(map(_is_closed, schema))
-    if not isinstance(schema, dict):
-        return True
-    is_object = "object" in str(schema.get("type")) and "anyOf" not in schema
-    is_open = schema.get("additionalProperties", "properties" not in schema) is not False
-    if (is_object and is_open) or schema.keys() & {"prefixItems", "patternProperties"}:
-        return False
-    return all(map(_is_closed, schema.values()))
 
 
 def _conversation(request: Request) -> tuple[str, list[dict[str, Any]], str]:
@@ -234,7 +222,7 @@ class _MessageStream:
         elif kind == "content_block_delta":
             return self._extend(event.get("index"), _dict(event.get("delta")))
         elif kind == "message_delta":
-            self._reason = _dict(event.get("delta")).get("stop_reason")
+            self._reason = _dict(event.get("delta")).get("stop_reason") or self._reason
             self._usage |= {name: n for name, n in _dict(event.get("usage")).items() if n is not None}
         elif kind == "message_stop":
             self._stopped = True
@@ -290,9 +278,8 @@ def _reply_of(blocks: list[dict[str, Any]], reason: object, usage: object, model
             block["input"] = calls[-1].arguments or {}
     thoughts = [block for block in kept if block.get("type") in _THOUGHTS]
     extra = {"thoughts": thoughts} if kept[: len(thoughts)] == thoughts else {"blocks": kept}
-    return Reply(
-        text, tuple(calls), _usage(usage), model, _FINISH.get(str(reason), "invalid"), extra if thoughts else None
-    )
+    finish = "invalid" if reason == "tool_use" and not calls else _FINISH.get(str(reason), "invalid")
+    return Reply(text, tuple(calls), _usage(usage), model, finish, extra if thoughts else None)
 
 
 def _usage(usage: object) -> Usage:

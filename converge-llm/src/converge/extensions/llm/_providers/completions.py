@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 import msgspec
 
+from converge.extensions.llm._providers.schemas import schema_format
 from converge.extensions.llm._providers.vendor_errors import error_in_reply
 from converge.extensions.llm.chat import Attachment, ChatMessage, Reply, ToolCall, Usage
 from converge.extensions.llm.errors import BadReply
@@ -32,7 +33,6 @@ __all__ = [
     "parse_messages",
     "portable_id",
     "request_arguments",
-    "schema_format",
     "tool_call",
     "usage_in",
 ]
@@ -50,18 +50,15 @@ _FINISH: Final = {
     "tool_calls": "tool_calls",
     "function_call": "tool_calls",
     "content_filter": "refused",
-    **dict.fromkeys(("safety", "recitation", "refusal"), "refused"),  # these and the next come from other servers
-    **dict.fromkeys(("abort", "insufficient_system_resource", "malformed_function_call"), "invalid"),
-    "max_tokens": "length",
+    # the rest come from other servers, and from gateways that pass on a vendor's own reason
+    **dict.fromkeys(("safety", "recitation", "refusal", "prohibited_content", "blocklist"), "refused"),
+    **dict.fromkeys(("abort", "cancelled", "insufficient_system_resource", "malformed_function_call"), "invalid"),
+    **dict.fromkeys(("pause_turn", "schema_enforcement_failed"), "invalid"),
+    **dict.fromkeys(("max_tokens", "model_context_window_exceeded"), "length"),
 }
+"""Any other reason counts as "stop", for which servers have many names, such as "eos"."""
 _MAX_CALLS: Final = 1_000
 _OPENAI_ID: Final = re.compile(r"[!-~]{1,64}")
-_STRICT_KEYWORDS: Final = frozenset(
-    {"type", "properties", "required", "additionalProperties", "items", "anyOf", "enum", "const", "$ref", "$defs"}
-    | {"title", "description", "pattern", "format", "minItems", "maxItems", "multipleOf"}
-    | {"minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"}
-)
-"""The schema keywords that OpenAI's strict mode supports (see its guide to structured outputs)."""
 _MESSAGE_FIELDS: Final = frozenset(
     {"role", "content", "tool_calls", "function_call", "refusal", "annotations", "audio", "prefix"}
 )
@@ -135,12 +132,15 @@ def request_arguments(
     }
     messages: list[dict[str, Any]] = []
     for role, same in groupby(request.messages, key=lambda message: message.role):
-        group = [*same]
-        messages += [_with_extra(_message_dict(message, call_id, _object_json), message) for message in group]
-        if files := [_file_part(each) for message in group for each in message.attachments]:
-            if role != "user":  # a tool's result can only be text
-                messages.append({"role": "user", "content": "The attachments of these results:"})
-            messages[-1]["content"] = [{"type": "text", "text": messages[-1]["content"]}, *files]
+        of_tools: list[Attachment] = []
+        for message in same:
+            messages.append(_with_extra(_message_dict(message, call_id, _object_json), message))
+            if role == "tool":  # its result can only be text
+                of_tools += message.attachments
+            elif message.attachments:
+                messages[-1]["content"] = _parts(message.content, message.attachments)
+        if of_tools:
+            messages.append({"role": "user", "content": _parts("The attachments of these results:", of_tools)})
     given = {name: value for name, value in optional.items() if value is not None}
     return {"model": model, "messages": messages, **given}
 
@@ -163,30 +163,14 @@ def data_url(attachment: Attachment) -> str:
     return f"data:{attachment.media_type};base64,{base64.b64encode(attachment.data).decode()}"
 
 
+def _parts(text: str, attachments: Iterable[Attachment]) -> list[dict[str, Any]]:
+    return [{"type": "text", "text": text}, *map(_file_part, attachments)]
+
+
 def _file_part(attachment: Attachment) -> dict[str, Any]:
     if attachment.media_type.startswith("image/"):
         return {"type": "image_url", "image_url": {"url": data_url(attachment)}}
     return {"type": "file", "file": {"filename": "attachment.pdf", "file_data": data_url(attachment)}}
-
-
-def schema_format(schema: dict[str, Any]) -> dict[str, Any]:
-    """Describe the schema of a reply, as strict where that is possible."""
-    return {"name": "reply", "schema": schema, "strict": _can_be_strict(schema)}
-
-
-def _can_be_strict(schema: object) -> bool:
-    """Return whether `schema` qualifies for strict mode. OpenAI rejects strict requests with other schemas."""
-    if not isinstance(schema, dict) or not schema.keys() <= _STRICT_KEYWORDS:
-        return False
-    properties: dict[str, Any] = schema.get("properties", {})
-    if "object" in schema.get("type", ()) and (
-        schema.get("additionalProperties") is not False or set(schema.get("required", ())) != set(properties)
-    ):
-        return False
-    parts = [*properties.values(), *schema.get("$defs", {}).values(), *schema.get("anyOf", ())]
-    if "items" in schema:
-        parts.append(schema["items"])
-    return all(map(_can_be_strict, parts))
 
 
 def _tool_dict(tool: ToolSpec) -> dict[str, Any]:
@@ -241,7 +225,8 @@ def _message(place: int, message: object) -> ChatMessage:
         if not isinstance(call, dict) or not isinstance(call.get("function"), dict):
             raise ValueError(f"message {place} has a tool call without 'function'")
         calls.append(_call(call))
-    return ChatMessage(cast("Any", role), content, tuple(calls), message.get("tool_call_id"))
+    files = tuple(each for each in message.get("attachments") or () if isinstance(each, Attachment))
+    return ChatMessage(cast("Any", role), content, tuple(calls), message.get("tool_call_id"), attachments=files)
 
 
 # -- replies
@@ -338,8 +323,10 @@ class CompletionStream:
         _raise_error_in(choice, self._asked)
         delta = choice.get("delta")
         piece = self._add_delta(delta) if isinstance(delta, dict) else ""
-        if choice.get("finish_reason") is not None and self._finish != "refused":
-            self._finish = _finish(choice["finish_reason"], self._asked)
+        if choice.get("finish_reason"):  # some servers send "" until the end
+            finish = _finish(choice["finish_reason"], self._asked)
+            if self._finish in (None, "stop", "tool_calls"):  # a gateway's closing "stop" does not make a reply whole
+                self._finish = finish
         return piece
 
     def reply(self) -> Reply:
@@ -387,8 +374,10 @@ class CompletionStream:
 
 
 def _reply(text: str, calls: tuple[ToolCall, ...], usage: Usage, model: str, finish: str, extra: _Extra) -> Reply:
-    # some servers end a reply that has calls with "stop"
-    finish = "tool_calls" if calls and finish == "stop" else finish
+    if calls and finish == "stop":  # as some servers end a reply that has calls
+        finish = "tool_calls"
+    elif not calls and finish == "tool_calls":  # the text announces calls that are lost, so it is no answer
+        finish = "invalid"
     return Reply(text, calls, usage, model, finish, extra.to_dict())
 
 

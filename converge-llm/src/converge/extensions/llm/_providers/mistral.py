@@ -87,8 +87,8 @@ class MistralProvider(VendorProvider):
                     {"type": "document_url", "document_url": part["file"]["file_data"]} if "file" in part else part
                     for part in message["content"]
                 ]
-                if messages and messages[-1]["role"] == "tool":  # Mistral rejects a user right after a tool
-                    messages.append({"role": "assistant", "content": "OK"})
+            if message["role"] == "user" and messages and messages[-1]["role"] == "tool":  # which Mistral rejects
+                messages.append({"role": "assistant", "content": "OK"})
             messages.append(message)
         arguments["messages"] = messages
         if "response_format" in arguments:  # the library has another name for the schema in it

@@ -9,10 +9,10 @@ from converge.extensions.llm._providers.completions import (
     data_url,
     dicts_in,
     openai_id,
-    schema_format,
     tool_call,
     usage_in,
 )
+from converge.extensions.llm._providers.schemas import schema_format
 from converge.extensions.llm._providers.vendor_errors import error_in_reply
 from converge.extensions.llm.chat import ChatMessage, Reply
 from converge.extensions.llm.errors import BadReply
@@ -74,8 +74,10 @@ def _items(message: ChatMessage) -> list[dict[str, Any]]:
         }
         for one in message.tool_calls
     ]
-    said = [{"role": message.role, "content": content}] if content or not calls else []
-    return [*(message.extra or {}).get("reasoning", ()), *said, *calls]
+    extra = message.extra or {}
+    phase = {"phase": extra["phase"]} if "phase" in extra else {}
+    said = [{"role": message.role, "content": content, **phase}] if content or not calls else []
+    return [*extra.get("reasoning", ()), *said, *calls]
 
 
 def response_reply(body: Mapping[str, Any], *, asked: str, key: str | None) -> Reply:
@@ -87,25 +89,30 @@ def response_reply(body: Mapping[str, Any], *, asked: str, key: str | None) -> R
     items = dicts_in(body.get("output"))
     messages = [item for item in items if item.get("type") == "message"]
     messages = [item for item in messages if item.get("phase") != "commentary"] or messages
+    phase = messages[-1].get("phase") if messages else None
     parts = [part for item in messages for part in dicts_in(item.get("content"))]
     calls = tuple(
         tool_call(item.get("call_id"), item.get("name"), item.get("arguments"))
         for item in items
         if item.get("type") == "function_call"
     )
+    is_unfinished = any(item.get("status") in ("in_progress", "incomplete") for item in items)
     finish = "tool_calls" if calls else "stop"
     if any(part.get("type") == "refusal" for part in parts):
         finish = "refused"
     elif body["status"] == "incomplete":
         finish = _INCOMPLETE.get(str((body.get("incomplete_details") or {}).get("reason")), "invalid")
+    elif is_unfinished or (phase == "commentary" and not calls):  # commentary alone is no answer
+        finish = "invalid"
     reasoning = [
         {name: item.get(name) for name in ("type", "id", "summary", "encrypted_content")}
         for item in items
         if item.get("type") == "reasoning" and item.get("encrypted_content")
     ]
     text = "".join(str(part.get("text") or part.get("refusal") or "") for part in parts)
-    usage, extra = usage_in(body.get("usage"), "input", "output"), {"reasoning": reasoning} if reasoning else None
-    return Reply(text, calls, usage, str(body.get("model") or ""), finish, extra)
+    usage = usage_in(body.get("usage"), "input", "output")
+    extra = {name: value for name, value in {"reasoning": reasoning, "phase": phase}.items() if value}
+    return Reply(text, calls, usage, str(body.get("model") or ""), finish, extra or None)
 
 
 class ResponseStream:

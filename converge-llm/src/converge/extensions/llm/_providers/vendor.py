@@ -149,6 +149,8 @@ class VendorProvider(Provider):
             raise ValueError(f"max_concurrent must be a number above 0, or None; not {max_concurrent!r}")
         if context_tokens is not None and context_tokens < 256:
             raise ValueError(f"context_tokens must be a number of at least 256, or None; not {context_tokens!r}")
+        if reasoning_effort is not None and not reasoning_effort:
+            raise ValueError(f'reasoning_effort must be a word such as "low", or None; not {reasoning_effort!r}')
         if base_url is None and self._url_variable is not None:
             base_url = os.environ.get(self._url_variable) or None
         if base_url is not None:

@@ -44,8 +44,8 @@ _UNREACHABLE: Final = frozenset({"APIConnectionError", "TransportError", "NoResp
 _UNSENDABLE: Final = frozenset({"LocalProtocolError", "UnsupportedProtocol", "InvalidURL"})
 # What vendors call an error inside a stream, where there is no status.
 _LIMITED_TYPES: Final = frozenset({"rate_limit_error", "rate_limit_exceeded", "tokens", "requests"})
-_REJECTED_TYPES: Final = frozenset(
-    {"authentication_error", "invalid_request_error", "not_found_error", "permission_error"}
+_REJECTED_TYPES: Final = re.compile(
+    r"(authentication|not_found|permission)_error|invalid_|image|_policy|data_residency|request_too_large"
 )
 _CONTEXT_FULL: Final = re.compile(
     r"context[ _](length|size|window)|prompt is too long|too many (input )?tokens"
@@ -90,8 +90,9 @@ def provider_error(error: Exception, *, asked: str, key: str | None, begun: bool
         return _timeout(asked)
     if names & _UNREADABLE and (status is None or status < 300):
         body = _decoded(getattr(error, "body", None))
-        if isinstance(body, dict) and body.get("error"):
-            return error_in_reply(body["error"], asked=asked, key=key)
+        body = body.get("data", body) if isinstance(body, dict) else body  # an event of Mistral's
+        if isinstance(body, dict) and (body.get("error") or body.get("object") == "error"):
+            return error_in_reply(body, asked=asked, key=key)
         return BadReply(f"{asked}: the reply cannot be read ({type(error).__name__}): {text}", status=status)
     if status is not None and status >= 300:
         said = _one_line(_error_message(getattr(error, "body", None) or _response_text(error)), key)
@@ -121,13 +122,15 @@ def error_in_reply(error: object, *, asked: str, key: str | None) -> ProviderErr
     text = f"{asked}: {_one_line(_error_message(error), key)}"
     codes = [str(given.get(name) or "") for name in ("code", "status", "type")]
     status = next((int(code) for code in codes if re.fullmatch("[45][0-9][0-9]", code)), None)
+    if _NO_CREDIT.search(" ".join([text, *codes])):
+        return RateLimited(text, status=status)
     if status is not None:
         return _by_status(status, None, text)
-    if _LIMITED_TYPES.intersection(codes) or _NO_CREDIT.search(" ".join([text, *codes])):
+    if _LIMITED_TYPES.intersection(codes):
         return RateLimited(text)
     if _CONTEXT_FULL.search(text):
         return ContextFull(text, context_tokens=_context_tokens(text))
-    return Rejected(text) if _REJECTED_TYPES.intersection(codes) else Overloaded(text)
+    return Rejected(text) if _REJECTED_TYPES.search(" ".join(codes)) else Overloaded(text)
 
 
 def refused_argument(error: Exception, arguments: Mapping[str, Any]) -> str | None:
@@ -138,7 +141,7 @@ def refused_argument(error: Exception, arguments: Mapping[str, Any]) -> str | No
     if _CONTEXT_FULL.search(said):
         return None
     given = {**arguments, **arguments.get("extra_body", {})}
-    if "tools" in given and _REASONING in said:
+    if _REASONING in said and any("function" in tool for tool in given.get("tools", ())):  # in chat completions
         return None if _REASONING in given else _REASONING  # an effort that the user has set stays
     if _SCHEMA.search(said):  # whatever is wrong with it: replies are checked when they arrive
         return next((name for name in SCHEMA_ARGUMENTS if name in given), None)
@@ -203,7 +206,8 @@ def _timeout(asked: str) -> ProviderTimeout:
 
 def _by_status(status: int, error: Exception | None, text: str) -> ProviderError:
     headers = {} if error is None else _headers(error)
-    if status in (402, 429) or (status in (400, 403) and _NO_CREDIT.search(text)):  # 402: the credit is used up
+    has_no_credit = status == 402 or (status < 500 and _NO_CREDIT.search(f"{text} {getattr(error, 'body', '')}"))
+    if status == 429 or has_no_credit:
         return RateLimited(text, retry_after=retry_after_of(headers), status=status)
     if status >= 500 or status in _RETRY_STATUS:
         return Overloaded(text, retry_after=retry_after_of(headers), status=status)
