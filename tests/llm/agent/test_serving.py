@@ -3,7 +3,8 @@
 import asyncio
 import json
 from dataclasses import dataclass
-from datetime import date
+from datetime import date, datetime
+from decimal import Decimal
 from typing import NotRequired, TypedDict
 
 import jsonschema
@@ -70,6 +71,70 @@ async def test_a_deploy_repeats_only_the_call_in_flight_and_the_stream_says_so(a
     items = [item async for _, item in handle.stream()]
     assert [item.get("turn") or item["type"] for item in items[:5]] == [1, "tool_call", "tool_result", 2, 2]
     assert "".join(item["text"] for item in items[5:]) == "It is paid."
+
+
+@pytest.mark.parametrize("native", [True, False])
+@virtual
+async def test_a_deploy_that_renames_a_tool_does_not_repeat_its_call(app, pay, paid, native):
+    call = calls(("pay", {})) if native else '{"name": "pay", "arguments": {}}'
+    model = ScriptedProvider(lambda _: asyncio.sleep(5, "Too late.") if paid else call)
+    handle = app.add("desk", LLMAgent, model, tools=[pay], native_calls=native).submit("Pay.")
+    await work(app)
+
+    @tool
+    async def pay_back() -> None:
+        paid.append(2)
+
+    deployed, model = App(app.tasks.store), ScriptedProvider(lambda shown: f"Seen: {shown[-1].content}")
+    desk = deployed.add("desk", LLMAgent, model, "New words.", tools=[pay_back], native_calls=native)
+    assert "2031-05-04" in await finish(deployed, desk.handle(handle.id))
+    assert paid == [1]
+
+
+@virtual
+async def test_a_task_fails_if_the_result_of_a_tool_is_too_large_to_be_shown(app):
+    @tool
+    async def photo() -> bytes:
+        return PNG + bytes(2**20)
+
+    desk = app.add("desk", LLMAgent, Model(calls(("photo", {})), "A cat."), tools=[photo])
+    with pytest.raises(TaskFailed, match=r"photo has run, but .* raise the executor's max_result_bytes \(1048576\)"):
+        await finish(app, desk.ask("What is in the photo?"))
+
+
+@virtual
+async def test_results_and_arguments_may_grow_with_max_output_tokens(app):
+    @tool
+    async def file(text: str) -> None:
+        filed.append(text)
+
+    text, filed = "語" * 30_000, []
+    brief = app.add("brief", LLMAgent, ScriptedProvider(lambda _: text))
+    model = Model(calls(("file", {"text": text})), text)
+    long = app.add("long", LLMAgent, model, tools=[file], max_output_tokens=32_000)
+    with pytest.raises(TaskFailed, match="at most 65536 are allowed, unless max_output_tokens is raised"):
+        await finish(app, brief.ask("Translate."))
+    assert (await finish(app, long.ask("Translate.")), filed) == (text, [text])
+
+
+@pytest.mark.parametrize(
+    ("kind", "replies", "result"),
+    [
+        (Order, ['{"due": "tomorrow"}', '{"due": "2031-05-04"}'], Order(date(2031, 5, 4))),
+        (Decimal, ['"1,10 EUR"', '"1.10"'], Decimal("1.10")),
+        (list[int], ["[3.0]"], [3]),
+    ],
+)
+@virtual
+async def test_a_reply_is_corrected_until_the_caller_can_convert_it(app, kind, replies, result):
+    desk = app.add("desk", LLMAgent, Model(*replies)).returning(kind)
+    assert repr(await finish(app, desk.ask("Read."))) == repr(result)
+
+
+@virtual
+async def test_a_result_that_only_fits_the_schema_is_named_in_the_error(app):
+    with pytest.raises(TypeError, match="desk returned 'noon', which is not a valid datetime"):
+        await finish(app, app.add("desk", LLMAgent, Model('"noon"')).returning(datetime).ask("When?"))
 
 
 @virtual

@@ -6,6 +6,7 @@ import asyncio
 import copy
 import logging
 import random
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack, cast
 
@@ -19,6 +20,7 @@ from converge.app._worker import BackgroundAgent, Worker
 from converge.application._registry import Registered
 from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC
 from converge.core._task_text import call_text
+from converge.core._tool_schema import with_integers
 from converge.core._typed_values import ValueType, as_plain
 from converge.core._user_code import call_in_thread, call_user_code
 from converge.core.agent import AgentState
@@ -182,7 +184,16 @@ class AppAgent(Registered):
 
     def returning(self, kind: type[_T], /) -> TypedAgent[_T]:
         """Return this agent with results of the type `kind`, whose JSON schema its tasks get as `outputs`."""
-        return TypedAgent(self, value_schema(kind), ValueType(kind).from_plain)
+        return TypedAgent(self, value_schema(kind), partial(self._typed_result, kind, ValueType(kind)))
+
+    def _typed_result(self, kind: type[_T], value_type: ValueType, result: Plain) -> _T:
+        with suppress(TypeError):
+            return cast("_T", value_type.from_plain(result))
+        try:
+            return cast("_T", value_type.from_plain(cast("Plain", with_integers(result))))  # to a schema, 3.0 is one
+        except TypeError as error:
+            name = getattr(kind, "__name__", kind)
+            raise TypeError(f"{self.name} returned {result!r:.200}, which is not a valid {name}: {error}") from None
 
     def handle(self, task_id: str) -> Handle[Any]:
         """Return the handle of a task that was submitted elsewhere, as `TaskFunction.handle` does."""

@@ -159,7 +159,7 @@ class LLMAgent(Host):
         self._ledger = Ledger(budget, clock, str(getattr(self.provider, "model", "")))
         self._records = Records(self, self._ledger, MemoryWindow() if memory is None else memory, clock)
         self._requests = Requests(self, self._words, max_prompt_bytes, native=native_calls and can_call)
-        self._reader = ReplyReader(self, self._requests, corrections, budget.calls_in_a_row)
+        self._reader = ReplyReader(self, self._requests, corrections, budget.calls_in_a_row, max_output_tokens)
         self._model_calls = Model(
             self,
             self._requests,

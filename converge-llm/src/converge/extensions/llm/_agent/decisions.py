@@ -53,6 +53,9 @@ _MAX_NAMES: Final = 32  # topics, capabilities, dependencies or scopes in one de
 _MAX_TEXT_BYTES: Final = 4 * 1024  # the objective of a task
 _MAX_PAYLOAD_BYTES: Final = 16 * 1024  # a payload, inputs, parameters, a proposal
 _MAX_RESULT_BYTES: Final = 64 * 1024  # the result of a task
+_SCALED_LIMITS: Final = {"result": _MAX_RESULT_BYTES, "params": _MAX_PAYLOAD_BYTES}
+_TOKENS_OF_LIMITS: Final = 4_096  # a larger max_output_tokens raises those in proportion
+_MAX_SCALE: Final = 8
 _log = logging.getLogger(__name__)
 
 
@@ -262,14 +265,19 @@ DECISIONS: Final[Mapping[str, DecisionForm]] = {
 # -- from plain data to a decision
 
 
-def read_decision(name: str, data: object, sender: str) -> Decision:
+def read_decision(name: str, data: object, sender: str, max_output_tokens: int = 0) -> Decision:
     """Build the decision `name` for the agent `sender` from `data`. Raises `Refused` if it is invalid or too large."""
     if not isinstance(data, dict):
         raise Refused("no_object", f"a decision is an object, not {type(data).__name__}")
+    scale = min(max(max_output_tokens / _TOKENS_OF_LIMITS, 1), _MAX_SCALE)
     try:
         _check_numbers(data, name, 0)
         packed = pack(data, name)  # refuses what is not plain data
-        _check_size(len(packed), name, 2 * _MAX_RESULT_BYTES)
+        for key, limit in _SCALED_LIMITS.items():
+            if key in data:
+                advice = ", unless max_output_tokens is raised" if scale < _MAX_SCALE else ""
+                _check_size(len(pack(data[key])), key, int(limit * scale), advice)
+        _check_size(len(packed), name, int(2 * _MAX_RESULT_BYTES * scale))
         return _decision(name, msgspec.convert(unpack_own(packed), DECISIONS[name].fields), sender)
     except Refused:
         raise
@@ -287,7 +295,8 @@ def _decision(name: str, form: Any, sender: str) -> Decision:  # noqa: ANN401  #
         return decisions.CreatePool(spec | {"trust_threshold": form.spec.trust_threshold})
     fields = {key: getattr(form, key) for key in form.__struct_fields__}
     for key, value in fields.items():
-        _bounded(value, key, _MAX_RESULT_BYTES if key == "result" else _MAX_PAYLOAD_BYTES)
+        if key not in _SCALED_LIMITS:
+            _bounded(value, key)
     made: Decision = getattr(decisions, name)(**fields)
     return made
 
@@ -335,9 +344,9 @@ def _bounded(value: Any, where: str, limit: int = _MAX_PAYLOAD_BYTES) -> Any:  #
     return value
 
 
-def _check_size(size: int, where: str, limit: int) -> None:
+def _check_size(size: int, where: str, limit: int, advice: str = "") -> None:
     if size > limit:
-        raise Refused("too_large", f"{where} takes {size} bytes; at most {limit} are allowed")
+        raise Refused("too_large", f"{where} takes {size} bytes; at most {limit} are allowed{advice}")
 
 
 def _check_numbers(value: object, where: str, depth: int) -> None:

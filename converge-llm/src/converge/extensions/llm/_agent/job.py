@@ -85,10 +85,10 @@ class Job:
             if not talk.useless:
                 before = [*talk.messages]
             self._turn += 1
-            reply = _reply_of(await self._journal.step("model", {}, self._ask, key=str(self._turn)))
+            recorded: Any = await self._journal.step("model", {}, self._ask, key=str(self._turn))
             if talk.in_a_row is not None:
                 talk.in_a_row += 1
-            read = await self._reader.read(talk, reply)
+            read = await self._reader.read(talk, _reply_of(recorded), recorded.get("tools"))
             await self._execute()
             ending = (
                 read if isinstance(read, str) else next((one for one in read or () if isinstance(one, ENDINGS)), None)
@@ -114,7 +114,8 @@ class Job:
                 raise _NoReply(answer[0])
             if isinstance(answer, Reply):
                 sent: Plain = [{"role": one.role, "text": _shown(one.content)} for one in self._talk.news()]
-                return _plain_reply(answer) | {"sent": sent, "cost": self._ledger.cost(answer.usage, answer.model)}
+                cost = self._ledger.cost(answer.usage, answer.model)
+                return _plain_reply(answer) | {"sent": sent, "cost": cost, "tools": self._reader.tools(self._talk)}
             await asyncio.sleep(answer)
 
     async def _stream(self, text: str | None) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Awaitable, Callable
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 __all__ = ["Call", "Memory", "MemoryWindow", "Talk", "TooLong", "key_of"]
 
 _UNKNOWN: Final = '"the result was lost; check whether the call took effect before you repeat it"'
+# The error of an executor. It has crossed a process and the journal, so only its text is left.
+_TOO_LARGE: Final = re.compile(r"ValueError: the result takes (\d+) bytes, and at most (\d+) are allowed; store it")
 
 
 class TooLong(ValueError):
@@ -153,6 +156,8 @@ class Talk:
     """Whether the memory is left out, because it may be the reason why a request was rejected."""
     has_no_result: bool = False
     """Whether the model has been asked why it cannot do the task."""
+    unseen: str | None = None
+    """Why the model cannot be shown the result of a tool. Its task must not be completed without it."""
     has_ended: bool = False
 
     def __attrs_post_init__(self) -> None:
@@ -187,6 +192,11 @@ class Talk:
             one.is_news = isinstance(outcome.decision, InvokeTool) or outcome.status != "done"
         if outcome.status in ("failed", "refused") and isinstance(outcome.decision, InvokeTool):
             self.failed_calls[key_of(outcome.decision)] = result
+            if self.task is not None and (sizes := _TOO_LARGE.match(outcome.error or "")):
+                self.unseen = (
+                    f"the tool {outcome.decision.tool_name} has run, but its result of {int(sizes[1]):,} bytes is too "
+                    f"large; raise the executor's max_result_bytes ({sizes[2]}), or return less"
+                )
         return True
 
     def end_outcomes(self) -> None:
@@ -232,6 +242,8 @@ class Talk:
 
         Only what the model has answered before is left out. Raises `TooLong`, which names `limit`, if more would be.
         """
+        if self.unseen is not None:
+            raise TooLong(self.unseen)
         start = [ChatMessage("system", system)] if system else []
         own = without_old_turns(self.messages, room - size_of(start))
         if (excess := size_of(start + own) - room) > 0:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
+from attrs import evolve
+
 from converge.core.decisions import (
     Decision,
     FailTask,
@@ -46,16 +48,32 @@ _FOR_PEOPLE: Final = {
 class ReplyReader:
     """Reads the replies for one agent. `calls_in_a_row` is the default budget of the subtasks that they submit."""
 
-    def __init__(self, agent: Host, requests: Requests, corrections: int, calls_in_a_row: int | None) -> None:
-        self._agent, self._requests = agent, requests
+    def __init__(
+        self,
+        agent: Host,
+        requests: Requests,
+        corrections: int,
+        calls_in_a_row: int | None,
+        max_output_tokens: int | None,
+    ) -> None:
+        self._agent, self._requests, self._max_output = agent, requests, max_output_tokens or 0
         self._corrections, self._calls_in_a_row = corrections, calls_in_a_row
         self.to_ask: deque[Decision] = deque(maxlen=_MAX_TO_ASK)
         """The latest decisions for which the judge wants a person's approval."""
 
-    async def read(self, talk: Talk, reply: Reply) -> list[Decision] | str | None:
-        """Return the decisions in `reply`, None if the model has to correct it, or the reason to give up."""
+    def tools(self, talk: Talk) -> dict[str, str]:
+        """Return the tools that the model is offered now, by the names of their functions."""
+        return dict(self._requests.offer(talk).tools)
+
+    async def read(self, talk: Talk, reply: Reply, tools: dict[str, str] | None = None) -> list[Decision] | str | None:
+        """Return the decisions in `reply`, None if the model has to correct it, or the reason to give up.
+
+        A recorded reply is read with the `tools` of its time. Otherwise a deploy that renames a tool would turn a
+        finished call into a refused one, and the model would make it again.
+        """
+        offer = self._requests.offer(talk)
         try:
-            decisions = await self._read(talk, reply)
+            decisions = await self._read(talk, reply, offer if tools is None else evolve(offer, tools=tools))
         except Refused as refused:
             self._agent.counts.add("bad_replies", reason=refused.reason)
             talk.useless += 1
@@ -73,9 +91,8 @@ class ReplyReader:
         if talk.memory is not None:
             self._agent._note_trimmed(talk.memory.add(talk.request, answer), "the limits of its memory")
 
-    async def _read(self, talk: Talk, reply: Reply) -> list[Decision]:
+    async def _read(self, talk: Talk, reply: Reply, offer: Offer) -> list[Decision]:
         """Return the decisions in a reply. If it is unusable, tell the model why and raise `Refused`."""
-        offer = self._requests.offer(talk)
         is_whole = reply.finish not in ("length", "refused", "invalid")
         message = remembered(reply if is_whole else Reply(reply.text), native=self._requests.native)
         talk.messages.append(message)
@@ -131,7 +148,7 @@ class ReplyReader:
         name = self._agent.rules.check_name(name)
         if talk.task is not None:
             fields = self._about(talk, talk.task.id, name, fields)
-        decision = read_decision(name, fields, self._agent.id)
+        decision = read_decision(name, fields, self._agent.id, self._max_output)
         if isinstance(decision, InvokeTool) and (failure := talk.failed_calls.get(key_of(decision))) is not None:
             raise Refused("repeated", f"the same call has failed before, with {failure}; do something else")
         if isinstance(decision, SendMessage) and (asked := talk.message) and decision.message.recipient == asked.sender:
@@ -182,7 +199,8 @@ class ReplyReader:
             return FailTask(task_id, f"the model cannot do it: {reason or reply.finish:.1000}", retry=False)
         candidates = (value, text) if _unwrapped(value) is value else (value,)  # the wrapper must not pass for a str
         fields = {"task_id": task_id, "result": self._checked_result(talk, *candidates)}
-        return self._allowed(read_decision("ReportTask", fields, self._agent.id), (), self._requests.offer(talk))
+        report = read_decision("ReportTask", fields, self._agent.id, self._max_output)
+        return self._allowed(report, (), self._requests.offer(talk))
 
     def _checked_result(self, talk: Talk, *candidates: Any) -> Any:  # noqa: ANN401  # JSON
         """Return the first candidate that fits the result type. Raises `Refused` with the first one's problem."""

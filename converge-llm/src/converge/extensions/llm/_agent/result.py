@@ -3,7 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from datetime import date, timedelta
+from decimal import Decimal
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
+from uuid import UUID
+
+import msgspec
 
 from converge.core.tools import value_schema, value_validator
 
@@ -15,6 +21,7 @@ if TYPE_CHECKING:
 __all__ = ["ResultType", "any_of", "object_of", "result_schema"]
 
 _DEFINITIONS = frozenset({"$defs", "definitions"})  # the second is the name up to draft 7
+_FORMATS = {"date": date, "decimal": Decimal, "duration": timedelta, "uuid": UUID}  # in the schemas of these types
 
 
 class ResultType:
@@ -37,7 +44,11 @@ class ResultType:
                 kind_of_check.check_schema(self.schema)
             except jsonschema.SchemaError as error:
                 raise ValueError(f"the schema of the result is invalid at {error.json_path}: {error.message}") from None
-            self._validator = kind_of_check(self.schema, registry=referencing.Registry())  # the default fetches URLs
+            formats = jsonschema.FormatChecker(())
+            for name, of_format in _FORMATS.items():
+                formats.checks(name, raises=msgspec.ValidationError)(partial(_check_format, of_format))
+            registry: referencing.Registry[Any] = referencing.Registry()  # the default fetches URLs
+            self._validator = kind_of_check(self.schema, registry=registry, format_checker=formats)
 
     def checked(self, data: Plain) -> Plain:
         """Return `data` in its stored form. Raises `TypeError` or `ValueError` saying what is invalid, and where."""
@@ -53,6 +64,13 @@ class ResultType:
         if error is not None:
             raise ValueError(f"{error.message:.300} - at `{error.json_path}`")
         return data
+
+
+def _check_format(kind: type, value: object) -> bool:
+    """Return True, or raise `msgspec.ValidationError` for a text that the caller could not convert to `kind`."""
+    if isinstance(value, str):
+        msgspec.convert(value, kind)
+    return True
 
 
 def result_schema(kind: Any) -> dict[str, Any]:  # noqa: ANN401  # a type hint need not be a class
