@@ -158,6 +158,22 @@ async def test_sessions_run_side_by_side_each_with_its_own_history(app, caplog):
     assert "2 earlier messages are left out" in caplog.text
 
 
+@virtual
+async def test_a_history_that_a_deploy_has_no_room_for_is_logged(app, caplog):
+    await finish(app, app.add("desk", LLMAgent, Model("Hello.")).options(session="ann").ask("Hi."))
+    deployed = App(app.tasks.store)
+    desk = deployed.add("desk", LLMAgent, Model("Yes."), memory=MemoryWindow(bytes=8))
+    await finish(deployed, desk.options(session="ann").ask("Ok?"))
+    assert "2 earlier messages are left out" in caplog.text
+
+
+@virtual
+async def test_only_the_start_of_a_cut_off_reply_is_sent_back(app):
+    model = Model(Reply("So " * 4_000, finish="length"), "No.")
+    assert await finish(app, app.add("desk", LLMAgent, model).ask("Well?")) == "No."
+    assert len(model.shown[1][-2].content) < 100
+
+
 @pytest.mark.parametrize("shared", [None, True])
 async def test_senders_share_a_history_only_on_request(me, shared):
     agent = LLMAgent(me, model := Model(), memory=MemoryWindow(shared=shared))

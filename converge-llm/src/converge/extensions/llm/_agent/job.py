@@ -62,7 +62,7 @@ class Job:
         talk = self._talk
         if "session" in self._task.constraints:
             talk.memory = Memory(self._records.window)
-            talk.memory.restore(await self._journal.load_session() or [])
+            self._reader.recall(talk, await self._journal.load_session() or [])
         try:
             ending = await self._converse()
         except _NoReply as stopped:
@@ -115,7 +115,8 @@ class Job:
             if isinstance(answer, Reply):
                 sent: Plain = [{"role": one.role, "text": _shown(one.content)} for one in self._talk.news()]
                 cost = self._ledger.cost(answer.usage, answer.model)
-                return _plain_reply(answer) | {"sent": sent, "cost": cost, "tools": self._reader.tools(self._talk)}
+                tools: Plain = {**self._reader.tools(self._talk)}
+                return _plain_reply(answer) | {"sent": sent, "cost": cost, "tools": tools}
             await asyncio.sleep(answer)
 
     async def _stream(self, text: str | None) -> None:

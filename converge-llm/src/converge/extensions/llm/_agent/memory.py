@@ -94,14 +94,15 @@ class Memory:
         """Return the record for the store."""
         return [[question, answer] for question, answer in self._pairs]
 
-    def restore(self, data: object) -> None:
-        """Load a `to_plain` record. Any other data raises `ValueError` and changes nothing."""
+    def restore(self, data: object) -> int:
+        """Load a `to_plain` record, and return how many messages do not fit. Other data raises `ValueError`."""
         try:
             pairs = msgspec.convert(data, list[tuple[str, str]])
         except msgspec.ValidationError as error:
             raise ValueError(f"invalid conversation memory: {error}") from None
         self._pairs = pairs
         self._pairs = self._last(self.window.bytes)
+        return 2 * (len(pairs) - len(self))
 
 
 @define(eq=False)

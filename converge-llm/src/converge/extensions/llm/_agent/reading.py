@@ -37,6 +37,7 @@ __all__ = ["ENDINGS", "ReplyReader"]
 
 ENDINGS: Final = (ReportTask, FailTask, ReleaseTask)
 _MAX_TO_ASK: Final = 10_000
+_CUT_OFF_CHARS: Final = 80
 _FOR_PEOPLE: Final = {
     "cut_off": "it was cut off; raise max_output_tokens",
     "empty": "it was empty",
@@ -86,6 +87,11 @@ class ReplyReader:
         self._agent.counts.add("decisions", len(decisions))
         return decisions
 
+    def recall(self, talk: Talk, stored: object) -> None:
+        """Load the history of `talk`, which may have been stored under wider limits."""
+        if talk.memory is not None:
+            self._agent._note_trimmed(talk.memory.restore(stored), "the limits of its memory")
+
     def remember(self, talk: Talk, answer: str) -> None:
         """Add the request of `talk` and its answer to the history, if it has one."""
         if talk.memory is not None:
@@ -93,8 +99,10 @@ class ReplyReader:
 
     async def _read(self, talk: Talk, reply: Reply, offer: Offer) -> list[Decision]:
         """Return the decisions in a reply. If it is unusable, tell the model why and raise `Refused`."""
-        is_whole = reply.finish not in ("length", "refused", "invalid")
-        message = remembered(reply if is_whole else Reply(reply.text), native=self._requests.native)
+        kept = Reply(reply.text) if reply.finish in ("length", "refused", "invalid") else reply
+        if reply.finish == "length":  # it is void, and would cost max_output_tokens in each later prompt
+            kept = Reply(f"{reply.text[:_CUT_OFF_CHARS]}…")
+        message = remembered(kept, native=self._requests.native)
         talk.messages.append(message)
         try:
             if reply.finish == "invalid":

@@ -51,7 +51,8 @@ class Records:
             try:
                 if context is not None and context.store is not None:
                     stored: Any = await context.run(context.store.get, key)
-                    memory.restore(inherited if stored is None else stored["state"])
+                    forgotten = memory.restore(inherited if stored is None else stored["state"])
+                    self._agent._note_trimmed(forgotten, "the limits of its memory")
             except Exception:  # noqa: BLE001  # the record stays as it is
                 self._agent.counts.add("memory_lost")
                 _log.exception("%s: it answers without the history in %r, which cannot be read", self._agent.name, key)
