@@ -64,6 +64,7 @@ class RuntimeBuilder:
         self._tool_sources = ToolSources()
         self._pool_limiters = pool_limiters(config, store)
         self._node = Node(retention=config.retention)
+        self._node._task_processes = config.run.task_processes
         self._opened = AsyncExitStack()
 
     async def __aenter__(self) -> Self:

@@ -20,6 +20,7 @@ from converge.core.text import did_you_mean
 from converge.plugins import PluginError
 from converge.plugins._options import InvalidOptions, structure
 from converge.policy.limits import Limits
+from converge.runtime._tools.settings import TaskProcesses
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -53,7 +54,8 @@ class RunConfig:
     released every `release_interval_sec` seconds. Keys and the lock of the run are in `state`, a folder relative to the
     config file. `executor` is the name of a plugin or a `use` table, and so is each of `handlers`, which execute custom
     decisions. `only` names the `[[agents]]` entries that run on this host; without it, all do.
-    With `dashboard`, which is true or `HOST:PORT`, `converge run` also serves the dashboard.
+    With `dashboard`, which is true or `HOST:PORT`, `converge run` also serves the dashboard. A stop gives running
+    tasks `grace_sec` seconds to finish; by default 5 after a signal, and none when a program leaves its block.
     """
 
     processes: int = field(default=1, validator=[validators.ge(1), validators.le(256)])
@@ -64,6 +66,10 @@ class RunConfig:
     state: Path = Path(".converge")
     executor: str | dict[str, object] = "standard"
     handlers: list[str | dict[str, object]] = field(factory=list)
+    grace_sec: float | None = field(
+        default=None, validator=validators.optional([validators.ge(0), validators.le(86_400)])
+    )
+    task_processes: TaskProcesses = field(factory=TaskProcesses)
 
 
 @frozen(kw_only=True)

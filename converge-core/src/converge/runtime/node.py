@@ -19,6 +19,7 @@ from converge.core.clock import backoff
 from converge.network.nodes import AgentStatus, NodeRecord
 from converge.runtime._main_guard import check_main_guard
 from converge.runtime._services import ApprovalService, TaskService, start_job
+from converge.runtime._tools.settings import TaskProcesses
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -78,6 +79,7 @@ class Node:
         self._tasks: dict[TaskManager, TaskService] = {}
         self._approvals: dict[Approvals, ApprovalService] = {}
         self._tool_pool: ToolPool | None = None
+        self._task_processes = TaskProcesses()
         self._discoveries: list[DiscoveryService] = []
         self._heartbeat: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
@@ -168,7 +170,7 @@ class Node:
         if self._tool_pool is None:
             from converge.runtime._tools.pool import ToolPool  # most nodes run no tool in a process
 
-            self._tool_pool = ToolPool()
+            self._tool_pool = ToolPool(settings=self._task_processes)
         return self._tool_pool
 
     # -- its record

@@ -22,6 +22,7 @@ from converge.runtime._main_guard import check_main_guard
 from converge.runtime._tools.emitting import accept_item
 from converge.runtime._tools.frames import READ_BYTES, FrameError, encode, take_frame
 from converge.runtime._tools.limits import MAX_RESULT_BYTES, ToolLimits
+from converge.runtime._tools.settings import TaskProcesses
 
 if TYPE_CHECKING:
     from converge.runtime._tools.reference import ToolReference
@@ -55,10 +56,10 @@ class ToolPool:
     event loop.
     """
 
-    def __init__(self, workers: int = DEFAULT_WORKERS) -> None:
+    def __init__(self, workers: int = DEFAULT_WORKERS, *, settings: TaskProcesses | None = None) -> None:
         if workers < 1:
             raise ValueError(f"a pool has at least one worker, not {workers}")
-        self._size = workers
+        self._size, self._settings = workers, settings or TaskProcesses()
         self._slots = asyncio.Semaphore(workers)
         self._idle: list[ToolWorker] = []  # the latest at the end
         self._guard: _Guard | None = None

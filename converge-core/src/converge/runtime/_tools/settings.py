@@ -1,0 +1,26 @@
+"""How many processes run plain functions, how they start, and when they are replaced."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from attrs import field, frozen, validators
+
+__all__ = ["TaskProcesses"]
+
+_AT_LEAST_ONE = validators.optional(validators.ge(1))
+
+
+@frozen(kw_only=True)
+class TaskProcesses:
+    """`[run.task_processes]`: the processes of plain functions and isolated tools.
+
+    The functions without a `concurrency` share `count` of them, by default one for each CPU that the run may use. A
+    process is replaced after `max_tasks` calls, or after a call that leaves it larger than `max_memory_mb`. `backend`
+    is "fork" on Linux, and "spawn" elsewhere.
+    """
+
+    count: int | None = field(default=None, validator=_AT_LEAST_ONE)
+    max_tasks: int | None = field(default=None, validator=_AT_LEAST_ONE)
+    max_memory_mb: int | None = field(default=None, validator=_AT_LEAST_ONE)
+    backend: Literal["fork", "spawn"] | None = None
