@@ -39,6 +39,7 @@ MODULES = sorted(name for name in SOURCES.keys() - DEPRECATED if "._" not in nam
 METRICS: dict[str, dict[str, str]] = tomllib.loads((ROOT / "docs/reference/metrics.toml").read_text())
 TABLES: dict[str, type] = {
     "[run]": config.RunConfig,
+    "[run.task_processes]": config.TaskProcesses,
     "[plugins]": config.PluginsConfig,
     "[http]": config.HttpConfig,
     "[log]": config.LogConfig,

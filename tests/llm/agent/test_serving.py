@@ -217,6 +217,32 @@ async def test_nothing_of_an_unfinished_reply_is_executed(app, pay, paid, ending
     assert paid == []
 
 
+async def test_the_text_of_a_refused_reply_is_not_sent_as_an_answer():
+    agent = LLMAgent(Identity.generate(), ScriptedProvider(lambda _: Reply("First, take", finish="refused")))
+    (answer,) = await ask(agent)
+    assert answer.message.payload == {"text": "The model refused to answer."}
+
+
+@virtual
+async def test_a_budget_does_not_raise_the_output_limit_of_the_provider(app):
+    class Brief(ScriptedProvider):
+        max_output_tokens = 100
+
+        async def _complete(self, request):
+            return Reply(str(request.max_output_tokens))
+
+        async def _stream(self, request):
+            yield await self._complete(request)
+
+    desk = app.add("desk", LLMAgent, Brief([]), max_output_tokens=None)
+
+    @app.task(budget={"requests": 1})
+    async def job() -> str:
+        return await desk.ask("Hi")
+
+    assert await finish(app, job.submit()) == "100"
+
+
 @pytest.mark.parametrize("native", [True, False])
 @virtual
 async def test_the_result_is_the_same_without_native_calls(app, pay, native):

@@ -29,6 +29,7 @@ from converge.extensions.llm._budgets.share import BudgetBusy, OverBudget, Share
 from converge.extensions.llm._providers.base import (
     DEFAULT_OUTPUT_TOKENS,
     Request,
+    output_limit,
 )
 from converge.extensions.llm.chat import ChatMessage, Reply, Usage
 
@@ -127,8 +128,8 @@ class Model:
             raise OverBudget("a task with a budget needs a runtime with a task manager")
         update = partial(update_budget, store=context.tasks.store)
         share = Share(update, talk.budgets, lambda usage: self._ledger.cost(usage, replied_by), self._clock)
-        estimated = request.estimated_usage()
-        most = Usage(estimated.input_tokens, request.max_output_tokens or DEFAULT_OUTPUT_TOKENS)
+        estimated, limit = request.estimated_usage(), request.max_output_tokens or output_limit(self._agent.provider)
+        most = Usage(estimated.input_tokens, limit or DEFAULT_OUTPUT_TOKENS)
         used: Usage | None = None
         try:
             try:

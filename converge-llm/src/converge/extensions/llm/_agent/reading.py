@@ -38,6 +38,7 @@ __all__ = ["ENDINGS", "ReplyReader"]
 ENDINGS: Final = (ReportTask, FailTask, ReleaseTask)
 _MAX_TO_ASK: Final = 10_000
 _CUT_OFF_CHARS: Final = 80
+_REFUSED: Final = "The model refused to answer."
 _FOR_PEOPLE: Final = {
     "cut_off": "it was cut off; raise max_output_tokens",
     "empty": "it was empty",
@@ -102,6 +103,8 @@ class ReplyReader:
         kept = Reply(reply.text) if reply.finish in ("length", "refused", "invalid") else reply
         if reply.finish == "length":  # it is void, and would cost max_output_tokens in each later prompt
             kept = Reply(f"{reply.text[:_CUT_OFF_CHARS]}…")
+        elif reply.finish == "refused" and talk.task is None:  # a filter may have stopped it in mid-sentence
+            reply = kept = Reply(_REFUSED, finish="refused")
         message = remembered(kept, native=self._requests.native)
         talk.messages.append(message)
         try:

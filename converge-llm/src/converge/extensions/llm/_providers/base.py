@@ -130,7 +130,7 @@ class Provider(BlockingChat, ABC):
         return self._charged_stream(request) if open_budgets() else self._stream(request)
 
     def _reservation(self, request: Request) -> Reservation:
-        limit = request.max_output_tokens or _output_limit(self) or DEFAULT_OUTPUT_TOKENS
+        limit = request.max_output_tokens or output_limit(self) or DEFAULT_OUTPUT_TOKENS
         return Reservation(getattr(self, "model", ""), Usage(request.estimated_usage().input_tokens, limit))
 
     async def _charged_stream(self, request: Request) -> AsyncGenerator[str | Reply, None]:
@@ -161,12 +161,12 @@ class Provider(BlockingChat, ABC):
         """Yield the reply to `request` in pieces, then the complete `Reply`."""
 
 
-def _output_limit(provider: object) -> int | None:
+def output_limit(provider: object) -> int | None:
     """Return the `max_output_tokens` of `provider`, or the lowest one of the providers that it wraps."""
     if not isinstance(provider, Provider):
         return None
     wrapped = getattr(provider, "providers", None) or [getattr(provider, "provider", None)]
-    lowest = min(filter(None, map(_output_limit, wrapped)), default=None)
+    lowest = min(filter(None, map(output_limit, wrapped)), default=None)
     return getattr(provider, "max_output_tokens", lowest)
 
 
