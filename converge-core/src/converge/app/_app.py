@@ -15,6 +15,7 @@ from converge.app._agents import AgentFunction, AppAgent, PluginAgent
 from converge.app._client import Client, in_event_loop
 from converge.app._durable.steps import Step
 from converge.app._functions import TaskFunction
+from converge.app._hooks import TaskHooks
 from converge.app._opening import Opening
 from converge.app._pools import AppPool
 from converge.app._schedule import Schedule
@@ -24,7 +25,7 @@ from converge.app._worker import Worker
 from converge.application._registry import Program, Registered
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
     from datetime import timedelta
     from typing import Unpack
 
@@ -39,6 +40,8 @@ __all__ = ["App"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
+_Start = TypeVar("_Start", bound="Callable[[], object]")
+_Around = TypeVar("_Around", bound="Callable[[], Iterator[object] | AsyncIterator[object]]")
 _Plugin = str | dict[str, Any]
 _STOP_TIMEOUT_SEC = 20.0
 
@@ -98,6 +101,7 @@ class App(Program):
         super().__init__(caller.f_globals, store, tables)
         self._made_at = self._file, caller.f_lineno
         self._client = Client(partial(open_store, self))
+        self._hooks = TaskHooks()
         self._step_names: set[str] = set()
         self._opening = Opening(self, self._client)
         self.agents: dict[str, AppFunction[Any, Any] | AppAgent] = self._registered
@@ -105,6 +109,7 @@ class App(Program):
         self._script = self._original() if caller.f_code.co_name == "<module>" else None
         if self._script is not None and caller.f_globals is not vars(sys.modules["__main__"]):
             self._client, self._opening = self._script._client, self._script._opening
+            self._hooks = self._script._hooks
             tables["pools"] = self._script._tables["pools"]
         else:
             self._script = None
@@ -116,8 +121,8 @@ class App(Program):
 
     @property
     def _by_name(self) -> SimpleNamespace:
-        """Its functions as attributes, for the processes that import them."""
-        return SimpleNamespace(**self.agents)
+        """Its functions as attributes, for the processes that import them. In hex, since a name may have dots."""
+        return SimpleNamespace(**{name.encode().hex(): each for name, each in self.agents.items()})
 
     @property
     def tasks(self) -> TaskManager:
@@ -158,8 +163,27 @@ class App(Program):
         self, options: TaskOptions, schedule: Schedule | None, function: Callable[..., Any]
     ) -> TaskFunction[Any, Any, Any]:
         made = TaskFunction[Any, Any, Any](self._client, function, schedule, **options)
+        made._hooks = self._hooks
         self._add(made)
         return made
+
+    def on_process_start(self, function: _Start, /) -> _Start:
+        """Decorate a plain function to run once in each process that runs task functions, before its first task.
+
+        If it raises, that task fails, and the next one tries it again.
+        """
+        self._hooks.add(function, encloses=False)
+        return function
+
+    def around_task(self, function: _Around, /) -> _Around:
+        """Decorate a generator function whose one `yield` stands for each call of a task function.
+
+        It runs in the process and thread of that call, and `current_call()` tells the task. A plain generator encloses
+        plain steps too; an async one encloses coroutine functions only. The first hook is the outermost. A hook sees
+        the exception of the task, but cannot suppress it; an exception of its own fails the attempt.
+        """
+        self._hooks.add(function, encloses=True)
+        return function
 
     @overload
     def step(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> Step[P, R]: ...
@@ -175,7 +199,7 @@ class App(Program):
         """
 
         def decorate(function: Callable[..., Any]) -> Step[Any, Any]:
-            made = Step[Any, Any](function, approval=approval)
+            made = Step[Any, Any](function, approval=approval, hooks=self._hooks)
             if made.name in self._step_names:
                 raise ValueError(f"this app already has a step {made.name!r}; choose another name")
             self._step_names.add(made.name)

@@ -26,9 +26,10 @@ from attrs import field, frozen, validators
 
 from converge.app._attempt import current_attempt, current_replay
 from converge.app._handle import Batch, Handle, LookedUp
+from converge.app._hooks import TaskHooks
 from converge.app._limits import Limit, limit_constraints
 from converge.app._options import CallOptions, checked, with_options
-from converge.app._processes import NotImportable, call_in_process, reference_of
+from converge.app._processes import NotImportable, begin_in, call_in_process, reference_of
 from converge.app._schedule import Timetable
 from converge.app._typed_function import AppFunction, TypedFunction
 from converge.app._worker import Worker
@@ -112,7 +113,7 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
             raise TypeError(f"{self.name}: durable=True needs a coroutine function; write `async def`")
         self._durable = durable
         self._options: CallOptions = {}
-        self._client, self._concurrency = client, concurrency
+        self._client, self._concurrency, self._hooks = client, concurrency, TaskHooks()
         self._constraints: dict[str, Plain] = {"claim_ttl_sec": APP_CLAIM_TTL_SEC}
         self._check("retries", retries, 0, int)
         self._check("backoff", backoff, 0)
@@ -307,6 +308,7 @@ class FunctionWorker(Worker):
         self.concurrency = concurrency or (_COROUTINES if function.is_async else os.cpu_count() or 1)
         self._function = function
         self._reference = None if function.is_async else reference_of(source)
+        self._hooks = source._hooks if isinstance(source, TaskFunction) else TaskHooks()
         self._timetable = timetable
         self._following: asyncio.Task[None] | None = None
 
@@ -332,14 +334,30 @@ class FunctionWorker(Worker):
         return super()._call_for(task, self._function.function.__name__)
 
     async def _call_function(self, task: Task) -> Plain:
-        function = self._function
+        function, hooks = self._function, self._hooks
         if self._reference is not None:
             try:
-                return await call_in_process(self._reference, task.inputs, current_call(), self.context)
+                return await call_in_process(self._reference, task.inputs, current_call(), self.context, hooks)
             except NotImportable as error:
                 self._reference = None
                 text = "%s: its function runs in threads, which cannot be ended, as no process can import it: %s"
                 _log.warning(text, self.name, error)
-        if function.is_async:
-            return function.to_result(await function.call(task.inputs))
-        return function.to_result(await call_in_thread(f"converge-{self.name}", function.call, task.inputs))
+        if hooks.all and hooks.due():
+            await self._start_process()
+        if not function.is_async:
+            result = await call_in_thread(f"converge-{self.name}", hooks.call, function.call, task.inputs)
+        elif hooks.all:
+            result = await hooks.call_async(function.call, task.inputs)
+        else:
+            result = await function.call(task.inputs)
+        return function.to_result(result)
+
+    async def _start_process(self) -> None:
+        """Run the start hooks in this process. That does not count towards the timeout of the task."""
+        from converge.runtime._tools.pool import LOAD_TIMEOUT_SEC  # the processes of functions import this module
+
+        if self._context is not None:
+            begin_in(LOAD_TIMEOUT_SEC, current_call(), self._context)
+        await call_in_thread("converge-start", self._hooks.start)
+        if self._context is not None:
+            begin_in(0.0, current_call(), self._context)

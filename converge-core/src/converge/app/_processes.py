@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 from attrs import astuple
 
 from converge.app._endings import GiveUp, Retry, details_of, reason_of
+from converge.app._hooks import TaskHooks
 from converge.app._streams import attempt_writer
 from converge.app._typed_function import AppFunction, TypedFunction
 from converge.core._user_code import as_exception, describe
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from converge.runtime._tools.pool import ToolWorker
     from converge.runtime.context import AgentContext
 
-__all__ = ["NotImportable", "call_in_process", "reference_of"]
+__all__ = ["NotImportable", "begin_in", "call_in_process", "reference_of"]
 
 _MAX_RESULT_BYTES = 2**28
 _RUNNER = ToolReference("module", __name__, "_runner", is_class=False)
@@ -52,16 +53,17 @@ def _through_app(function: AppFunction[Any, Any]) -> ToolReference | None:
         for name, value in vars(module).items():
             if value is function._program:
                 with suppress(ToolNotImportable):
-                    return ToolReference(*_origin(module.__name__), f"{name}._by_name.{function.name}", is_class=False)
+                    path = f"{name}._by_name.{function.name.encode().hex()}"
+                    return ToolReference(*_origin(module.__name__), path, is_class=False)
     return None
 
 
 async def call_in_process(
-    reference: ToolReference, inputs: dict[str, Plain], call: ToolCall, context: AgentContext
+    reference: ToolReference, inputs: dict[str, Plain], call: ToolCall, context: AgentContext, hooks: TaskHooks
 ) -> Plain:
     """Call the function in a process and return its result as plain data. Cancellation kills the process.
 
-    Importing the module, which may load a model, does not count towards the timeout of the task.
+    Importing the module and the start hooks, which may load a model, do not count towards the timeout of the task.
 
     Raises `NotImportable`, `GiveUp` and `Retry` as the function did, and for any other error, or the death of the
     process, a `ToolFailed` that names it.
@@ -73,7 +75,7 @@ async def call_in_process(
     try:
         number = worker.functions.get(reference)
         if number is None:
-            number = worker.functions[reference] = await _import(worker, reference, call, context)
+            number = worker.functions[reference] = await _import(worker, reference, call, context, hooks)
         params = level, number, inputs
         answer = await worker.call(_RUNNER, call, params, timeout=None, max_result_bytes=_MAX_RESULT_BYTES)
     finally:
@@ -82,14 +84,20 @@ async def call_in_process(
     return _result_of(answer)
 
 
-async def _import(worker: ToolWorker, reference: ToolReference, call: ToolCall, context: AgentContext) -> int:
+async def _import(
+    worker: ToolWorker, reference: ToolReference, call: ToolCall, context: AgentContext, hooks: TaskHooks
+) -> int:
     """Import a function in a process, and return its number there."""
     from converge.runtime._tools.pool import LOAD_TIMEOUT_SEC  # these processes import this module, too
 
-    params = _log.getEffectiveLevel(), astuple(reference), None
-    _begin_in(LOAD_TIMEOUT_SEC, call, context)
+    try:
+        origins = [(hook.__qualname__, *_origin(hook.__module__)) for hook in hooks.all]
+    except (ToolNotImportable, KeyError):
+        raise NotImportable("a hook of its app is not defined in a file") from None
+    params = _log.getEffectiveLevel(), (astuple(reference), origins), None
+    begin_in(LOAD_TIMEOUT_SEC, call, context)
     answer = await worker.call(_RUNNER, call, params, timeout=None, max_result_bytes=_MAX_RESULT_BYTES)
-    _begin_in(0.0, call, context)
+    begin_in(0.0, call, context)
     return cast("int", _result_of(answer))
 
 
@@ -111,7 +119,7 @@ def _result_of(answer: object) -> Plain:
     raise ToolFailed("its process sent an invalid answer")
 
 
-def _begin_in(seconds: float, call: ToolCall, context: AgentContext) -> None:
+def begin_in(seconds: float, call: ToolCall, context: AgentContext) -> None:
     """Start the task's timeout `seconds` from now."""
     if context.tasks is not None and call.task_id is not None:
         context.tasks.begin_in(call.agent_id, call.task_id, seconds)
@@ -124,7 +132,7 @@ class _Runner:
     name = "function"
 
     def __init__(self) -> None:
-        self._functions: list[TypedFunction] = []
+        self._functions: list[tuple[TypedFunction, TaskHooks]] = []
 
     def run(self, params: list[Any]) -> list[Plain]:
         """Import or call a function, and return the reply for `call_in_process`."""
@@ -133,11 +141,11 @@ class _Runner:
         level, named, inputs = params
         if _log.level != level:  # setting it visits every logger
             _log.setLevel(level)
-        if inputs is None:
-            return self._import(ToolReference(*named))
-        function = self._functions[named]
         try:
-            return ["done", function.to_result(function.call(inputs))]
+            if inputs is None:
+                return self._import(ToolReference(*named[0]), named[1])
+            function, hooks = self._functions[named]
+            return ["done", function.to_result(hooks.call(function.call, inputs))]
         except GiveUp as error:
             return ["give up", str(error)]
         except Retry as error:
@@ -146,14 +154,29 @@ class _Runner:
             failure = as_exception(raised)
             return ["failed", reason_of(failure), details_of(failure)]
 
-    def _import(self, reference: ToolReference) -> list[Plain]:
+    def _import(self, reference: ToolReference, origins: list[list[Any]]) -> list[Plain]:
         try:
             found = reference.load()
             typed = getattr(found, "typed", None)  # of a function with @app.task
-            self._functions.append(typed if isinstance(typed, TypedFunction) else TypedFunction(cast("Any", found)))
+            function = typed if isinstance(typed, TypedFunction) else TypedFunction(cast("Any", found))
+            hooks = _hooks_of(found, origins)
         except BaseException as error:  # noqa: BLE001  # whatever a module raises when it is imported
             return ["not importable", describe(as_exception(error))]
+        hooks.start()
+        self._functions.append((function, hooks))
         return ["done", len(self._functions) - 1]
+
+
+def _hooks_of(function: object, origins: list[list[Any]]) -> TaskHooks:
+    """Return the hooks of the function's app, after importing the modules of those that it does not have yet."""
+    hooks = getattr(function, "_hooks", None) or TaskHooks()
+    names = [name for name, _, _ in origins]
+    for name, origin, module in origins:
+        if name in hooks.arrange(names):
+            ToolReference(origin, module, name, is_class=False).load()
+    if missing := hooks.arrange(names):
+        raise ImportError(f"the hook {min(missing)} is not added when its module is imported")
+    return hooks
 
 
 _runner = _Runner()

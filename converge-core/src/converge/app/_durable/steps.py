@@ -21,6 +21,7 @@ from converge.core.tools import calling, current_call
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
 
+    from converge.app._hooks import TaskHooks
     from converge.core.plain import Plain
 
 __all__ = ["Step"]
@@ -36,10 +37,11 @@ class Step(Generic[P, R_co]):
     Outside a durable task, and inside another step, it runs without being recorded.
     """
 
-    def __init__(self, function: Callable[P, Any], *, approval: bool) -> None:
+    def __init__(self, function: Callable[P, Any], *, approval: bool, hooks: TaskHooks | None = None) -> None:
         functools.update_wrapper(self, function)
         self.name = function.__name__
         self._typed, self._approval = TypedFunction(function), approval
+        self._hooks = hooks
         self._key: str | None = None
         self._warned: set[str] = set()
 
@@ -72,7 +74,10 @@ class Step(Generic[P, R_co]):
         typed = self._typed
         if typed.is_async:
             return typed.to_result(await typed.call(inputs))
-        return typed.to_result(await call_in_thread(f"converge-{self.name}", typed.call, inputs))
+        call = typed.call
+        if self._hooks is not None and current_attempt.get() is not None:
+            call = functools.partial(self._hooks.call, call)
+        return typed.to_result(await call_in_thread(f"converge-{self.name}", call, inputs))
 
     async def _run_unrecorded(self, inputs: dict[str, Plain]) -> Plain:
         attempt = current_attempt.get()
