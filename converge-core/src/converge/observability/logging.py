@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, TextIO, TypeAlias, Union
 
 from converge.core.errors import OutcomeUnknown, StoreUnavailable
 from converge.core.text import printable
+from converge.core.tools import _current as _current_call
 from converge.observability.tracing import current_span
 
 if TYPE_CHECKING:
@@ -106,9 +107,9 @@ def configure_logging(
 class JsonFormatter(logging.Formatter):
     """Formats any record as one line of ASCII JSON.
 
-    Keys: `timestamp` (RFC 3339, UTC), `level`, `logger`, `message`, `agent` inside an agent, `event` (of
-    `log_struct`), `trace_id` and `span_id` inside a span, `exception`, `stack`, and the fields. A field that has one of
-    these names gets a trailing `_`, but `agent` replaces ours. Formatting never raises.
+    Keys: `timestamp` (RFC 3339, UTC), `level`, `logger`, `message`, `agent` inside an agent, `task_id` inside a task,
+    `event` (of `log_struct`), `trace_id` and `span_id` inside a span, `exception`, `stack`, and the fields. A field
+    that has one of these names gets a trailing `_`, but `agent` and `task_id` replace ours. Formatting never raises.
     """
 
     def format(self, record: logging.LogRecord) -> str:
@@ -225,7 +226,17 @@ def _message(record: logging.LogRecord) -> str:
 def _fields(record: logging.LogRecord) -> Iterator[tuple[str, _Json]]:
     given = {name: value for name, value in vars(record).items() if name not in _STANDARD}
     given.update(vars(record).get(_FIELDS) or {})
+    call = _current_call.get()
+    if call is not None and call.task_id is not None and logged_agent.get() is not None:  # not in a shared service
+        given.setdefault("task_id", call.task_id)
     return ((str(name), _jsonable(value)) for name, value in given.items())
+
+
+def _portable(record: logging.LogRecord) -> dict[str, _Json]:
+    """Return the attributes of `record` as JSON data, for `logging.makeLogRecord` in another process."""
+    exception = _exception(logging.Formatter(), record) or None
+    rendered = {"msg": _message(record), "args": None, "exc_info": None, "exc_text": exception}
+    return {str(name): _jsonable(value) for name, value in (vars(record) | rendered).items()}
 
 
 def _exception(formatter: logging.Formatter, record: logging.LogRecord) -> str:

@@ -8,7 +8,8 @@ stopped). If the command cannot start, it writes only the negated errno. To star
 The holder may send heartbeats: each byte is the number of seconds to wait for the next one. When that is late, the
 command is stopped, and the script exits with `EXIT_NO_HEARTBEAT`.
 
-Only on Linux does this reach the processes that have left the process group of the command.
+Only on Linux does this reach the processes that have left the process group of the command. With
+`--portable=FD,FD…` as the first argument, it uses nothing of Linux, and hands these descriptors over to the command.
 """
 
 from __future__ import annotations
@@ -26,47 +27,48 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Container
+    from collections.abc import Container, Sequence
 
 EXIT_NO_HEARTBEAT = 75
 _ORPHANS_TIMEOUT_SEC = 2.0  # for processes that fork as fast as they are killed
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
-_IS_LINUX = sys.platform == "linux"
 
 
-def main(lifeline: int, grace_sec: float, command: list[str]) -> int:
+def main(lifeline: int, grace_sec: float, command: list[str], handed: Sequence[int] = (), *, adopts: bool) -> int:
     """Run `command` with the standard streams and the environment of this process."""
     signals, wakeup = os.pipe()
     os.set_blocking(wakeup, False)
     signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
     for number in (signal.SIGCHLD, signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda *_: None)  # the command would inherit SIG_IGN
-    if _IS_LINUX:
+    if adopts:
         adopt_orphans()
-    prepare = partial(die_with_parent, os.getpid()) if _IS_LINUX else None
+    prepare = partial(die_with_parent, os.getpid()) if adopts else None
     try:
-        process = subprocess.Popen(command, start_new_session=True, preexec_fn=prepare)  # noqa: S603  # what it is for
+        process = subprocess.Popen(command, start_new_session=True, preexec_fn=prepare, pass_fds=handed)  # noqa: S603  # its job
     except OSError as error:
-        _report(lifeline, -(error.errno or 1))
+        report(lifeline, -(error.errno or 1))
         return 1
     for stream in (sys.stdin, sys.stdout):  # so that the holder notices when the command closes its own
         if stream is not None:
             os.close(stream.fileno())
-    _report(lifeline, process.pid)
-    in_time = _wait(process, lifeline, signals)
+    for descriptor in handed:
+        os.close(descriptor)
+    report(lifeline, process.pid)
+    in_time = _wait(process, lifeline, signals, adopts=adopts)
     exit_code = process.poll() or 0
     signal_group(process.pid, signal.SIGTERM)
     with suppress(subprocess.TimeoutExpired):
         process.wait(grace_sec)
     signal_group(process.pid, signal.SIGKILL)
     process.wait()
-    if _IS_LINUX:
+    if adopts:
         end_orphans()
-    _report(lifeline, exit_code)
+    report(lifeline, exit_code)
     return 0 if in_time else EXIT_NO_HEARTBEAT
 
 
-def _wait(process: subprocess.Popen[bytes], lifeline: int, signals: int) -> bool:
+def _wait(process: subprocess.Popen[bytes], lifeline: int, signals: int, *, adopts: bool) -> bool:
     """Wait until the command exits or the lifeline is closed; False when a heartbeat is late."""
     deadline: float | None = None
     with suppress(ConnectionError):  # the holder was killed before it had read our report
@@ -81,12 +83,13 @@ def _wait(process: subprocess.Popen[bytes], lifeline: int, signals: int) -> bool
                 return False
             if signals in ready:
                 os.read(signals, 4096)
-                for orphan in {*child_processes()} - {process.pid} if _IS_LINUX else ():
+                for orphan in {*child_processes()} - {process.pid} if adopts else ():
                     os.waitpid(orphan, os.WNOHANG)
     return True
 
 
-def _report(lifeline: int, number: int) -> None:
+def report(lifeline: int, number: int) -> None:
+    """Write a line to the holder of `lifeline`."""
     with suppress(OSError):  # its holder may have ended
         os.write(lifeline, b"%d\n" % number)
 
@@ -159,4 +162,7 @@ def _prctl(option: int, value: int) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main(int(sys.argv[1]), float(sys.argv[2]), sys.argv[3:]))
+    is_portable = sys.argv[1].startswith("--portable=")
+    descriptors = [*map(int, sys.argv.pop(1).partition("=")[2].split(","))] if is_portable else []
+    is_linux = sys.platform == "linux" and not is_portable
+    sys.exit(main(int(sys.argv[1]), float(sys.argv[2]), sys.argv[3:], descriptors, adopts=is_linux))

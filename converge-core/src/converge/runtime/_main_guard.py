@@ -24,7 +24,7 @@ class _Import:
 
     active = False
     was_refused = False
-    threads: frozenset[int] = frozenset()
+    threads: frozenset[threading.Thread] = frozenset()
     """The threads that the import has left running: one of them may run the program."""
 
 
@@ -38,7 +38,7 @@ def importing_program() -> Iterator[None]:
     Raises `MissingMainGuard` if the import tried to start agents or tools, even if it caught the error.
     """
     _import.active, _import.was_refused = True, False
-    before = {thread.ident for thread in threading.enumerate()}
+    before = {*threading.enumerate()}
     try:
         yield
     except BaseException as error:
@@ -47,14 +47,14 @@ def importing_program() -> Iterator[None]:
         raise
     finally:
         _import.active = False
-        _import.threads |= {thread.ident for thread in threading.enumerate() if thread.ident} - before
+        _import.threads |= {*threading.enumerate()} - before
     if _import.was_refused:
         raise MissingMainGuard
 
 
 def check_main_guard() -> None:
     """Raise `MissingMainGuard` when called by a program that this process only imports."""
-    if _import.active or threading.get_ident() in _import.threads:
+    if _import.active or (_import.threads and threading.current_thread() in _import.threads):
         _import.was_refused = True
         raise MissingMainGuard
     multiprocessing = sys.modules.get("multiprocessing.process")  # it marks its own children while they import

@@ -17,7 +17,7 @@ __all__ = ["ProcessExecutor"]
 class ProcessExecutor(StandardExecutor):
     """A `StandardExecutor` that runs all tools in processes, including async ones, regardless of `isolation`.
 
-    Raises `ToolNotImportable` on systems other than Linux, or if another process could not import a registered tool.
+    Raises `ToolNotImportable` on Windows, or if another process could not import a registered tool.
     For a tool registered later, that error is the outcome of the call. The arguments are those of `StandardExecutor`,
     except `tool_isolation`.
     """
@@ -32,7 +32,7 @@ class ProcessExecutor(StandardExecutor):
 def _check(registry: ToolRegistry | None) -> None:
     if not can_isolate():
         raise ToolNotImportable(
-            'the executor "process" runs tools in processes that can be killed, which requires Linux; '
+            'the executor "process" runs tools in processes that can be killed, which requires Unix; '
             'here, executor = "standard" runs plain ones in threads'
         )
     tools = [] if registry is None else [registry.get(name) for name in registry.list_names()]

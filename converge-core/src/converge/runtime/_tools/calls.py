@@ -141,7 +141,7 @@ class ToolCalls:
             return "thread", None
         if wanted == "process":
             if not can_isolate():
-                raise ToolNotImportable(f"the tool {name!r} needs a process that can be killed, which requires Linux")
+                raise ToolNotImportable(f"the tool {name!r} needs a process that can be killed, which requires Unix")
             reference = self._reference(name, tool)
             if isinstance(reference, ToolNotImportable):
                 raise reference

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from converge.runtime._budget_records import access, through_runtime
 from converge.runtime._emitting import NO_TASK, current_writer, to_runtime
-from converge.runtime._tools.frames import encode, receive
+from converge.runtime._tools.frames import CANCELLED, encode, receive
 
 if TYPE_CHECKING:
+    import mmap
     import socket
 
     from converge.core.plain import Plain
@@ -22,8 +23,8 @@ __all__ = ["ItemSender", "accept_item"]
 class ItemSender:
     """In a worker: sends what is emitted during a `with` block, and raises the runtime's refusals. Thread-safe."""
 
-    def __init__(self, channel: socket.socket) -> None:
-        self._channel = channel
+    def __init__(self, channel: socket.socket, flags: mmap.mmap) -> None:
+        self._channel, self._flags = channel, flags
         self._lock = threading.Lock()
         self._process: int | None = os.getpid()
 
@@ -38,6 +39,10 @@ class ItemSender:
     def _send(self, *frame: Plain) -> Any:  # noqa: ANN401  # plain data
         with self._lock:
             if self._process != os.getpid():  # a fork, or a thread that outlives its call, would garble the channel
+                raise RuntimeError(NO_TASK)
+            if self._flags[CANCELLED]:  # nobody would answer
+                if frame[0] == "emit":  # an error would cut the clean-up short
+                    return None
                 raise RuntimeError(NO_TASK)
             self._channel.sendall(encode([*frame]))
             match receive(self._channel):

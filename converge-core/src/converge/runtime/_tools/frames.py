@@ -1,10 +1,13 @@
 """The frames between a runtime and its workers: four bytes of length (big-endian), then plain data as msgpack.
 
-runtime → worker   [tool, fields of the call, params, maximum size of the result in bytes], one at a time; `tool` is
-                   [origin, module, path, is_class] until it is loaded, then its number in the order of loading
+runtime → worker   [tool, fields of the call, params, maximum size of the result in bytes, is an import, loggers], one
+                   at a time; `tool` is [origin, module, path, is_class] until it is loaded, then its number in the
+                   order of loading; `loggers` is None while they have not changed
 worker → runtime   ["loaded"] when the tool is imported and `run` begins (at its first call in this process only),
-                   then ["done", packed value, clean] or ["failed", text, clean]; `clean`: the tool left no process
+                   then ["done", packed value, reusable] or ["failed", text, reusable]
                    before those, any number of ["emit", item] or ["budget", …], answered by ["ok", …] or [error, text]
+
+The two also share flags in memory, which cost no system call and outlive the worker.
 """
 
 from __future__ import annotations
@@ -23,6 +26,11 @@ HEADER_BYTES: Final = 4
 READ_BYTES: Final = 65_536
 MAX_FRAME_BYTES: Final = 2**30
 """The maximum length of a frame. Results have a limit of their own, far below this one."""
+FLAG_BYTES: Final = 2
+STARTED: Final = 0
+"""The flag that the worker sets when it has read a request."""
+CANCELLED: Final = 1
+"""The flag that the runtime sets when it has given up the call."""
 
 _LENGTH = struct.Struct(">I")
 
@@ -37,9 +45,9 @@ def encode(value: object) -> bytes:
     return _LENGTH.pack(len(body)) + body
 
 
-def encode_result(packed: bytes, *, is_clean: bool) -> bytes:
+def encode_result(packed: bytes, *, is_reusable: bool) -> bytes:
     """Return the frame of a result that was checked when it was packed."""
-    body = repack(("done", packed, is_clean))
+    body = repack(("done", packed, is_reusable))
     return _LENGTH.pack(len(body)) + body
 
 

@@ -1,47 +1,30 @@
 """The guard process, which forks the workers that run tools, and ends them with everything they have started.
 
 The guard has one thread and never imports a tool. Its runtime controls it by sockets: a message on `control` brings the
-channel and the lifeline of a new worker. When the runtime closes a lifeline, or ends in any way, the guard kills that
-worker with its process group, and then every process the worker has left anywhere: the guard is their subreaper, so
-they become its children. It writes the exit code of a worker to its lifeline, and closes that when nothing is left.
-
-A worker runs one call after the other. It has no store, no keys and no sockets but its own channel. Its standard
-output goes to standard error, and its input is empty.
+lifeline and the other descriptors of a new worker. When the runtime closes a lifeline, or ends in any way, the guard
+kills that worker with its process group, and then every process the worker has left anywhere: the guard is their
+subreaper, so they become its children. It closes the lifeline when nothing is left.
 """
 
 from __future__ import annotations
 
-import asyncio
 import gc
-import inspect
-import json
 import os
 import selectors
 import signal
 import socket
 import sys
-from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import TYPE_CHECKING, Any, NoReturn
+from contextlib import suppress
+from typing import TYPE_CHECKING
 
-from converge.core._typed_values import as_plain
-from converge.core._user_code import as_exception, describe
-from converge.core.plain import pack
-from converge.core.tools import FunctionTool, ToolCall, calling
-from converge.plugins._reaper import adopt_orphans, die_with_parent, end_orphans
-from converge.runtime._tools.emitting import ItemSender
-from converge.runtime._tools.frames import encode, encode_result, receive
-from converge.runtime._tools.limits import ToolLimits
-from converge.runtime._tools.reference import ToolReference
+from converge.plugins._reaper import adopt_orphans, die_with_parent, end_orphans, report
+from converge.runtime._tools import serving
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from converge.core.tools import Tool
-
 _MAX_MESSAGE = 65_536
-_MAX_ERROR = 10_000
-_ALL_CHILDREN = 0x40000000  # __WALL of waitpid(2): also those that send no SIGCHLD
-_NO_SPAN = nullcontext()
+_DESCRIPTORS = 4
 
 
 def main(control: int) -> None:
@@ -95,30 +78,35 @@ class _Guard:
                     self._end([key.data])
 
     def _fork_one(self) -> bool:
-        data, descriptors, _, _ = socket.recv_fds(self._control, _MAX_MESSAGE, 2)
-        if not data or len(descriptors) != 2:
-            return False
-        channel, lifeline = (socket.socket(fileno=descriptor) for descriptor in descriptors)
-        limits = ToolLimits(**json.loads(data))
+        options, descriptors, _, _ = socket.recv_fds(self._control, _MAX_MESSAGE, _DESCRIPTORS)
         guard = os.getpid()
-        pid = os.fork()
-        if pid == 0:
-            self._become_worker(channel, lifeline, limits, guard)
-        channel.close()
-        worker = self._workers[pid] = _Worker(pid, lifeline)
-        self._selector.register(lifeline, selectors.EVENT_READ, worker)
-        return True
+        with suppress(OSError):  # out of processes, memory or files: the runtime sees the channel close, and retries
+            if len(descriptors) == _DESCRIPTORS:
+                if (pid := os.fork()) == 0:
+                    self._become_worker(options.decode(), descriptors, guard)
+                worker = self._workers[pid] = _Worker(pid, socket.socket(fileno=descriptors.pop(0)))
+                self._selector.register(worker.lifeline, selectors.EVENT_READ, worker)
+                report(worker.lifeline.fileno(), pid)
+        for descriptor in descriptors:
+            os.close(descriptor)
+        return bool(options)
 
-    def _become_worker(self, channel: socket.socket, lifeline: socket.socket, limits: ToolLimits, guard: int) -> None:
+    def _become_worker(self, options: str, descriptors: list[int], guard: int) -> None:
         """In the child: close what belongs to the guard, then run calls."""
         try:
             signal.set_wakeup_fd(-1)
-            for one in (self._control, self._wakeup, self._signalled, lifeline):
+            for one in (self._control, self._wakeup, self._signalled):
                 one.close()
             for worker in self._workers.values():
                 worker.lifeline.close()
             self._selector.close()
-            _run_calls(channel, limits, guard)
+            os.close(descriptors.pop(0))
+            die_with_parent(guard)
+            os.setsid()
+            adopt_orphans()  # so that it sees what a tool leaves behind; when it is killed, the guard inherits that
+            for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD):
+                signal.signal(number, signal.SIG_DFL)
+            serving.main(options, *descriptors)
         except BaseException:  # noqa: BLE001  # no code of the guard may run in this process
             sys.excepthook(*sys.exc_info())
         finally:
@@ -150,86 +138,5 @@ class _Guard:
         del self._workers[worker.pid]
         end_orphans(self._workers)
         self._selector.unregister(worker.lifeline)
-        with suppress(OSError):  # the runtime may have ended
-            worker.lifeline.send(json.dumps(os.waitstatus_to_exitcode(status)).encode())
+        report(worker.lifeline.fileno(), os.waitstatus_to_exitcode(status))
         worker.lifeline.close()
-
-
-# ---- In a worker
-
-
-def _run_calls(channel: socket.socket, limits: ToolLimits, guard: int) -> NoReturn:
-    """Run the calls that arrive, in a process that was just forked. Ends the process."""
-    die_with_parent(guard)
-    os.setsid()
-    adopt_orphans()  # so that this process sees what a tool leaves behind; when it is killed, the guard inherits that
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD):
-        signal.signal(number, signal.SIG_DFL)
-    limits.apply()
-    tools: list[Tool] = []
-    while (request := receive(channel)) is not None:
-        channel.sendall(_answer(channel, request, limits, tools))
-    os._exit(0)
-
-
-def _answer(channel: socket.socket, request: list[Any], limits: ToolLimits, tools: list[Tool]) -> bytes:
-    named, fields, params, max_bytes = request
-    call = ToolCall(*fields)
-    try:
-        limits.begin_call()
-        if isinstance(named, int):
-            tool = tools[named]
-        else:
-            tool = ToolReference(*named).resolve()
-            if isinstance(tool, FunctionTool):
-                _ = tool.parameters  # built at first use, which must not count towards the timeout
-            tools.append(tool)
-            channel.sendall(encode(["loaded"]))
-        with calling(call), _span_of(call), ItemSender(channel):
-            value = tool.run(params)
-            if type(value) is not list and inspect.isawaitable(value):  # task functions skip the slow test
-                value = asyncio.run(_awaited(value))
-        return _result(value, max_bytes)
-    except BaseException as error:  # noqa: BLE001  # reported to the caller
-        return _failure(describe(as_exception(error)))
-
-
-def _result(value: object, max_bytes: int) -> bytes:
-    try:
-        try:
-            packed = pack(value, "the result")
-        except TypeError:
-            packed = pack(as_plain(value, "the result"))
-    except TypeError as error:
-        return _failure(f"TypeError: {error}; a tool that returns something else needs isolation='thread'")
-    if len(packed) > max_bytes:
-        size = f"the result takes {len(packed)} bytes, and at most {max_bytes} are allowed"
-        return _failure(f"ValueError: {size}; store it, and return its key")
-    return encode_result(packed, is_clean=_is_clean())
-
-
-def _failure(text: str) -> bytes:
-    return encode(["failed", text[:_MAX_ERROR], _is_clean()])
-
-
-def _span_of(call: ToolCall) -> AbstractContextManager[None]:
-    """Return a block inside the trace of the call, which was started in the runtime's process."""
-    if call.traceparent is None:
-        return _NO_SPAN
-    from converge.observability.tracing import continuing  # only needed with tracing
-
-    return continuing(call.traceparent)
-
-
-def _is_clean() -> bool:
-    """Return whether the tool has left no process; those that have ended by now are reaped."""
-    try:
-        while os.waitpid(-1, os.WNOHANG | _ALL_CHILDREN)[0]:
-            pass
-    except ChildProcessError:  # a subreaper without children has no descendants
-        return True
-    return False
-
-
-async def _awaited(value: Any) -> object:  # noqa: ANN401  # any awaitable
-    return await value

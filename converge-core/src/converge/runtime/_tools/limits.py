@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 from attrs import Attribute, field, frozen
@@ -45,7 +46,7 @@ class ToolLimits:
             (resource.RLIMIT_NPROC, self.processes),
             (resource.RLIMIT_CORE, 0),
         ):
-            if value is not None:
+            if value is not None and (kind, sys.platform) != (resource.RLIMIT_AS, "darwin"):  # macOS refuses it
                 _lower(kind, value)
 
     def begin_call(self) -> None:

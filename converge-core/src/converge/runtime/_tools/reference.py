@@ -22,8 +22,8 @@ _MAIN_NAME = "__mp_main__"
 
 
 def can_isolate() -> bool:
-    """Return whether tools can run in processes on this system: on Linux."""
-    return sys.platform == "linux"
+    """Return whether tools can run in processes on this system: on Linux, macOS and the BSDs."""
+    return sys.platform.startswith(("linux", "darwin", "freebsd", "netbsd", "openbsd"))
 
 
 @frozen(cache_hash=True)

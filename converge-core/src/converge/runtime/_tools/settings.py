@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Literal
 
 from attrs import field, frozen, validators
+
+from converge.runtime._tools.reference import can_isolate
 
 __all__ = ["TaskProcesses"]
 
@@ -24,3 +27,9 @@ class TaskProcesses:
     max_tasks: int | None = field(default=None, validator=_AT_LEAST_ONE)
     max_memory_mb: int | None = field(default=None, validator=_AT_LEAST_ONE)
     backend: Literal["fork", "spawn"] | None = None
+
+    def __attrs_post_init__(self) -> None:
+        if self.backend is not None and not can_isolate():
+            raise ValueError(f"backend {self.backend!r} needs Unix; remove it, and plain functions run in threads")
+        if self.backend == "fork" and sys.platform != "linux":
+            raise ValueError("backend 'fork' needs Linux; use 'spawn', the default on this system")

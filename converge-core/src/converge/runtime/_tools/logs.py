@@ -1,0 +1,129 @@
+"""Passing the log records of a worker to the handlers of its runtime, over a pipe of their own.
+
+A record is JSON, written at once, so that a crash loses none. It is cut into pieces that the pipe keeps whole, since
+the worker's forks write to it too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import select
+import struct
+from contextlib import suppress
+from contextvars import Context
+from typing import TYPE_CHECKING, Any
+
+from converge.observability.logging import _portable, logged_agent
+from converge.observability.tracing import continuing
+
+if TYPE_CHECKING:
+    from converge.core.tools import ToolCall
+
+__all__ = ["LogReceiver", "LogSender", "describe_loggers"]
+
+_HEADER = struct.Struct(">IH??")  # process id, length, is first, is last
+_READ_BYTES = 2**20  # all that a pipe holds
+
+
+def describe_loggers() -> dict[str, tuple[int, list[str]]]:
+    """Return the level and the handler classes of each logger that has either."""
+    return {
+        logger.name: (logger.level, [type(handler).__name__ for handler in logger.handlers])
+        for logger in _loggers()
+        if logger.level or logger.handlers or logger is logging.root
+    }
+
+
+def _loggers() -> list[logging.Logger]:
+    named = [*logging.root.manager.loggerDict.values()]
+    return [logging.root, *(each for each in named if isinstance(each, logging.Logger))]
+
+
+class LogSender(logging.Handler):
+    """In a worker: the handler that stands in for those of the runtime."""
+
+    def __init__(self, pipe: int) -> None:
+        super().__init__()
+        self._pipe = pipe
+        self._theirs: dict[str, tuple[int, list[str]]] = {}
+
+    def follow(self, loggers: dict[str, tuple[int, list[str]]] | None = None) -> None:
+        """Take the levels of the runtime's `loggers` (default: the last ones), and drop the handlers that it has too.
+
+        A module that sets up logging when it is imported has done so in both processes, and would log twice.
+        """
+        self._theirs = loggers or self._theirs
+        for name, (level, kinds) in self._theirs.items():
+            logger = logging.getLogger(name)
+            if logger.level != level:
+                logger.setLevel(level)
+            logger.handlers = [handler for handler in logger.handlers if type(handler).__name__ not in kinds]
+            if logger is logging.root or (kinds and not logger.propagate):
+                logger.addHandler(self)
+
+    def restore(self) -> None:
+        """Undo a call's `basicConfig(force=True)`, or its change of the root level."""
+        if self not in logging.root.handlers or logging.root.level != self._theirs["root"][0]:
+            self.follow()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write one record."""
+        data, size = json.dumps(_portable(record)).encode(), select.PIPE_BUF - _HEADER.size
+        with suppress(OSError):  # the runtime has ended
+            for start in range(0, len(data), size):
+                piece = data[start : start + size]
+                os.write(
+                    self._pipe, _HEADER.pack(os.getpid(), len(piece), not start, start + size >= len(data)) + piece
+                )
+
+
+class LogReceiver:
+    """In the runtime: logs what arrives from one worker, also between calls, as part of `call` and `agent`."""
+
+    def __init__(self, pipe: int) -> None:
+        self.call: ToolCall | None = None
+        self.agent: str | None = None
+        self._pipe = pipe
+        self._received = bytearray()
+        self._records: dict[int, bytes] = {}  # incomplete ones, by process id
+        self._loop = asyncio.get_running_loop()
+        os.set_blocking(pipe, False)
+        self._loop.add_reader(pipe, self._read)
+
+    def close(self) -> None:
+        """Log what is left, and close the pipe."""
+        self._read()
+        self._loop.remove_reader(self._pipe)
+        os.close(self._pipe)
+
+    def _read(self) -> None:
+        try:
+            part = os.read(self._pipe, _READ_BYTES)
+        except BlockingIOError:
+            return
+        if not part:
+            self._loop.remove_reader(self._pipe)
+        self._received += part
+        while len(self._received) >= _HEADER.size:
+            pid, length, is_first, is_last = _HEADER.unpack_from(self._received)
+            if len(self._received) < (end := _HEADER.size + length):
+                return
+            before = self._records.pop(pid, b"")
+            record = (b"" if is_first else before) + self._received[_HEADER.size : end]
+            del self._received[:end]
+            if not is_last:
+                self._records[pid] = record
+                continue
+            with suppress(json.JSONDecodeError):  # a signal handler has logged in the middle of it
+                Context().run(self._log, json.loads(record))
+
+    def _log(self, fields: dict[str, Any]) -> None:
+        call, record = self.call, logging.makeLogRecord(fields)
+        if call is not None and call.task_id is not None:
+            vars(record).setdefault("task_id", call.task_id)
+        logged_agent.set(self.agent)
+        with continuing((call and call.traceparent) or ""):
+            logging.getLogger(record.name).handle(record)

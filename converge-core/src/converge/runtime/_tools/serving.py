@@ -1,0 +1,177 @@
+"""A worker process, which runs one call after the other.
+
+It has no store, no keys and no sockets but its own channel. Its standard output goes to standard error, and its input
+is empty. Its runtime cancels a call with SIGINT, which raises `KeyboardInterrupt` in it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import json
+import mmap
+import os
+import signal
+import socket
+import sys
+from contextlib import AbstractContextManager, nullcontext, suppress
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from converge.core._typed_values import as_plain
+from converge.core._user_code import _end_fork, as_exception, describe
+from converge.core.plain import pack
+from converge.core.tools import FunctionTool, ToolCall, calling
+from converge.runtime._tools.emitting import ItemSender
+from converge.runtime._tools.frames import CANCELLED, FLAG_BYTES, STARTED, encode, encode_result, receive
+from converge.runtime._tools.leftovers import Children, ProcessState, resident_mb
+from converge.runtime._tools.limits import ToolLimits
+from converge.runtime._tools.logs import LogSender
+from converge.runtime._tools.reference import ToolReference
+from converge.runtime._tools.settings import TaskProcesses
+
+if TYPE_CHECKING:
+    from converge.core.tools import Tool
+
+_MAX_ERROR = 10_000
+_NO_SPAN = nullcontext()
+
+
+def main(options: str, channel: int, log: int, flags: int) -> NoReturn:
+    """Run the calls that arrive on `channel`, then end the process. `options`: its limits and settings as JSON."""
+    try:
+        for descriptor in (channel, log):
+            os.set_inheritable(descriptor, False)
+        shared = mmap.mmap(flags, FLAG_BYTES)
+        os.close(flags)
+        limits, settings = json.loads(options)
+        server = _Server(socket.socket(fileno=channel), shared, log, ToolLimits(**limits), TaskProcesses(**settings))
+        with suppress(KeyboardInterrupt, ConnectionError):  # cancelled just before or after a call
+            server.run()
+        if (util := sys.modules.get("multiprocessing.util")) is not None:
+            util._run_finalizers()  # or its semaphores and temporary folders stay
+        os._exit(0)
+    except BaseException:  # noqa: BLE001  # no code of the guard may run in this process
+        sys.excepthook(*sys.exc_info())
+    finally:
+        os._exit(70)
+
+
+class _Server:
+    def __init__(
+        self, channel: socket.socket, flags: mmap.mmap, log: int, limits: ToolLimits, settings: TaskProcesses
+    ) -> None:
+        limits.apply()
+        self._channel, self._flags, self._limits, self._settings = channel, flags, limits, settings
+        self._pid = os.getpid()
+        self._log = LogSender(log)
+        self._tools: list[Tool] = []
+        self._calls = 0
+        self._children = Children(can_list=settings.backend == "fork")
+        self._state = ProcessState()
+        signal.signal(signal.SIGINT, _interrupt)
+        os.register_at_fork(after_in_child=channel.close)  # a fork would hide the death of this process
+
+    def run(self) -> None:
+        """Serve until the channel is closed, a call is cancelled, or one leaves the process unfit for the next."""
+        while (request := receive(self._channel)) is not None:
+            self._flags[STARTED] = True
+            if self._flags[CANCELLED]:
+                return
+            answer = self._answer(*request)
+            if self._flags[CANCELLED]:
+                return
+            self._channel.sendall(answer)
+            try:  # after the answer, so that no caller waits for it
+                self._state.restore()
+            except (OSError, ValueError):
+                return
+            signal.signal(signal.SIGINT, _interrupt)
+            self._log.restore()
+
+    def _answer(
+        self,
+        named: int | list[Any],
+        fields: list[Any],
+        params: Any,  # noqa: ANN401  # plain data
+        max_bytes: int,
+        is_import: bool,
+        loggers: dict[str, Any] | None,
+    ) -> bytes:
+        call = ToolCall(*fields)
+        self._calls += not is_import
+        try:
+            if loggers is not None:
+                self._log.follow(loggers)
+            self._limits.begin_call()
+            tool = self._tools[named] if isinstance(named, int) else self._load(ToolReference(*named))
+            try:
+                with calling(call), _span_of(call), ItemSender(self._channel, self._flags):
+                    value = tool.run(params)
+                    if type(value) is not list and inspect.isawaitable(value):  # task functions skip the slow test
+                        value = asyncio.run(_awaited(value))
+            finally:
+                if os.getpid() != self._pid:
+                    _end_fork(sys.exception())
+            if is_import:
+                self._keep_imported()
+            return self._result(value, max_bytes)
+        except BaseException as error:  # noqa: BLE001  # reported to the caller
+            return self._failure(describe(as_exception(error)))
+
+    def _load(self, reference: ToolReference) -> Tool:
+        tool = reference.resolve()
+        if isinstance(tool, FunctionTool):
+            _ = tool.parameters  # built at first use, which must not count towards the timeout
+        self._tools.append(tool)
+        self._keep_imported()
+        self._channel.sendall(encode(["loaded"]))
+        return tool
+
+    def _keep_imported(self) -> None:
+        """Make what an import has set up the starting point of later calls."""
+        self._state = ProcessState()
+        self._children.keep()
+        self._log.follow()
+        signal.signal(signal.SIGINT, _interrupt)
+
+    def _result(self, value: object, max_bytes: int) -> bytes:
+        try:
+            try:
+                packed = pack(value, "the result")
+            except TypeError:
+                packed = pack(as_plain(value, "the result"))
+        except TypeError as error:
+            return self._failure(f"TypeError: {error}; a tool that returns something else needs isolation='thread'")
+        if len(packed) > max_bytes:
+            size = f"the result takes {len(packed)} bytes, and at most {max_bytes} are allowed"
+            return self._failure(f"ValueError: {size}; store it, and return its key")
+        return encode_result(packed, is_reusable=self._is_reusable())
+
+    def _failure(self, text: str) -> bytes:
+        return encode(["failed", text[:_MAX_ERROR], self._is_reusable()])
+
+    def _is_reusable(self) -> bool:
+        max_tasks, max_memory_mb = self._settings.max_tasks, self._settings.max_memory_mb
+        if max_tasks is not None and self._calls >= max_tasks:
+            return False
+        if max_memory_mb is not None and resident_mb() > max_memory_mb:
+            return False
+        return not self._children.are_left()
+
+
+def _interrupt(*_: object) -> NoReturn:
+    """Unlike Python's own handler, `asyncio.run` leaves this one in place, so it interrupts a blocking coroutine."""
+    raise KeyboardInterrupt
+
+
+def _span_of(call: ToolCall) -> AbstractContextManager[None]:
+    """Return a block inside the trace of the call, which was started in the runtime's process."""
+    if call.traceparent is None:
+        return _NO_SPAN
+    from converge.observability.tracing import continuing  # only needed with tracing
+
+    return continuing(call.traceparent)
+
+
+async def _awaited(value: Any) -> object:  # noqa: ANN401  # any awaitable
+    return await value

@@ -1,0 +1,283 @@
+"""A worker process, as its runtime sees it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import mmap
+import os
+import signal
+import socket
+import tempfile
+from contextlib import ExitStack, suppress
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any
+
+from attrs import astuple, fields_dict
+
+from converge.core._user_code import GRACE_SEC
+from converge.core.errors import ToolFailed
+from converge.core.plain import unpack
+from converge.core.tools import ToolCall
+from converge.observability.logging import logged_agent
+from converge.plugins._reaper import signal_group
+from converge.runtime._tools.backends import END_TIMEOUT_SEC
+from converge.runtime._tools.emitting import accept_item
+from converge.runtime._tools.frames import CANCELLED, FLAG_BYTES, READ_BYTES, STARTED, FrameError, encode, take_frame
+from converge.runtime._tools.logs import LogReceiver, describe_loggers
+
+if TYPE_CHECKING:
+    from converge.runtime._tools.backends import Backend
+    from converge.runtime._tools.limits import ToolLimits
+    from converge.runtime._tools.reference import ToolReference
+
+__all__ = ["CLEANUP_SEC", "LOAD_TIMEOUT_SEC", "NotStarted", "ToolWorker"]
+
+LOAD_TIMEOUT_SEC = 60.0
+"""How long importing a tool may take in its process; the timeout of the call begins after that."""
+CLEANUP_SEC = 2.0
+"""How long a cancelled call has for its `finally` blocks. At its own timeout a tool has `GRACE_SEC`, as on the loop."""
+
+_call_fields = attrgetter(*(name for name, each in fields_dict(ToolCall).items() if each.init))
+_MAX_OVERHEAD = 320 * 1024  # bytes of a frame besides the result: the text of an error, or an emitted item
+
+
+class NotStarted(ToolFailed):
+    """The process failed before the call began, so the call can be made in another."""
+
+
+class ToolWorker:
+    """A new worker process, which runs one call at a time. Raises `OSError` if `backend` cannot start it."""
+
+    def __init__(self, backend: Backend, options: str, limits: ToolLimits) -> None:
+        with ExitStack() as theirs, ExitStack() as ours:
+            self._channel, channel = socket.socketpair()
+            ours.enter_context(self._channel)
+            theirs.enter_context(channel)
+            self._lifeline = _Lifeline()
+            ours.callback(self._lifeline.close)
+            theirs.enter_context(self._lifeline.far_end)
+            records, log = os.pipe()
+            theirs.callback(os.close, log)
+            self._log = LogReceiver(records)
+            ours.callback(self._log.close)
+            flags = _open_unnamed_file()
+            theirs.callback(os.close, flags)
+            os.ftruncate(flags, FLAG_BYTES)
+            self._flags = ours.enter_context(mmap.mmap(flags, FLAG_BYTES))
+            backend.start(options, self._lifeline.far_end.fileno(), [channel.fileno(), log, flags])
+            self._resources = ours.pop_all()
+        self._channel.setblocking(False)
+        self.loop = asyncio.get_running_loop()
+        self._received = bytearray()
+        self._readable: asyncio.Future[None] | None = None
+        self._is_watched = False  # also between calls: registering the socket for each would cost more than the call
+        self._loaded: dict[ToolReference, int] = {}
+        self.functions: dict[ToolReference, int] = {}
+        """The task functions imported in the worker and their numbers there, as recorded by the caller."""
+        self.limits = limits
+        self.idle_since = 0.0
+        self.reusable = True  # until a call ends abnormally
+        self.running: ToolCall | None = None  # until it is answered
+        self._log_level: int | None = None  # of the root logger, when the worker was last told the levels
+        self._cleanup_sec = CLEANUP_SEC
+        self._stopping: asyncio.Task[None] | None = None
+
+    async def call(
+        self,
+        reference: ToolReference,
+        call: ToolCall,
+        params: object,
+        *,
+        max_result_bytes: int,
+        timeout: float | None,
+        is_import: bool = False,
+    ) -> object:
+        """Return the tool's result. Raises `ToolFailed`, which describes its exception or how its process died.
+
+        Raises `TimeoutError` after `timeout` seconds since its `run` began, and `NotStarted` if the process had died
+        before. After those, a failure of the process or a cancellation it is not `reusable`, and has to be ended.
+
+        What a call with `is_import` sets up stays for later calls, and it does not count towards `max_tasks`.
+        """
+        self.reusable = False
+        number, level = self._loaded.get(reference), logging.root.level
+        loggers = describe_loggers() if number is None or is_import or level != self._log_level else None
+        tool = astuple(reference) if number is None else number
+        request = encode([tool, _call_fields(call), params, max_result_bytes, is_import, loggers])
+        self._log_level, self._log.agent = level, logged_agent.get()
+        self.running = self._log.call = call
+        self._flags[STARTED] = False
+        try:
+            await self.loop.sock_sendall(self._channel, request)
+            if number is None and (failure := await self._load(reference, max_result_bytes)):
+                answer = failure
+            elif timeout is None:
+                answer = await self._answer(max_result_bytes)
+            else:
+                async with asyncio.timeout(timeout):
+                    answer = await self._answer(max_result_bytes)
+        except TimeoutError:
+            self._cleanup_sec = GRACE_SEC
+            raise
+        except (OSError, EOFError, FrameError) as error:
+            self._cleanup_sec = 0.0
+            reason = await self._why_it_ended(error)
+            raise (ToolFailed if self._flags[STARTED] or self._stopping else NotStarted)(reason) from error
+        self.running = self._log.call = None
+        return self._result(answer)
+
+    async def stop(self) -> None:
+        """Interrupt the running call, let it clean up, then kill the process with everything it has started."""
+        self.reusable = False
+        self._stopping = self._stopping or asyncio.create_task(self._stop())
+        await self._stopping
+
+    async def end(self) -> None:
+        """Stop the process, and close the connections to it. No call may be waiting for it."""
+        self._stop_watching()
+        with self._resources:
+            await self.stop()
+
+    async def _stop(self) -> None:
+        self._flags[CANCELLED] = True
+        try:
+            if self.running is None:
+                with suppress(OSError):
+                    self._channel.shutdown(socket.SHUT_WR)
+                await self._lifeline.wait(GRACE_SEC)
+            elif self._flags[STARTED]:
+                self._lifeline.interrupt()
+                await self._lifeline.wait(self._cleanup_sec)
+        finally:
+            self._lifeline.cut()
+        await self._lifeline.wait(END_TIMEOUT_SEC)
+
+    async def _load(self, reference: ToolReference, max_result_bytes: int) -> list[Any] | None:
+        """Wait until the tool is imported and runs; returns the answer when that has failed, else None."""
+        try:
+            async with asyncio.timeout(LOAD_TIMEOUT_SEC):
+                answer = await self._answer(max_result_bytes)
+        except TimeoutError:
+            raise ToolFailed(f"importing {reference.module} timed out after {LOAD_TIMEOUT_SEC:.0f} s") from None
+        if answer[0] != "loaded":
+            return answer
+        self._loaded[reference] = len(self._loaded)
+        return None
+
+    def _result(self, answer: list[Any]) -> object:
+        match answer:
+            case ["done", bytes(packed), bool(is_reusable)]:
+                self.reusable = is_reusable
+                return unpack(packed)
+            case ["failed", str(text), bool(is_reusable)]:
+                self.reusable = is_reusable
+                raise ToolFailed(text)
+        raise ToolFailed("its process sent an invalid answer and was killed")
+
+    async def _answer(self, max_result_bytes: int) -> list[Any]:
+        while (frame := await self._frame(max_result_bytes))[0] in ("emit", "budget"):
+            await self.loop.sock_sendall(self._channel, await accept_item(*frame))
+        return frame
+
+    async def _frame(self, max_result_bytes: int) -> list[Any]:
+        while (answer := take_frame(self._received, max_result_bytes + _MAX_OVERHEAD)) is None:
+            if not self._is_watched:
+                self.loop.add_reader(self._channel.fileno(), self._read)
+                self._is_watched = True
+            self._readable = self.loop.create_future()
+            await self._readable
+        return answer
+
+    def _read(self) -> None:
+        if self._readable is None or self._readable.done():  # what nobody waits for stays in the socket
+            self._stop_watching()
+            return
+        try:
+            part = self._channel.recv(READ_BYTES)
+        except BlockingIOError:
+            return
+        except OSError:
+            part = b""
+        if part:
+            self._received += part
+            self._readable.set_result(None)
+        else:
+            self._readable.set_exception(EOFError())
+
+    def _stop_watching(self) -> None:
+        if self._is_watched:
+            self._is_watched = False
+            self.loop.remove_reader(self._channel.fileno())
+
+    async def _why_it_ended(self, error: Exception) -> str:
+        if isinstance(error, FrameError):
+            return f"its process sent an invalid answer ({error}) and was killed"
+        await self._lifeline.wait(END_TIMEOUT_SEC)
+        code = self._lifeline.exit_code
+        if code is None:
+            return "its process closed the connection and was killed"
+        if code < 0:
+            return f"its process was ended by signal {-code}, as when it is out of memory or processor time"
+        return f"it ended its process with exit code {code}"
+
+
+class _Lifeline:
+    """The socket to the supervisor of a worker (see `backends`), and what that has reported."""
+
+    def __init__(self) -> None:
+        self._socket, self.far_end = socket.socketpair()
+        self._socket.setblocking(False)
+        self._report = b""
+        self._loop = asyncio.get_running_loop()
+        self._ended: asyncio.Future[None] = self._loop.create_future()
+        self._loop.add_reader(self._socket.fileno(), self._read)
+
+    @property
+    def exit_code(self) -> int | None:
+        lines = self._report.split()
+        return int(lines[1]) if len(lines) == 2 else None
+
+    def interrupt(self) -> None:
+        self._read()
+        if not self._ended.done() and (pid := self._running_pid()):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGINT)
+
+    def cut(self) -> None:
+        """Have the supervisor kill the worker."""
+        with suppress(OSError):  # it has ended
+            self._socket.shutdown(socket.SHUT_WR)
+
+    async def wait(self, seconds: float) -> None:
+        """Wait up to `seconds` until nothing of the worker is left."""
+        await asyncio.wait([self._ended], timeout=seconds)
+
+    def close(self) -> None:
+        self._loop.remove_reader(self._socket.fileno())
+        self._socket.close()
+
+    def _running_pid(self) -> int:
+        lines = self._report.split()
+        return max(0, int(lines[0])) if len(lines) == 1 else 0  # negative: the errno of a failed start
+
+    def _read(self) -> None:
+        try:
+            part = self._socket.recv(64)
+        except BlockingIOError:
+            return
+        except OSError:
+            part = b""
+        self._report += part
+        if not part and not self._ended.done():
+            self._loop.remove_reader(self._socket.fileno())
+            self._ended.set_result(None)
+            if pid := self._running_pid():  # the supervisor was killed
+                signal_group(pid, signal.SIGKILL)
+
+
+def _open_unnamed_file() -> int:
+    if hasattr(os, "memfd_create"):  # needs no writable folder
+        return os.memfd_create("converge-flags")
+    with tempfile.TemporaryFile() as file:
+        return os.dup(file.fileno())
