@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, TextIO, TypeAlias, Union
 
 from converge.core.errors import OutcomeUnknown, StoreUnavailable
 from converge.core.text import printable
-from converge.core.tools import _current as _current_call
 from converge.observability.tracing import current_span
 
 if TYPE_CHECKING:
@@ -226,7 +225,8 @@ def _message(record: logging.LogRecord) -> str:
 def _fields(record: logging.LogRecord) -> Iterator[tuple[str, _Json]]:
     given = {name: value for name, value in vars(record).items() if name not in _STANDARD}
     given.update(vars(record).get(_FIELDS) or {})
-    call = _current_call.get()
+    tools = sys.modules.get("converge.core.tools")  # too heavy to import here, and without it no task runs
+    call = tools._current.get() if tools is not None and hasattr(tools, "_current") else None
     if call is not None and call.task_id is not None and logged_agent.get() is not None:  # not in a shared service
         given.setdefault("task_id", call.task_id)
     return ((str(name), _jsonable(value)) for name, value in given.items())
