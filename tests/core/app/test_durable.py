@@ -10,7 +10,7 @@ from datetime import timedelta
 
 import pytest
 
-from converge.app import App, GiveUp, NotStored, TaskFailed, Worker, current_journal, receive, sleep
+from converge.app import App, GiveUp, Member, NotStored, TaskFailed, Worker, current_journal, receive, sleep
 from converge.app._durable import identity
 from converge.coordination._journal import JournalLog, read_calls
 from converge.coordination.approvals import Approvals
@@ -261,6 +261,33 @@ async def test_waiting_tasks_hold_no_worker_and_wake_on_time(app):
         assert app.tasks._cache.claims.task_ids() == []
     await finish(app, handle)
     assert 60 <= time.time() - began < 62
+
+
+@virtual
+async def test_a_replay_holds_no_auction_or_vote_again(app):
+    asked = []
+
+    class Fickle(Member):
+        def bid(self, item):
+            asked.append(item)
+            return len(asked)
+
+        def vote(self, question, options):
+            asked.append(question)
+            return options[len(asked) % 2]
+
+    board = app.pool("board", governance="democratic")
+    board.add(app.add("ann", Fickle))
+
+    @app.task(durable=True)
+    async def job() -> list:
+        sale, choice = await board.auction("GPU"), await board.vote("Sell?", ["yes", "no"])
+        await sleep("parked", 60)
+        return [sale.winner, sale.price, choice]
+
+    async with app.workers():
+        assert await job.submit() == ["ann", 1, "yes"]
+    assert asked == ["GPU", "Sell?"]
 
 
 @virtual

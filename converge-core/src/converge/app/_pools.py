@@ -6,10 +6,13 @@ import asyncio
 import logging
 import math
 import time
+from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 from uuid import uuid4
 
+from converge.app._attempt import current_replay
+from converge.app._durable.journal import current_journal
 from converge.app._handle import AnswerFailed
 from converge.application._registry import Program, Registered
 from converge.core._user_code import backoff
@@ -18,7 +21,7 @@ from converge.core.plain import check
 from converge.network.errors import Undeliverable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
+    from collections.abc import Awaitable, Callable, Collection, Sequence
 
     from converge.app._client import Client
     from converge.core.plain import Plain
@@ -67,9 +70,16 @@ class AppPool:
         The highest bid wins; with `reverse`, the lowest. With `second_price` the price is that of the next best bid. No
         bid worse than `reserve_price` wins. It ends when all have bid or passed, or after `timeout` seconds.
         """
+        check(item, "item")
+        hold = partial(self._auction, item, reverse, second_price, reserve_price, timeout)
+        sale: Any = await _recorded(f"auction in {self.name}", [item, reverse, second_price, reserve_price], hold)
+        return None if sale is None else Sale(*sale)
+
+    async def _auction(
+        self, item: Plain, reverse: bool, second_price: bool, reserve_price: float | None, timeout: float
+    ) -> Plain:
         from converge.coordination.bidding import AuctionType, BiddingProtocol  # tasks alone do not need it
 
-        check(item, "item")
         deadline, seller = _deadline(timeout), self._client.require_agent()
         context = seller.context
         assert context.pools is not None  # an app has them
@@ -98,7 +108,7 @@ class AppPool:
         if result.winner is None:
             return None
         name = next(bid.content for bid in await context.run(auction.bids) if bid.agent_id == result.winner)
-        return Sale(name if isinstance(name, str) else result.winner, result.price, result.winner)
+        return [name if isinstance(name, str) else result.winner, result.price, result.winner]
 
     async def vote(self, question: Plain, options: Sequence[_O], *, timeout: float = 30.0) -> _O | None:
         """Ask the members to vote, and return the option that the pool's governance decides on, or None for none.
@@ -106,6 +116,10 @@ class AppPool:
         It ends when all have voted, or after `timeout` seconds. Raises `GovernanceUnavailable` for a pool without
         governance, `BallotError` for one without members, and `AnswerFailed` if the governance plugin fails.
         """
+        hold = partial(self._vote, question, options, timeout)
+        return cast("_O | None", await _recorded(f"vote in {self.name}", [question, [*options]], hold))
+
+    async def _vote(self, question: Plain, options: Sequence[_O], timeout: float) -> Plain:
         from converge.coordination.ballots import PoolBallots  # as above
 
         deadline, context = _deadline(timeout), self._client.require_agent().context
@@ -118,7 +132,7 @@ class AppPool:
             await asyncio.sleep(deadline - time.time())
         if result.failure is not None:
             raise AnswerFailed(f"the governance of pool {self.name!r}: {result.failure}")
-        return cast("_O | None", result.option)
+        return result.option
 
     async def _ask(
         self,
@@ -157,6 +171,11 @@ async def _request(context: AgentContext, member: str, call: dict[str, Plain]) -
             await asyncio.sleep(backoff(failures, _MAX_PAUSE_SEC))
         else:
             return True
+
+
+def _recorded(name: str, arguments: Plain, hold: Callable[[], Awaitable[Plain]]) -> Awaitable[Plain]:
+    """Make `hold` a step in a durable task, whose replay must not see another winner."""
+    return hold() if current_replay.get() is None else current_journal().step(name, {"about": arguments}, hold)
 
 
 def _deadline(timeout: float) -> float:
