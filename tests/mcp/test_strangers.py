@@ -21,6 +21,7 @@ from converge.core._footprint import has_too_many_values
 from converge.core.store import Store
 from converge.core.task import Task
 from converge.core.tools import ToolRegistry
+from converge.core.tools import tool as as_tool
 from converge.extensions.mcp import MCPServerUnavailable, MCPToolError, MCPTools
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
@@ -59,12 +60,14 @@ class Served:
 
 
 @asynccontextmanager
-async def serving(**options: Any) -> AsyncIterator[Served]:
+async def serving(*extra_tools: Any, **options: Any) -> AsyncIterator[Served]:
     store, registry, stop = MemoryStore(), ToolRegistry(), asyncio.Event()
     for tool in tools_on(store, max_open=2).tools():
         registry.register(tool)
+    for extra in extra_tools:
+        registry.register(extra)
     server, ready = server_of(registry, ToolRunner("mcp", registry)), asyncio.Future[str]()
-    options |= {"tokens": {"ann": "ann", "bob": "bob"}, "stateless": True}
+    options = {"tokens": {"ann": "ann", "bob": "bob"}, "stateless": True} | options
     job = asyncio.create_task(_http.serve_http(server, Address("127.0.0.1", 0), stop, ready.set_result, **options))
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
@@ -118,7 +121,6 @@ async def test_a_body_that_never_comes_times_out(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.parametrize(
     ("module", "limits", "said"),
     [
-        (_serving, {"MAX_CALLS": 1}, "1 calls are running"),
         (_http, {"MAX_REQUESTS": 2, "_MIN_SHARE": 1}, "1 requests in progress"),
         (_http, {"MAX_TOTAL_BYTES": 400, "MAX_BODY_BYTES": 200}, "200 bytes of requests in progress"),
     ],
@@ -139,6 +141,59 @@ async def test_a_client_uses_up_only_its_own_share(
         assert await is_served("bob")
         waiting.cancel()
         await eventually(is_served)
+
+
+async def test_running_calls_are_limited_for_each_client(monkeypatch):
+    monkeypatch.setattr(_serving, "MAX_CALLS", 1)
+    began, end = asyncio.Event(), asyncio.Event()
+
+    @as_tool(isolation="inline")
+    async def slow() -> None:
+        began.set()
+        await end.wait()
+
+    async with serving(slow) as served:
+        running = asyncio.create_task(served.post("ann", "slow"))
+        await began.wait()
+        assert "1 calls are running" in await served.call("ann", "list_tasks")
+        assert (await served.call("bob", "list_tasks"))["tasks"] == []
+        end.set()
+        await running
+
+
+async def test_without_tokens_waits_keep_nobody_out(monkeypatch):
+    monkeypatch.setattr(_serving, "MAX_CALLS", 2)
+    monkeypatch.setattr(_task_tools, "_MAX_WAITS", 3)
+    async with serving(tokens=None) as served:
+        task_id = (await served.call("any", "submit_task", objective="x"))["task_id"]
+        waits = []
+        while not any(wait.done() for wait in waits):
+            waits.append(asyncio.create_task(served.call("any", "task_result", task_id=task_id, wait_sec=600)))
+            await served.call("other", "list_tasks")
+            await asyncio.sleep(0.02)
+        assert len(waits) > 3
+        assert (await served.call("other", "cancel_task", task_id=task_id))["cancelled"]
+        assert [(await wait)["state"] for wait in (waits[0], waits[-1])] == ["pending", "cancelled"]
+        await asyncio.gather(*waits)
+
+
+async def test_without_tokens_streams_keep_nobody_out(monkeypatch):
+    monkeypatch.setattr(_http, "MAX_REQUESTS", 4)
+    hello = {"protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": {"name": "any", "version": "1"}}
+    call, accept = (
+        {"jsonrpc": "2.0", "id": 1, "method": "initialize", "params": hello},
+        "application/json, text/event-stream",
+    )
+    async with serving(tokens=None, stateless=False) as served:
+        streams = []
+        for _ in range(6):
+            session = (await served.http.post(served.url, json=call, headers={"Accept": accept})).headers[
+                "mcp-session-id"
+            ]
+            head = f"GET /mcp HTTP/1.1\r\nHost: localhost:1\r\nAccept: {accept}\r\nMcp-Session-Id: {session}\r\n\r\n"
+            streams.append(await served.connect(head.encode()))
+            assert b" 200 " in await streams[-1].readline()
+        await asyncio.gather(*map(until_closed, streams[:4]))
 
 
 async def test_each_token_has_its_own_tasks_keys_and_limit() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
 from http.client import HTTPConnection
 from typing import TYPE_CHECKING, Any
 
@@ -146,17 +147,27 @@ async def test_wrong_requests_submit_nothing(url: str, tasks: TaskManager) -> No
     assert tasks.list_tasks() == []
 
 
-async def test_waiting_clients_do_not_keep_health_checks_out(
-    url: str, tasks: TaskManager, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_waiting_clients_keep_nobody_out(url: str, tasks: TaskManager, monkeypatch: pytest.MonkeyPatch) -> None:
     waiting = asyncio.gather(*(call(url, "POST /tasks/add?wait=50") for _ in range(3)))
     await until(lambda: tasks.progress().pending == 3)
     monkeypatch.setattr(_http, "MAX_CONNECTIONS", 2)
     assert (await call(url, "GET /openapi.json"))[0] == 200
-    assert await call(url, "POST /tasks/add") == (503, {"error": "3 requests are in progress; try again"})
+    assert (await call(url, "POST /tasks/add"))[0] == 202
+    assert (await call(url, "POST /tasks/add?wait=0.2"))[0] == 202
     for task in tasks.list_pending_tasks():
         tasks.cancel_task(task.id)
-    assert [task["state"] for _, task in await waiting] == ["cancelled"] * 3
+    assert sorted(task["state"] for _, task in await waiting) == ["cancelled", "cancelled", "pending"]
+
+
+async def test_requests_in_progress_are_limited(url: str) -> None:
+    head = f"POST /tasks/add HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {TOKEN}\r\nExpect: 100-continue\r\n"
+    slow = [await asyncio.open_connection(*Address.parse(url.removeprefix("http://"))) for _ in range(3)]
+    for reader, writer in slow:
+        writer.write(f"{head}Content-Length: 2\r\n\r\n".encode())
+        await reader.readline()
+    assert await call(url, "POST /tasks/add") == (503, {"error": "3 requests are in progress; try again"})
+    for _, writer in slow:
+        writer.close()
 
 
 async def test_a_client_learns_nothing_about_a_store_that_is_away(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -177,8 +188,8 @@ async def test_a_client_that_disconnects_frees_its_slot(url: str, tasks: TaskMan
     assert tasks.progress().pending == 4
 
 
-async def open_stream(url: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    reader, writer = await asyncio.open_connection(*Address.parse(url.removeprefix("http://")))
+async def open_stream(url: str, source="127.0.0.1") -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    reader, writer = await asyncio.open_connection(*Address.parse(url.removeprefix("http://")), local_addr=(source, 0))
     writer.write(f"GET /tasks/t/stream HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {TOKEN}\r\n\r\n".encode())
     assert b"text/event-stream" in await reader.readuntil(b"\r\n\r\n")
     return reader, writer
@@ -200,10 +211,13 @@ async def test_a_stream_is_live_resumes_and_ends_with_the_task(url: str, tasks: 
     assert (await call(url, "GET /tasks/other/stream"))[0] == 404
 
 
-async def test_streams_have_their_own_slots_until_their_clients_leave(url: str, tasks: TaskManager) -> None:
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+async def test_a_client_with_too_many_streams_loses_its_own_oldest(url: str, tasks: TaskManager) -> None:
     tasks.submit(Task("t"))
-    streams = [await open_stream(url) for _ in range(3)]
-    assert [(await call(url, f"GET /tasks/{path}"))[0] for path in ("t/stream", "t")] == [503, 202]
+    streams = [await open_stream(url), *[await open_stream(url, "127.0.0.2") for _ in range(4)]]
+    assert [await asyncio.wait_for(reader.read(), 10) for reader, _ in streams[1:3]] == [b"", b""]
+    assert not streams[0][0].at_eof()
+    assert (await call(url, "GET /tasks/t"))[0] == 202
     for reader, writer in streams:
         writer.write_eof()
         await reader.read()

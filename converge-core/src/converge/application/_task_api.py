@@ -19,7 +19,7 @@ from converge.core._user_code import call_in_thread
 from converge.core.errors import StoreError
 from converge.core.plain import from_json, to_json
 from converge.inspection import StoreView, TaskSubmitter
-from converge.observability._http import Response
+from converge.observability._http import Response, Timeouts
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
@@ -32,7 +32,7 @@ __all__ = ["MAX_REQUESTS", "MAX_WAIT_SEC", "TaskApi"]
 
 MAX_WAIT_SEC: Final = 300
 MAX_REQUESTS: Final = 100
-"""How many requests may be in progress, including those that wait for a result; and as many streams."""
+"""How many requests may be in progress. As many again may wait for a result, and as many may stream."""
 
 _MAX_VALUES: Final = 50_000
 _STORE_TIMEOUT_SEC: Final = 30.0
@@ -50,8 +50,8 @@ class TaskApi:
         self._submitter = TaskSubmitter(self._tasks)
         self._view, self._view_lock = StoreView(store), threading.Lock()
         self._token = token.encode()
-        self._slots = asyncio.Semaphore(MAX_REQUESTS)
-        self._stream_slots = asyncio.Semaphore(MAX_REQUESTS)  # so that readers cannot lock out submitters
+        self._active: set[int] = set()  # the ids of the requests that are neither waiting nor streaming
+        self._waits, self._streams = Timeouts(MAX_REQUESTS), Timeouts(MAX_REQUESTS)
 
     async def handle(self, request: Request) -> Response | None:
         """Handle a request whose path starts with a task name or id."""
@@ -60,11 +60,13 @@ class TaskApi:
             return _error(401, "send the header Authorization: Bearer TOKEN", ("WWW-Authenticate", "Bearer"))
         if (operation := _operation_of(request)) is None:
             return _error(405, "use POST /tasks/NAME or GET /tasks/ID", ("Allow", "GET, POST"))
-        slots = self._stream_slots if operation == _STREAM else self._slots
-        if slots.locked():
+        if len(self._active) >= MAX_REQUESTS:
             return _error(503, f"{MAX_REQUESTS} requests are in progress; try again", ("Retry-After", "1"))
-        async with slots:
+        self._active.add(id(request))
+        try:
             return await self._answer(operation, request, await request.read_body())
+        finally:
+            self._active.discard(id(request))
 
     async def _answer(self, operation: str, request: Request, body: bytes) -> Response | None:
         if has_too_many_values(body, _MAX_VALUES):
@@ -94,8 +96,10 @@ class TaskApi:
             if request.method == "POST":
                 task_id = await call_in_thread("converge-http", self._submit, request, body)
             if wait:
+                self._active.discard(id(request))
                 with suppress(TimeoutError):
-                    await _while_connected(request, self._tasks.wait_async(task_id, wait))
+                    async with self._waits.start(request.peer, wait + _STORE_TIMEOUT_SEC):
+                        await _while_connected(request, self._tasks.wait_async(task_id, wait))
             return await call_in_thread("converge-http", self._show, task_id)
 
     async def _stream(self, request: Request, seconds: float) -> None:
@@ -106,8 +110,9 @@ class TaskApi:
         async with asyncio.timeout(_STORE_TIMEOUT_SEC):
             items = await call_in_thread("converge-http", reader.read)
         send = request.start_stream("text/event-stream")
+        self._active.discard(id(request))
         try:
-            async with asyncio.timeout(seconds + _STORE_TIMEOUT_SEC):
+            async with self._streams.start(request.peer, seconds + _STORE_TIMEOUT_SEC):
                 while items is not None:
                     if not items and now() >= until:
                         return

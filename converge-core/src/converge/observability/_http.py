@@ -10,6 +10,7 @@ import asyncio
 import ipaddress
 import logging
 import re
+from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from http import HTTPStatus
@@ -35,6 +36,7 @@ __all__ = [
     "Request",
     "Response",
     "Route",
+    "Timeouts",
     "is_loopback",
 ]
 
@@ -68,6 +70,7 @@ class Request(NamedTuple):
     The body is not read before `read_body` is called. Let its errors pass: the server turns them into responses.
     After that, `wait_closed` returns when the client has closed its side of the connection.
     `start_stream` begins a response of the given content type, and returns a function that sends a part of it.
+    `peer` is the IP address of the client.
     """
 
     method: str
@@ -77,6 +80,7 @@ class Request(NamedTuple):
     read_body: Callable[[], Awaitable[bytes]]
     wait_closed: Callable[[], Awaitable[None]]
     start_stream: Callable[[str], Callable[[str], Awaitable[None]]]
+    peer: str = ""
 
 
 Handler: TypeAlias = "Callable[[Request], Awaitable[Response | None]]"
@@ -121,20 +125,23 @@ class Address(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-class _Timeouts:
-    """Timeouts for clients. When too many are slow, the oldest times out early, so that they lock nobody out."""
+class Timeouts:
+    """Timeouts for clients. Beyond `limit`, the oldest of the peer with the most ends early, to lock nobody out."""
 
-    def __init__(self) -> None:
-        self._running: dict[asyncio.Timeout, None] = {}
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._running: dict[asyncio.Timeout, str] = {}
 
     @asynccontextmanager
-    async def start(self) -> AsyncIterator[None]:
-        if len(self._running) >= MAX_CONNECTIONS:
-            del self._running[oldest := next(iter(self._running))]
+    async def start(self, peer: str, seconds: float) -> AsyncIterator[None]:
+        """Raise `TimeoutError` if the block takes more than `seconds`, or has to make room."""
+        if len(self._running) >= self._limit:
+            counts = Counter(self._running.values())
+            del self._running[oldest := max(self._running, key=lambda each: counts[self._running[each]])]
             if not oldest.expired():
                 oldest.reschedule(min(oldest.when() or 0, asyncio.get_running_loop().time() + _BURST_SEC))
-        async with asyncio.timeout(REQUEST_TIMEOUT_SEC) as timeout:
-            self._running[timeout] = None
+        async with asyncio.timeout(seconds) as timeout:
+            self._running[timeout] = peer
             try:
                 yield
             finally:
@@ -165,7 +172,7 @@ class HttpServer:
             )
         self._routes, self._address = dict(routes), address
         self._mounts, self._public = dict(mounts or {}), public
-        self._requests, self._responses = _Timeouts(), _Timeouts()
+        self._requests, self._responses = Timeouts(MAX_CONNECTIONS), Timeouts(MAX_CONNECTIONS)
         self._route_slots = asyncio.Semaphore(MAX_CONNECTIONS)
         self._server: asyncio.Server | None = None
         self._connections: set[asyncio.Task[None]] = set()
@@ -227,7 +234,7 @@ class HttpServer:
             body = response.body.encode()
             headers = ("Content-Length", str(len(body))), *response.headers
             writer.write(_head(response.status, response.content_type, *headers) + (b"" if head else body))
-        async with self._responses.start():
+        async with self._responses.start(_peer_of(writer), REQUEST_TIMEOUT_SEC):
             await writer.drain()
             writer.write_eof()
             await _wait_closed(reader)  # closing first could lose the response
@@ -239,7 +246,7 @@ class HttpServer:
         import h11
 
         try:
-            async with self._requests.start():
+            async with self._requests.start(_peer_of(writer), REQUEST_TIMEOUT_SEC):
                 request = await _request(connection, reader)
             if request is None:
                 raise ConnectionResetError("connection closed before a request arrived")
@@ -266,7 +273,9 @@ class HttpServer:
                 segments = [unquote(each) for each in rest.split("/")]
                 parameters = dict(parse_qsl(query, keep_blank_values=True))
                 wait_closed, start = partial(_wait_closed, reader), partial(_start_stream, writer)
-                return await handler(Request(method, segments, parameters, headers, read_body, wait_closed, start))
+                return await handler(
+                    Request(method, segments, parameters, headers, read_body, wait_closed, start, _peer_of(writer))
+                )
         route = self._routes.get(path)
         if route is None:
             return Response(f"not found; try {', '.join(sorted(self._routes))}\n", 404)
@@ -276,6 +285,11 @@ class HttpServer:
             return _error(503)
         async with self._route_slots:
             return await _routed(path, route)
+
+
+def _peer_of(writer: asyncio.StreamWriter) -> str:
+    address = writer.get_extra_info("peername")
+    return "" if address is None else str(address[0])  # None: it has already left
 
 
 def _head(status: int, content_type: str, *headers: tuple[str, str]) -> bytes:

@@ -6,7 +6,7 @@ import asyncio
 import hmac
 import ipaddress
 import socket
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
@@ -146,8 +146,12 @@ class _IdleConnections:
 
     def _close(self, connection: socket.socket) -> None:
         self.discard(connection)
-        with suppress(OSError):  # the peer already closed it
-            connection.shutdown(socket.SHUT_RDWR)  # its transport notices, also during a handshake, and closes it
+        _shut_down(connection)
+
+
+def _shut_down(connection: socket.socket) -> None:
+    with suppress(OSError):  # the peer already closed it
+        connection.shutdown(socket.SHUT_RDWR)  # its transport notices, also during a handshake, and closes it
 
 
 class _WebServer(uvicorn.Server):
@@ -213,6 +217,7 @@ class _Admission:
         self._max_bytes = max(MAX_TOTAL_BYTES // (len(tokens) or 1), MAX_BODY_BYTES)
         self._requests, self._bytes = Counter[str](), Counter[str]()  # in progress, by client
         self._latest: dict[socket.socket, Request] = {}  # the next one may begin while the last one cleans up
+        self._streams = defaultdict[str, list[socket.socket]](list)  # open GET requests by client, the oldest first
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -232,12 +237,19 @@ class _Admission:
         self._idle.discard(connection)
         self._latest[connection] = request
         self._requests[client] += 1
+        streams = self._streams[client]
+        if request.method == "GET":
+            streams.append(connection)
+            if len(streams) > self._max_requests // 2:  # they never end, and all peers without a token are one client
+                _shut_down(streams.pop(0))
         try:
             if refusal := await self._read(request, client, body):
                 return refusal
             await self._app(request.scope, _replay(body, request.receive), send)
             return None
         finally:
+            if request.method == "GET" and connection in streams:
+                streams.remove(connection)
             self._requests[client] -= 1
             self._bytes[client] -= len(body)
             if self._latest.get(connection) is request:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections import Counter
+from collections import defaultdict
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import mcp_types
@@ -14,7 +15,7 @@ from mcp.server.lowlevel.server import Server
 from converge.core.decisions import InvokeTool
 from converge.core.errors import ConvergeError
 from converge.core.plain import check, to_json
-from converge.mcp_server._task_tools import authenticated_client
+from converge.mcp_server._task_tools import authenticated_client, release_slot
 
 if TYPE_CHECKING:
     from mcp.server.context import ServerRequestContext
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 __all__ = ["MAX_CALLS", "server_of"]
 
 MAX_CALLS: Final = 64
-"""The maximum number of concurrent calls per client. Further calls are refused so that they cannot pile up."""
+"""The maximum number of concurrent calls per client, not counting those that wait for a task. More are refused."""
 
 _INSTRUCTIONS = (
     "Tasks are done by agents in other processes. submit_task with wait_sec returns the result if it is there in time; "
@@ -37,7 +38,7 @@ _log = logging.getLogger(__name__)
 def server_of(registry: ToolRegistry, calls: ToolRunner, version: str = "") -> Server[dict[str, Any]]:
     """Return an MCP server for the tools now in `registry`. `calls` runs them, with its limits and isolation."""
     offered = {name: _described(registry, name) for name in registry.list_names()}
-    running = Counter[str | None]()
+    running = defaultdict[str | None, set[object]](set)
 
     async def list_tools(
         context: ServerRequestContext[dict[str, Any]], params: mcp_types.PaginatedRequestParams | None
@@ -49,9 +50,10 @@ def server_of(registry: ToolRegistry, calls: ToolRunner, version: str = "") -> S
     ) -> mcp_types.CallToolResult:
         user = None if context.request is None else context.request.scope.get("user")
         client = None if user is None else user.username
-        if running[client] >= MAX_CALLS:
+        if len(running[client]) >= MAX_CALLS:
             return _failed(f"{MAX_CALLS} calls are running; try again later")
-        running[client] += 1
+        running[client].add(slot := object())
+        outer = release_slot.set(partial(running[client].discard, slot))
         previous = authenticated_client.set(client)
         try:
             return _answer(await calls.invoke(InvokeTool(params.name, params.arguments or {})))
@@ -63,7 +65,8 @@ def server_of(registry: ToolRegistry, calls: ToolRunner, version: str = "") -> S
             return _failed(f"{type(error).__name__}: {error}")
         finally:
             authenticated_client.reset(previous)
-            running[client] -= 1
+            release_slot.reset(outer)
+            running[client].discard(slot)
 
     return Server(
         "converge", version=version, instructions=_INSTRUCTIONS, on_list_tools=list_tools, on_call_tool=call_tool

@@ -16,14 +16,14 @@ from converge.core.task import Task
 from converge.core.tools import tool
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Callable, Collection
 
     from converge.coordination.pool_manager import PoolManager
     from converge.coordination.task_manager import TaskManager
     from converge.core.plain import Plain
     from converge.core.tools import FunctionTool
 
-__all__ = ["MAX_TASK_BYTES", "MAX_WAIT_SEC", "TaskRefused", "TaskTools", "authenticated_client"]
+__all__ = ["MAX_TASK_BYTES", "MAX_WAIT_SEC", "TaskRefused", "TaskTools", "authenticated_client", "release_slot"]
 
 MAX_WAIT_SEC: Final = 600.0
 """How long one call may wait for a result; a client asks again."""
@@ -33,11 +33,16 @@ MAX_TASK_BYTES: Final = 1024 * 1024
 
 _PREFIX: Final = "mcp-"
 _MAX_LISTED: Final = 100
+_MAX_WAITS: Final = 128
+"""Of one client. Those without a token are one client, so a further wait ends the oldest and is not refused."""
 _RESERVATION_SEC: Final = 60.0
 """How long a task counts as open before it is stored. After that, its server is presumed dead."""
 
 authenticated_client: ContextVar[str | None] = ContextVar("converge_mcp_client", default=None)
 """The name of the client whose token came with this call."""
+
+release_slot: ContextVar[Callable[[], None]] = ContextVar("converge_mcp_release_slot", default=lambda: None)
+"""Stops counting this call among the running ones of its client."""
 
 
 class TaskRefused(ConvergeError, ValueError):
@@ -73,6 +78,7 @@ class TaskTools:
         self._tasks, self._pools, self._allowed, self._max_open = tasks, pools, tuple(allowed), max_open
         self._store, self._client = versioned(tasks.store), client
         self._submitting = defaultdict[str, asyncio.Lock](asyncio.Lock)
+        self._waits = defaultdict[str, list[asyncio.Timeout]](list)  # by client, the oldest first
 
     @property
     def _caller(self) -> str:
@@ -232,10 +238,23 @@ class TaskTools:
     async def _ended(self, task_id: str, wait_sec: float) -> dict[str, Any]:
         if wait_sec:
             try:
-                return _shown(await self._tasks.wait_async(task_id, wait_sec))
+                return _shown(await self._wait(task_id, wait_sec))
             except TimeoutError:
                 pass  # the returned state shows that it is still open
         return _shown(await self._mine(task_id))
+
+    async def _wait(self, task_id: str, wait_sec: float) -> Task:
+        release_slot.get()()
+        waits = self._waits[self._caller]
+        if len(waits) >= _MAX_WAITS:
+            waits.pop(0).reschedule(0)
+        async with asyncio.timeout(None) as timeout:
+            waits.append(timeout)
+            try:
+                return await self._tasks.wait_async(task_id, wait_sec)
+            finally:
+                if timeout in waits:
+                    waits.remove(timeout)
 
 
 def _id(caller: str, key: str | None) -> str:
