@@ -536,3 +536,26 @@ async def test_what_was_requeued_and_not_handled_is_a_dead_letter_again() -> Non
 async def test_a_queue_without_room_is_refused() -> None:
     with pytest.raises(ValueError, match="at least 1"):
         DeadLetterQueue("agent", max_messages=0)
+
+
+@pytest.mark.parametrize("senders", [1, 2])
+async def test_an_agent_is_unhealthy_only_if_it_fails_for_more_than_one_sender(world, senders, monkeypatch):
+    monkeypatch.setattr(backlog, "_MAX_BACKOFF_SEC", 0.001)
+    agent, peers = Picky(*range(8)), [await world.peer() for _ in range(senders)]
+    runtime = await world.started(agent)
+    for n in range(8):
+        await peers[n % senders].tell(agent.id, n)
+    await until(lambda: agent.times(7))
+    assert runtime.is_healthy() == (senders == 1)
+
+
+async def test_a_sender_who_fills_the_backlog_keeps_nobody_else_waiting():
+    inbox = Inbox()
+    waiting = Backlog(inbox, lambda: 0.0)
+    for _ in range(MAX_WAITING):
+        waiting.retry(Attempt(Message(sender="mallory"), 1))
+        await inbox.push(Message(sender="mallory"))
+    assert not waiting.has_due
+    await inbox.push(good := Message(sender="ann"))
+    assert waiting.has_due
+    assert [waiting.next(), waiting.next()] == [([good], None), ([], None)]

@@ -275,12 +275,12 @@ async def test_one_poisonous_message_costs_itself_and_none_of_its_batch(world: W
 
 @pytest.mark.usefixtures("no_backoff", "no_retries")
 async def test_five_failures_in_a_row_are_an_error_and_one_success_mends_it(world: World) -> None:
-    agent, peer = Scripted([], *[ValueError("again")] * 5), await world.peer()
+    agent, peer, other = Scripted([], *[ValueError("again")] * 5), await world.peer(), await world.peer()
     runtime = await world.started(agent)
     await agent.called(1)
     for n in range(1, 6):
         assert runtime.is_healthy()
-        await peer.tell(agent.id, n)
+        await (peer, other)[n % 2].tell(agent.id, n)
         await agent.called(n + 1)
     await until(lambda: agent.state is AgentState.ERROR)
     assert (runtime.running, runtime.is_healthy(), runtime.is_ready()) == (True, False, True)

@@ -9,6 +9,7 @@ import random
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack, cast
+from weakref import WeakValueDictionary
 
 from converge.app._attempt import current_replay
 from converge.app._durable.journal import current_journal
@@ -33,7 +34,7 @@ from converge.network.errors import Undeliverable
 from converge.observability.logging import log_with_details
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Sequence
+    from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, Sequence
 
     from converge.app._client import Client
     from converge.app._typed_function import TypedFunction
@@ -125,8 +126,8 @@ class FunctionAgent(BackgroundAgent):
 
     The payload of a question has the arguments by name; that of the answer is `{"result": …}` or `{"error": text}`.
     Questions to a coroutine function are answered concurrently. A plain function runs in a thread and handles one
-    question at a time, so it can keep state in module variables. A call is abandoned after `timeout` seconds, when its
-    caller has stopped waiting.
+    question at a time, so it can keep state in module variables; askers take turns. A call is abandoned after
+    `timeout` seconds, when its caller has stopped waiting.
     """
 
     def __init__(self, identity: Identity, function: TypedFunction, timeout: float | None = None) -> None:
@@ -134,28 +135,34 @@ class FunctionAgent(BackgroundAgent):
         self.name = function.function.__name__
         self.capabilities = [self.name]
         self._function, self._timeout, self._one_at_a_time = function, timeout, asyncio.Lock()
+        self._askers = WeakValueDictionary[str, asyncio.Lock]()  # so that each has one question next in line
+
+    @property
+    def _message_jobs(self) -> Mapping[Hashable, asyncio.Task[Decision]]:
+        """The unanswered questions, which the runtime does not acknowledge yet."""
+        return self._jobs
 
     def decide(self, messages: list[Message], tasks: list[Task]) -> Sequence[Decision]:
         """Send the answers that are ready, and start on the new questions."""
         for message in messages:
             if message.recipient == self.id and message.is_signed:
-                self.start_job(message.id, self._answer(message))
+                self.start_job(message, self._answer(message))
         return [*self.ended_jobs().values()]
 
     async def _answer(self, question: Message) -> Decision:
         try:
-            answer = {"result": await self._call(question.payload)}
+            answer = {"result": await self._call(question.payload, question.sender)}
         except Exception as error:  # noqa: BLE001  # sent to the caller
             reason, call = reason_of(error), call_text(self.name, question.payload, self.capabilities.names())
             log_with_details(_log, logging.ERROR, f"{call} failed: {reason}", details_of(error))
             answer = {"error": reason}
         return SendMessage(question.reply(answer))
 
-    async def _call(self, inputs: dict[str, Plain]) -> Plain:
+    async def _call(self, inputs: dict[str, Plain], asker: str) -> Plain:
         function = self._function
         if function.is_async:
             return function.to_result(await call_user_code(function.call, inputs))
-        async with self._one_at_a_time, asyncio.timeout(self._timeout):
+        async with self._askers.setdefault(asker, asyncio.Lock()), self._one_at_a_time, asyncio.timeout(self._timeout):
             return function.to_result(await call_in_thread(f"converge-{self.name}", function.call, inputs))
 
 

@@ -41,6 +41,7 @@ _RECORDS = {
     "budget:": ("budgets_sec", "used_at", "used_at"),
     "dead-letter:": ("dead_letters_sec", "since", "since"),
     "delegation:": ("delegations_sec", "revoked_at", "expires_at"),
+    "deliveries:": ("dead_letters_sec", "since", "since"),  # of an agent that crashed and never came back
     "negotiation:": ("negotiations_sec", "ended_at", "deadline"),
 }
 """Prefix of the keys -> the option, the field with the time of the end, and the one with the time limit."""

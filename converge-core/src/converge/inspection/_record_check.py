@@ -59,6 +59,10 @@ class _Budget(TypedDict):
     used_at: float
 
 
+class _Deliveries(TypedDict):
+    counts: dict[str, int]
+
+
 class _Schedule(TypedDict):
     at: float
     task: str
@@ -119,6 +123,7 @@ _READERS: dict[str, Callable[[str, Any], object]] = {
     "conversation:": partial(_shape, _Conversation),
     "dead-letter:": lambda _, value: DeadLetter.from_plain(value),
     "delegation:": partial(_record, DelegationRecord.from_plain),
+    "deliveries:": partial(_shape, _Deliveries),
     "event:": partial(_owned, _event),
     "journal:": partial(_owned, partial(_shape, _JournalPage)),
     "limits:": partial(_shape, dict[str, Any]),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
 from converge.core.clock import backoff
@@ -35,10 +36,10 @@ MAX_FAILURES = 5
 """After that many failures of a message that was shown alone, it becomes a dead letter (GUARANTEES.md, G17)."""
 
 MAX_WAITING = 256
-"""While that many failed messages wait for another try, the agent is shown no new ones."""
+"""While that many failed messages wait for another try, new ones wait too. If most are of one sender, only its own."""
 
 FAILURES_BEFORE_ERROR = 5
-"""After that many failures in a row of different causes, the agent is in `AgentState.ERROR`."""
+"""After that many failures in a row of different causes, and not of one sender, the agent is in `ERROR`."""
 
 _FIRST_PAUSE_SEC = 0.1
 _GROWTH = 5.0  # 0.1, 0.5, 2.5 and 12.5 s: brief errors retry quickly, and a short outage loses no message
@@ -50,6 +51,10 @@ _UNSIGNED = "unsigned"
 def loop_time() -> float:
     """Return the time of the running event loop in seconds: `time.monotonic`, unless a test runs the loop faster."""
     return asyncio.get_running_loop().time()
+
+
+def _sender_of(message: Message) -> str:
+    return message.sender or _UNSIGNED
 
 
 class Inbox:
@@ -84,6 +89,14 @@ class Inbox:
         if self._pushers:
             self._wake_pushers(self._maxsize - len(self._messages))
         return taken
+
+    def _find_other(self, sender: str) -> int | None:
+        """Return the position of the oldest message that is not from `sender`."""
+        return next((index for index, each in enumerate(self._messages) if _sender_of(each) != sender), None)
+
+    def _pop(self, index: int) -> Message:
+        self._wake_pushers(1)
+        return self._messages.pop(index)
 
     def __len__(self) -> int:
         return len(self._messages)
@@ -121,10 +134,17 @@ class Backlog:
 
     The messages of a batch that failed are shown one by one. One that fails alone is shown again after 0.1, 0.5, 2.5
     and 12.5 s, while the others go on. When the failures are all of one sender's messages, those of others go first.
+    A batch with a message that `is_suspect` of a crash is shown one by one too.
     """
 
-    def __init__(self, inbox: Inbox, clock: Callable[[], float] = loop_time) -> None:
-        self._inbox, self._clock = inbox, clock
+    def __init__(
+        self,
+        inbox: Inbox,
+        clock: Callable[[], float] = loop_time,
+        *,
+        is_suspect: Callable[[Message], bool] | None = None,
+    ) -> None:
+        self._inbox, self._clock, self._is_suspect = inbox, clock, is_suspect
         self._alone: list[Attempt] = []  # of a batch that failed
         self._retries: list[tuple[float, int, Attempt]] = []  # a heap: when it is due, and a number for equals
         self._number = 0
@@ -141,7 +161,14 @@ class Backlog:
     @property
     def has_due(self) -> bool:
         """Whether `next` would return a message now."""
-        return bool(self._alone) or self._is_retry_due() or (len(self._inbox) > 0 and not self._is_full)
+        if self._alone or self._is_retry_due():
+            return True
+        return len(self._inbox) > 0 and (not self._is_full or self._overtaker() is not None)
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether the agent keeps failing, and not only on what one sender sends."""
+        return self.failures >= FAILURES_BEFORE_ERROR and not self._blames_one_sender
 
     def due_in(self) -> float | None:
         """Return the seconds until a message is to be tried again, at least 0, or None if none is."""
@@ -157,7 +184,10 @@ class Backlog:
         self._retried_last = False
         if not self._alone:
             self._avoided = None
-            return self._new_messages(), None
+            batch = self._new_messages()
+            if self._is_suspect is None or not any(map(self._is_suspect, batch)):
+                return batch, None
+            self.show_alone(batch)
         if self.failures >= FAILURES_BEFORE_ERROR and self._blames_one_sender:
             self._avoided = min(self._blamed)
         attempt = self._alone.pop(0) if self._avoided is None else self._from_another_sender(self._avoided)
@@ -190,7 +220,7 @@ class Backlog:
         """
         self.failures += not again  # one message, however often it fails, does not put the agent into ERROR
         if len(messages) < 2 and len(self._blamed) < 2:  # we only need to know if it is one sender
-            self._blamed.add((messages[0].sender or _UNSIGNED) if messages else "")
+            self._blamed.add(_sender_of(messages[0]) if messages else "")
         if again or self.failures == 1 or ((messages or of_task) and self.failures < FAILURES_BEFORE_ERROR):
             return 0.0
         most = _SHORT_BACKOFF_SEC if of_task or (messages and self._blames_one_sender) else _MAX_BACKOFF_SEC
@@ -215,13 +245,24 @@ class Backlog:
         return len(self) >= MAX_WAITING
 
     def _new_messages(self) -> list[Message]:
-        return [] if self._is_full else self._inbox.poll(MAX_BATCH)
+        if not self._is_full:
+            return self._inbox.poll(min(MAX_BATCH, MAX_WAITING - len(self)))
+        index = self._overtaker()
+        return [] if index is None else [self._inbox._pop(index)]
+
+    def _overtaker(self) -> int | None:
+        """Return the position in the inbox of a message that may pass those of a sender who fills the backlog."""
+        if len(self) >= 2 * MAX_WAITING:
+            return None
+        waiting = (*self._alone, *(attempt for _, _, attempt in self._retries))
+        [(sender, count)] = Counter(_sender_of(attempt.message) for attempt in waiting).most_common(1)
+        return self._inbox._find_other(sender) if count > len(self) // 2 else None
 
     def _from_another_sender(self, avoided: str) -> Attempt:
         """Return a message of another sender if there is one: one bad sender must not keep all others waiting."""
         while batch := self._new_messages():
             self.show_alone(batch)
         for index, attempt in enumerate(self._alone):
-            if (attempt.message.sender or _UNSIGNED) != avoided:
+            if _sender_of(attempt.message) != avoided:
                 return self._alone.pop(index)
         return self._alone.pop(0)

@@ -169,8 +169,7 @@ class DeadLetterQueue:
         return [key for key, letter in self._letters.items() if letter.message.id == message_id]
 
     def _key(self, message: Message) -> str:
-        name = f"{message.sender}\0{message.id}".encode(errors="surrogatepass")
-        return self._prefix + hashlib.blake2b(name, digest_size=_DIGEST_BYTES).hexdigest()
+        return self._prefix + _digest(message)
 
     def _is_own(self, key: str) -> bool:
         """Return False for the record of an agent whose id starts with this one's."""
@@ -201,3 +200,8 @@ class DeadLetterQueue:
         except ValueError:
             _log.warning("the record %r is not a dead letter; it is left alone", key)
         return None
+
+
+def _digest(message: Message) -> str:
+    name = f"{message.sender}\0{message.id}".encode(errors="surrogatepass")
+    return hashlib.blake2b(name, digest_size=_DIGEST_BYTES).hexdigest()

@@ -41,7 +41,7 @@ from converge.runtime._agent.intake import Intake
 from converge.runtime._agent.reporter import Reporter
 from converge.runtime._agent.run_state import RunState
 from converge.runtime._agent.tracing import TurnTrace
-from converge.runtime._inbox import FAILURES_BEFORE_ERROR, MAX_FAILURES, Attempt, Inbox, loop_time
+from converge.runtime._inbox import MAX_FAILURES, Attempt, Inbox, loop_time
 from converge.runtime.context import AgentContext
 from converge.runtime.dead_letters import DeadLetter, DeadLetterQueue
 from converge.runtime.executor import Executor, StandardExecutor
@@ -242,6 +242,7 @@ class AgentRuntime:
             replay_log=self._options.replay_log,
             reporter=self._reporter,
             on_store=self._on_store,
+            trial_lock=self._node._trial_lock,
         )
         self._network.read = self._intake.receive
         view = TaskView(self.agent.id)
@@ -493,6 +494,9 @@ class AgentRuntime:
             if not self._options.keep_claims:
                 await self._on_store(as_of_now(self._tasks.release_orphans), agent.id)
         self._dead_letters.adopt(await self._on_store(self._dead_letters.stored))
+        if self.transport.redelivers:
+            await self._intake.crashes.open()
+            undo.append((self._step, "recording the stop", self._intake.crashes.close))
         if self._gate is not None:
             answers = node.approvals(self._gate.approvals)
             answers.add(agent.id, self._approval_answered)
@@ -642,6 +646,8 @@ class AgentRuntime:
                 self._reporter.count("converge_messages_retried_total")
             if attempt is not None and attempt.failures >= MAX_FAILURES:
                 await self._intake.give_up(attempt)  # the store did not take it before
+            elif messages and self._intake.crashes.must_record(messages):
+                await self._intake.show_recorded(messages, partial(self._show, messages, tasks, changed=True))
             else:
                 await self._show(messages, tasks, changed=changed or answered)
         except WorkLost as lost:
@@ -669,9 +675,7 @@ class AgentRuntime:
         elif messages or changed or self._has_tool_results():
             with self._trace.turn(messages, tasks):
                 await self._decide(messages, tasks)
-            if self._dead_letters.in_use:
-                await self._intake.forget_dead_letters(messages)
-            await self._intake.acknowledge(messages)
+            await self._intake.handled(messages)
 
     async def _decide(self, messages: list[Message], tasks: list[Task]) -> None:
         agent = self.agent
@@ -761,7 +765,7 @@ class AgentRuntime:
             text = f"{agent.name} failed ({self._intake.backlog.failures} in a row): {self._last_error}"
             log_with_details(_log, logging.ERROR, text, None if details == self._last_traceback else details)
             self._last_traceback = details
-        if agent.state is not AgentState.OFFLINE and self._intake.backlog.failures >= FAILURES_BEFORE_ERROR:
+        if agent.state is not AgentState.OFFLINE and self._intake.backlog.is_failing:
             agent.state = AgentState.ERROR
         elif agent.state is AgentState.BUSY:
             agent.state = AgentState.IDLE

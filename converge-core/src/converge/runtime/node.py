@@ -83,6 +83,7 @@ class Node:
         self._discoveries: list[DiscoveryService] = []
         self._heartbeat: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
+        self._trial_lock = asyncio.Lock()  # for the one message at a time that is suspected of killing the process
 
     async def __aenter__(self) -> Self:
         if self._thread is not None:

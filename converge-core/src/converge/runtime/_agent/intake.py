@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
 from converge.core._user_code import FailureStreak, call_user_code, describe
 from converge.core.message import Message
+from converge.runtime._agent.crashes import MAX_CRASHES, CrashRecord
 from converge.runtime._inbox import MAX_BATCH, MAX_FAILURES, Attempt, Backlog, Inbox
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 
     from converge.core.agent import Agent
     from converge.network.identity_registry import IdentityRegistry
@@ -21,6 +24,9 @@ if TYPE_CHECKING:
     from converge.runtime.dead_letters import DeadLetterQueue
     from converge.runtime.scheduler import Scheduler
 
+_FIRST_TRIAL_SEC = 0.1  # how long a message that is redelivered after a crash may keep the others waiting
+_TRIAL_SEC = 30.0  # the same, once it has been counted
+_CRASHED = "ProcessDied: the process died each time that the agent handled this message"
 _log = logging.getLogger("converge.runtime.loop")  # the public name that users configure
 
 
@@ -40,6 +46,7 @@ class Intake:
         replay_log: ReplayLog | None,
         reporter: Reporter,
         on_store: Callable[..., Awaitable[Any]],
+        trial_lock: asyncio.Lock,
     ) -> None:
         self._agent = agent
         self._transport = transport
@@ -51,7 +58,10 @@ class Intake:
         self._replay_log = replay_log
         self._reporter = reporter
         self._on_store = on_store
-        self.backlog = Backlog(inbox)
+        self._trial_lock = trial_lock
+        self._unfinished: list[Message] = []  # shown, and still handled by jobs of the agent
+        self.crashes = CrashRecord(agent.id, dead_letters._store, on_store)
+        self.backlog = Backlog(inbox, is_suspect=self.crashes.is_suspect if transport.redelivers else None)
         self.streak = FailureStreak()  # of `receive_waiting`
 
     async def receive_waiting(self) -> None:
@@ -98,6 +108,44 @@ class Intake:
             self._reporter.count("converge_replay_failures_total")
             _log.exception("%s: message %r could not be recorded", self._agent.name, message.id)
 
+    @property
+    def _jobs(self) -> Mapping[Message, asyncio.Future[Any]]:
+        """The jobs in which the agent goes on with messages after `decide` has returned."""
+        return getattr(self._agent, "_message_jobs", {})
+
+    async def show_recorded(self, messages: list[Message], show: Callable[[], Awaitable[None]]) -> None:
+        """Call `show` so that a crash is counted. Give up on a message that has caused too many."""
+        message = messages[0]
+        count = self.crashes.count(message)
+        if count >= MAX_CRASHES:
+            await self.give_up(Attempt(message, count, _CRASHED))
+            return
+        if not self.crashes.is_suspect(message):
+            await self.crashes.begin(message)
+            await show()
+            return
+        # One at a time in the process, or the messages of other agents would share the blame.
+        seconds = _TRIAL_SEC if count else _FIRST_TRIAL_SEC
+        async with _held(self._trial_lock, seconds):
+            await self.crashes.begin(message)
+            try:
+                await show()
+                if message in self._jobs:
+                    await asyncio.wait({self._jobs[message]}, timeout=seconds)
+            finally:
+                if (job := self._jobs.get(message)) is None or job.done():
+                    await self.crashes.survived([message])
+
+    async def handled(self, messages: list[Message]) -> None:
+        """Settle the `messages` that `decide` was shown; one that is left to a job, when that has ended."""
+        if self._unfinished or self._jobs:
+            jobs, shown = self._jobs, (*self._unfinished, *messages)
+            self._unfinished = [message for message in shown if message in jobs]
+            messages = [message for message in shown if message not in jobs]
+        if self._dead_letters.in_use:
+            await self._forget_dead_letters(messages)
+        await self.acknowledge(messages)
+
     async def acknowledge(self, messages: Sequence[Message]) -> None:
         """Tell the transport that `messages` were handled; if it cannot note that, they may come again."""
         if not messages:
@@ -107,6 +155,7 @@ class Intake:
         except Exception:  # noqa: BLE001  # the messages are handled, whatever the transport raises
             self._reporter.count("converge_acknowledge_failures_total")
             _log.exception("%s: %d messages could not be acknowledged", self._agent.name, len(messages))
+        await self.crashes.survived(messages)
 
     async def failed(self, messages: list[Message], attempt: Attempt | None, error: Exception) -> None:
         """Retry the `messages` that `decide` failed on, one by one. Give up on one that has failed too often."""
@@ -141,7 +190,7 @@ class Intake:
         )
         await self.acknowledge([message])
 
-    async def forget_dead_letters(self, messages: Iterable[Message]) -> None:
+    async def _forget_dead_letters(self, messages: Iterable[Message]) -> None:
         """Remove the records of dead letters that were shown again and handled."""
         for message in messages:
             try:
@@ -161,3 +210,22 @@ class Intake:
         if self._transport.redelivers:  # after the next start, it brings again what was not acknowledged
             self.backlog.clear()
             self._dead_letters.restore()
+
+
+@asynccontextmanager
+async def _held(lock: asyncio.Lock, seconds: float) -> AsyncIterator[None]:
+    """Hold `lock` during the block, but at most for `seconds`: the block may wait for an agent that needs it."""
+
+    def release() -> None:
+        nonlocal is_held
+        if is_held:
+            is_held = False
+            lock.release()
+
+    is_held: bool = await lock.acquire()
+    timer = asyncio.get_running_loop().call_later(seconds, release)
+    try:
+        yield
+    finally:
+        timer.cancel()
+        release()
