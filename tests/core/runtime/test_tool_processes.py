@@ -20,6 +20,7 @@ from converge.runtime._tools import pool as pool_module
 from converge.runtime._tools.limits import ToolLimits
 from converge.runtime._tools.pool import ToolPool
 from converge.runtime._tools.reference import ToolReference, can_isolate
+from converge.runtime._tools.settings import TaskProcesses
 from converge.runtime.executor import StandardExecutor
 from converge.runtime.node import Node
 from tests.core.runtime import bad_tools
@@ -30,10 +31,21 @@ if TYPE_CHECKING:
 
     from converge.core.agent import Outcome
 
-pytestmark = pytest.mark.skipif(not can_isolate(), reason="processes that are killed with all they start take Linux")
+pytestmark = pytest.mark.skipif(not can_isolate(), reason="tools run in processes on Unix only")
 
 PATIENCE_SEC = 30.0
 TIMEOUT_SEC = 1.0
+
+
+@pytest.fixture(params=["fork", pytest.param("spawn", marks=pytest.mark.soak)])
+def backend(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Makes it the default of every pool."""
+    monkeypatch.setattr(pool_module, "TaskProcesses", lambda: TaskProcesses(backend=request.param))
+    monkeypatch.setattr("converge.runtime.node.TaskProcesses", pool_module.TaskProcesses)
+    return request.param
+
+
+both_backends = pytest.mark.usefixtures("backend")
 
 
 class Caller:
@@ -52,7 +64,7 @@ class Caller:
 
 
 @pytest.fixture
-async def call() -> AsyncIterator[Caller]:
+async def call(backend: str) -> AsyncIterator[Caller]:
     caller = Caller()
     await caller("who")  # what the first one costs is not measured here
     yield caller
@@ -152,7 +164,11 @@ async def test_the_effects_of_a_tool_end_with_its_time(call: Caller, tmp_path: P
 
 @pytest.mark.parametrize("wait", [True, False], ids=["and waits", "and returns"])
 @pytest.mark.parametrize("kind", ["child", "escaped child", "daemon"])
-async def test_what_a_tool_starts_ends_with_its_call(call: Caller, tmp_path: Path, kind: str, wait: bool) -> None:
+async def test_what_a_tool_starts_ends_with_its_call(
+    call: Caller, backend: str, tmp_path: Path, kind: str, wait: bool
+) -> None:
+    if backend == "spawn" and kind != "child":
+        pytest.skip("only the guard finds processes that have left their group")
     mark = tmp_path / "mark"
     params = {"mark": str(mark), "wait": wait} | ({} if kind == "daemon" else {"escape": kind == "escaped child"})
     outcome = await call(kind.rpartition(" ")[2], **params)
@@ -162,6 +178,7 @@ async def test_what_a_tool_starts_ends_with_its_call(call: Caller, tmp_path: Pat
     await only_idle_workers(1)
 
 
+@pytest.mark.parametrize("backend", ["fork"], indirect=True)
 async def test_processes_that_fork_others_in_sessions_of_their_own_are_all_ended(call: Caller) -> None:
     assert (await call("bomb", count=20)).status == "failed"
     await only_idle_workers(0)
@@ -192,6 +209,7 @@ async def test_what_a_tool_prints_disturbs_nothing(call: Caller, capfd: pytest.C
     assert (await call("who")).status == "done"
 
 
+@both_backends
 async def test_a_sound_process_is_used_again_and_an_idle_one_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool_module, "IDLE_SEC", 0.2)
     caller = Caller()
@@ -208,6 +226,7 @@ async def test_an_async_tool_that_asks_for_a_process_has_one(call: Caller) -> No
     assert (outcome.status, outcome.value == os.getpid()) == ("done", False)
 
 
+@both_backends
 async def test_limits_hold_and_processor_time_is_that_of_a_call(tmp_path: Path) -> None:
     limits = ToolLimits(memory_mb=512, cpu_sec=1, open_files=64, file_mb=1)
     caller = Caller(tool_limits=limits, tool_timeout_sec=PATIENCE_SEC)
@@ -219,6 +238,7 @@ async def test_limits_hold_and_processor_time_is_that_of_a_call(tmp_path: Path) 
     await caller.executor.close()
 
 
+@both_backends
 async def test_the_executors_of_a_node_share_processes_that_end_with_it() -> None:
     async with Node() as node:
         one, two = Caller(node=node), Caller(node=node)
@@ -230,6 +250,7 @@ async def test_the_executors_of_a_node_share_processes_that_end_with_it() -> Non
     assert not lives(first["pid"])
 
 
+@both_backends
 async def test_an_executor_without_a_node_ends_its_own_processes() -> None:
     caller = Caller()
     pid = (await caller("who")).value["pid"]  # type: ignore[index]  # it is a dict
@@ -258,6 +279,7 @@ import asyncio, sys
 from pathlib import Path
 from converge.core.decisions import InvokeTool
 from converge.core.tools import ToolRegistry, tool
+from converge.runtime._tools.settings import TaskProcesses
 from converge.runtime.executor import StandardExecutor
 from converge.runtime.node import Node
 
@@ -266,24 +288,28 @@ Path(sys.argv[1] + f".{__name__}").touch()
 @tool
 def hang(mark: str) -> None:
     import os, subprocess, time
-    child = subprocess.Popen(["sleep", "600"], start_new_session=True)
+    child = subprocess.Popen(["sleep", "600"], start_new_session=sys.argv[2] == "fork")
     Path(mark).write_text(f"{os.getpid()} {child.pid}")
     time.sleep(600)
 
 async def main() -> None:
     tools = ToolRegistry()
     tools.register(hang)
-    await StandardExecutor("me", tool_registry=tools).execute([InvokeTool("hang", {"mark": sys.argv[1]})])
+    async with Node() as node:
+        node._task_processes = TaskProcesses(backend=sys.argv[2])
+        executor = StandardExecutor("me", tool_registry=tools, node=node)
+        await executor.execute([InvokeTool("hang", {"mark": sys.argv[1]})])
 
 if __name__ == "__main__":
     asyncio.run(main())
 """
 
 
-async def test_a_tool_of_a_program_ends_with_it_though_it_is_killed(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["fork", "spawn"])
+async def test_a_tool_of_a_program_ends_with_it_though_it_is_killed(tmp_path: Path, name: str) -> None:
     (tmp_path / "program.py").write_text(PROGRAM)
     mark = tmp_path / "mark"
-    program = await asyncio.create_subprocess_exec(sys.executable, str(tmp_path / "program.py"), str(mark))
+    program = await asyncio.create_subprocess_exec(sys.executable, str(tmp_path / "program.py"), str(mark), name)
     try:
         await until(lambda: len(numbers_in(mark)) == 2)
     finally:
@@ -373,6 +399,7 @@ def test_outside_of_a_call_there_is_none() -> None:
         current_call()
 
 
+@both_backends
 async def test_the_clock_of_a_call_starts_when_its_tool_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "slow_to_import.py").write_text(
         "import time\ntime.sleep(1.0)\nfrom converge.core.tools import tool\n@tool\ndef quick() -> int:\n    return 1\n"

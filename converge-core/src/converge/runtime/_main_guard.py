@@ -47,9 +47,14 @@ def importing_program() -> Iterator[None]:
         raise
     finally:
         _import.active = False
-        _import.threads |= {*threading.enumerate()} - before
+        _import.threads |= {thread for thread in threading.enumerate() if not _is_pooled(thread)} - before
     if _import.was_refused:
         raise MissingMainGuard
+
+
+def _is_pooled(thread: threading.Thread) -> bool:
+    """Return whether `thread` belongs to a `ThreadPoolExecutor`, which later tasks may give their own work."""
+    return getattr(getattr(thread, "_target", None), "__module__", None) == "concurrent.futures.thread"
 
 
 def check_main_guard() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]  # `signal` converts to enums, which would double the cost of `restore`
 import os
 import resource
 import signal
@@ -15,6 +16,7 @@ from converge.plugins._reaper import child_processes
 __all__ = ["Children", "ProcessState", "resident_mb"]
 
 _TIMERS = signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF
+_SIGNALS = signal.SIGINT, signal.SIGPIPE, signal.SIGCHLD  # cancelling, sockets and subprocesses rely on their handlers
 _LIMITS = resource.RLIMIT_CPU, resource.RLIMIT_AS, resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE
 _ALL_CHILDREN = 0x40000000 if sys.platform == "linux" else 0  # __WALL of waitpid(2): also those that send no SIGCHLD
 
@@ -29,14 +31,18 @@ class ProcessState:
         self._umask = os.umask(0o077)
         os.umask(self._umask)
         self._limits = [*map(resource.getrlimit, _LIMITS)]
-        self._blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+        self._blocked = _signal.pthread_sigmask(signal.SIG_BLOCK, ())
+        self._handlers = [*map(_signal.getsignal, _SIGNALS)]
         self._streams = sys.stdout, sys.stderr
 
     def restore(self) -> None:
         """Go back to it, and cancel alarms. Raises `OSError` or `ValueError` if only a new process will do."""
         for timer in _TIMERS:
             signal.setitimer(timer, 0)
-        signal.pthread_sigmask(signal.SIG_SETMASK, self._blocked)
+        _signal.pthread_sigmask(signal.SIG_SETMASK, self._blocked)
+        if [*map(_signal.getsignal, _SIGNALS)] != self._handlers:
+            for number, handler in zip(_SIGNALS, self._handlers, strict=True):
+                _signal.signal(number, handler)
         os.umask(self._umask)
         if self._folder is not None:
             os.chdir(self._folder)

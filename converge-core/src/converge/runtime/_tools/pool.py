@@ -166,6 +166,6 @@ class ToolPool:
 
     def _end(self, worker: ToolWorker) -> asyncio.Task[None]:
         task = asyncio.create_task(worker.end())
-        self._ending[task] = worker.running and worker.running.task_id
+        self._ending[task] = None if worker.running is None else worker.running.task_id
         task.add_done_callback(self._ending.pop)
         return task

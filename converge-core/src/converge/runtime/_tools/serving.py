@@ -47,6 +47,7 @@ def main(options: str, channel: int, log: int, flags: int) -> NoReturn:
         server = _Server(socket.socket(fileno=channel), shared, log, ToolLimits(**limits), TaskProcesses(**settings))
         with suppress(KeyboardInterrupt, ConnectionError):  # cancelled just before or after a call
             server.run()
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
         if (util := sys.modules.get("multiprocessing.util")) is not None:
             util._run_finalizers()  # or its semaphores and temporary folders stay
         os._exit(0)
@@ -67,17 +68,15 @@ class _Server:
         self._tools: list[Tool] = []
         self._calls = 0
         self._children = Children(can_list=settings.backend == "fork")
-        self._state = ProcessState()
         signal.signal(signal.SIGINT, _interrupt)
+        self._state = ProcessState()
         os.register_at_fork(after_in_child=channel.close)  # a fork would hide the death of this process
 
     def run(self) -> None:
         """Serve until the channel is closed, a call is cancelled, or one leaves the process unfit for the next."""
         while (request := receive(self._channel)) is not None:
             self._flags[STARTED] = True
-            if self._flags[CANCELLED]:
-                return
-            answer = self._answer(*request)
+            answer = b"" if self._flags[CANCELLED] else self._answer(*request)
             if self._flags[CANCELLED]:
                 return
             self._channel.sendall(answer)
@@ -85,7 +84,6 @@ class _Server:
                 self._state.restore()
             except (OSError, ValueError):
                 return
-            signal.signal(signal.SIGINT, _interrupt)
             self._log.restore()
 
     def _answer(
@@ -129,10 +127,10 @@ class _Server:
 
     def _keep_imported(self) -> None:
         """Make what an import has set up the starting point of later calls."""
+        signal.signal(signal.SIGINT, _interrupt)
         self._state = ProcessState()
         self._children.keep()
         self._log.follow()
-        signal.signal(signal.SIGINT, _interrupt)
 
     def _result(self, value: object, max_bytes: int) -> bytes:
         try:
