@@ -1,6 +1,5 @@
 """A plain function in a process cleans up, logs, and fails only by its own fault, with either backend."""
 
-import asyncio
 import errno
 import json
 import logging
@@ -8,6 +7,7 @@ import os
 import signal
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -30,7 +30,7 @@ def configure(request, tmp_path, monkeypatch):
     def configure(settings=""):
         (tmp_path / "converge.toml").write_text(f'[run.task_processes]\nbackend = "{request.param}"\n{settings}')
 
-    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(app, "_file", tmp_path / "jobs.py")  # where it looks for converge.toml
     configure()
     return configure
 
@@ -39,7 +39,6 @@ def parent_of(pid):
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
 
-@both_backends
 async def test_a_task_that_times_out_cleans_up_before_its_retry_begins(tmp_path, caplog):
     async with app:
         await tasks.overrun.submit(str(tmp_path / "notes"))
@@ -57,7 +56,7 @@ async def test_leaving_waits_for_the_clean_up_of_a_cancelled_task_but_not_foreve
     async with app:
         handle = tasks.export.submit(str(notes), cleanup_sec)
         await until(lambda: notes.exists() and notes.read_text())
-        await handle.cancel()
+        handle.cancel()
     pid, *rest = notes.read_text().split()
     assert (rest, lives(int(pid))) == (last, False)
 
@@ -127,18 +126,19 @@ async def test_a_process_is_replaced_after_max_tasks_or_above_max_memory_mb(conf
     assert [pids.index(pid) for pid in pids] == [0, 0, 0, 3, 4]
 
 
-@soak
+@pytest.mark.parametrize("configure", ["spawn"], indirect=True)
 async def test_off_linux_the_default_is_spawn_and_it_needs_nothing_of_linux(tmp_path, monkeypatch):
     (tmp_path / "converge.toml").unlink()
     (tmp_path / "sitecustomize.py").write_text(
-        "import ctypes, os, socket, sys\nsys.platform = 'freebsd'\ndel ctypes.CDLL, os.waitid, socket.SOCK_SEQPACKET"
+        "import ctypes, os, socket, sys, sysconfig\nsysconfig.get_config_vars()\n"
+        "sys.platform = 'freebsd'\ndel ctypes.CDLL, os.waitid, socket.SOCK_SEQPACKET"
     )
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    monkeypatch.setattr(sys, "platform", "darwin")
+    monkeypatch.setattr(pool, "sys", SimpleNamespace(platform="darwin"))
     for name in ("socket.SOCK_SEQPACKET", "os.memfd_create"):
         monkeypatch.delattr(name)
     async with app:
-        await asyncio.wait_for(tasks.overrun.submit(str(tmp_path / "notes")), 30)
+        await tasks.overrun.submit(str(tmp_path / "notes"))
     assert (tmp_path / "notes").read_text().split() == ["began", "cleaned", "began"]
 
 

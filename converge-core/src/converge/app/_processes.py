@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sys
 from contextlib import suppress
@@ -61,27 +62,34 @@ def _through_app(function: AppFunction[Any, Any]) -> ToolReference | None:
 async def call_in_process(
     reference: ToolReference, inputs: dict[str, Plain], call: ToolCall, context: AgentContext, hooks: TaskHooks
 ) -> Plain:
-    """Call the function in a process and return its result as plain data. Cancellation kills the process.
+    """Call the function in a process and return its result as plain data. Cancellation interrupts, then kills it.
 
     Importing the module and the start hooks, which may load a model, do not count towards the timeout of the task.
 
     Raises `NotImportable`, `GiveUp` and `Retry` as the function did, and for any other error, or the death of the
     process, a `ToolFailed` that names it.
     """
-    level = _log.getEffectiveLevel()  # decides how much of a traceback is shown
-    pool = context.node.tool_pool()
-    worker = pool.reserve(_NO_LIMITS)
-    token = current_writer.set(attempt_writer())
-    try:
+    from converge.runtime._tools.pool import LOAD_TIMEOUT_SEC, NotStarted  # these processes import this module, too
+
+    async def call_in(worker: ToolWorker) -> object:
         number = worker.functions.get(reference)
         if number is None:
             number = worker.functions[reference] = await _import(worker, reference, call, context, hooks)
-        params = level, number, inputs
-        answer = await worker.call(_RUNNER, call, params, timeout=None, max_result_bytes=_MAX_RESULT_BYTES)
+        return await worker.call(_RUNNER, call, (number, inputs), timeout=None, max_result_bytes=_MAX_RESULT_BYTES)
+
+    pool = context.node.tool_pool()
+    if cleanups := pool.cleanups(call.task_id):  # of the attempt before
+        begin_in(LOAD_TIMEOUT_SEC, call, context)
+        await asyncio.wait(cleanups)
+        begin_in(0.0, call, context)
+    token = current_writer.set(attempt_writer())
+    try:
+        return _result_of(await pool.run(_NO_LIMITS, call_in))
+    except NotStarted as error:
+        _log.warning("task %s is put back, as no process starts: %s", call.task_id, error)
+        raise Retry(1.0) from error
     finally:
         current_writer.reset(token)
-        await pool.release(worker)
-    return _result_of(answer)
 
 
 async def _import(
@@ -94,9 +102,9 @@ async def _import(
         origins = [(hook.__qualname__, *_origin(hook.__module__)) for hook in hooks.all]
     except (ToolNotImportable, KeyError):
         raise NotImportable("a hook of its app is not defined in a file") from None
-    params = _log.getEffectiveLevel(), (astuple(reference), origins), None
+    params = (astuple(reference), origins), None
     begin_in(LOAD_TIMEOUT_SEC, call, context)
-    answer = await worker.call(_RUNNER, call, params, timeout=None, max_result_bytes=_MAX_RESULT_BYTES)
+    answer = await worker.call(_RUNNER, call, params, timeout=None, max_result_bytes=_MAX_RESULT_BYTES, is_import=True)
     begin_in(0.0, call, context)
     return cast("int", _result_of(answer))
 
@@ -138,9 +146,7 @@ class _Runner:
         """Import or call a function, and return the reply for `call_in_process`."""
         if isinstance(sys.stdout, TextIOWrapper):  # what is printed must not be lost when the process is killed
             sys.stdout.reconfigure(line_buffering=True)
-        level, named, inputs = params
-        if _log.level != level:  # setting it visits every logger
-            _log.setLevel(level)
+        named, inputs = params
         try:
             if inputs is None:
                 return self._import(ToolReference(*named[0]), named[1])

@@ -29,12 +29,16 @@ _READ_BYTES = 2**20  # all that a pipe holds
 
 
 def describe_loggers() -> dict[str, tuple[int, list[str]]]:
-    """Return the level and the handler classes of each logger that has either."""
+    """Return the level and the handlers of each logger that has either."""
     return {
-        logger.name: (logger.level, [type(handler).__name__ for handler in logger.handlers])
+        logger.name: (logger.level, [*map(_kind, logger.handlers)])
         for logger in _loggers()
         if logger.level or logger.handlers or logger is logging.root
     }
+
+
+def _kind(handler: logging.Handler) -> str:
+    return f"{type(handler).__name__} {getattr(handler, 'baseFilename', '')!a}"
 
 
 def _loggers() -> list[logging.Logger]:
@@ -49,6 +53,7 @@ class LogSender(logging.Handler):
         super().__init__()
         self._pipe = pipe
         self._theirs: dict[str, tuple[int, list[str]]] = {}
+        self._root: tuple[list[logging.Handler], int] = [], logging.root.level
 
     def follow(self, loggers: dict[str, tuple[int, list[str]]] | None = None) -> None:
         """Take the levels of the runtime's `loggers` (default: the last ones), and drop the handlers that it has too.
@@ -60,14 +65,18 @@ class LogSender(logging.Handler):
             logger = logging.getLogger(name)
             if logger.level != level:
                 logger.setLevel(level)
-            logger.handlers = [handler for handler in logger.handlers if type(handler).__name__ not in kinds]
+            logger.handlers = [handler for handler in logger.handlers if _kind(handler) not in kinds]
             if logger is logging.root or (kinds and not logger.propagate):
                 logger.addHandler(self)
+        self._root = [*logging.root.handlers], logging.root.level
 
     def restore(self) -> None:
         """Undo a call's `basicConfig(force=True)`, or its change of the root level."""
-        if self not in logging.root.handlers or logging.root.level != self._theirs["root"][0]:
-            self.follow()
+        handlers, level = self._root
+        if self not in logging.root.handlers:
+            logging.root.handlers = [*handlers]
+        if logging.root.level != level:
+            logging.root.setLevel(level)
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write one record."""
