@@ -32,6 +32,7 @@ from converge.core.task import Task
 from converge.core.tools import value_schema
 from converge.network.errors import Undeliverable
 from converge.observability.logging import log_with_details
+from converge.observability.tracing import continuing
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, Sequence
@@ -151,7 +152,8 @@ class FunctionAgent(BackgroundAgent):
 
     async def _answer(self, question: Message) -> Decision:
         try:
-            answer = {"result": await self._call(question.payload, question.sender)}
+            with continuing(question.traceparent):  # a turn may have the questions of several traces
+                answer = {"result": await self._call(question.payload, question.sender)}
         except Exception as error:  # noqa: BLE001  # sent to the caller
             reason, call = reason_of(error), call_text(self.name, question.payload, self.capabilities.names())
             log_with_details(_log, logging.ERROR, f"{call} failed: {reason}", details_of(error))

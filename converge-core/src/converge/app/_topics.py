@@ -12,6 +12,7 @@ from converge.core._user_code import call_in_thread, call_user_code
 from converge.core.agent import Agent
 from converge.core.message import Message
 from converge.core.topic import Topic
+from converge.observability.tracing import continuing
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -79,10 +80,11 @@ class _Subscriber(Agent):
             is_event = message.is_signed and any(self.topics[0].matches(each) for each in message.topics)
             if is_event and (message.sender, message.id) not in self._handled:
                 event = self._type.from_plain(message.payload["event"])
-                if inspect.iscoroutinefunction(inspect.unwrap(self._function)):
-                    await call_user_code(self._function, event)
-                else:
-                    await call_in_thread(f"converge-{self.name}", self._function, event)
+                with continuing(message.traceparent):
+                    if inspect.iscoroutinefunction(inspect.unwrap(self._function)):
+                        await call_user_code(self._function, event)
+                    else:
+                        await call_in_thread(f"converge-{self.name}", self._function, event)
                 self._handled.add((message.sender, message.id))
         self._handled -= {(message.sender, message.id) for message in messages}
         return []

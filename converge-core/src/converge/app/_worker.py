@@ -264,5 +264,6 @@ def awaiting(task: Task) -> Iterator[None]:
 def _span(task: Task) -> AbstractContextManager[object]:
     """Return a block in the trace of `task`, so that what the work submits and sends belongs to it."""
     if not is_tracing():
-        return continuing(task.traceparent or "")
-    return trace("work", {"converge.task.id": task.id, "converge.task.attempt": task.attempt}, parent=task.traceparent)
+        return continuing(task.traceparent)
+    attributes: dict[str, str | int] = {"converge.task.id": task.id, "converge.task.attempt": task.attempt}
+    return trace("work", attributes, parent=task.traceparent or "")

@@ -1,4 +1,7 @@
-"""Spans: nested, timed steps. Ids and `traceparent` are those of W3C Trace Context (Recommendation, 2021)."""
+"""Spans: nested, timed steps. Ids and `traceparent` are those of W3C Trace Context (Recommendation, 2021).
+
+In a program that has imported the OpenTelemetry API, its spans and these nest in each other.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +13,12 @@ import re
 import threading
 import time
 from contextlib import suppress
-from contextvars import ContextVar, Token
-from typing import TYPE_CHECKING, Literal, ParamSpec, Protocol, TypeAlias, TypeVar, cast
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Literal, NamedTuple, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 
 from attrs import define, field, frozen
+
+from converge.observability import _opentelemetry
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -133,7 +138,14 @@ class SpanExporter(Protocol):
         """
 
 
-_current: ContextVar[Span | SpanContext | None] = ContextVar("converge_span", default=None)
+class _Current(NamedTuple):
+    span: Span | SpanContext | None
+    covered: object | None
+    """OpenTelemetry's span when this one became current. Any other was started later."""
+
+
+_NO_SPAN = _Current(None, None)
+_current = ContextVar("converge_span", default=_NO_SPAN)
 _exporters: tuple[SpanExporter, ...] = ()
 _exporters_lock = threading.Lock()
 
@@ -162,24 +174,24 @@ def is_tracing() -> bool:
 
 def is_in_trace() -> bool:
     """Return whether the current context belongs to a trace; faster than looking up its id."""
-    return _current.get() is not None
+    return _innermost() is not None
 
 
 def current_span() -> Span | None:
     """Return the innermost open span in this context, or None."""
-    span = _current.get()
+    span = _current.get().span
     return span if isinstance(span, Span) else None
 
 
 def get_current_trace_id() -> str | None:
     """Return the id of the current trace, local or from another process, as 32 hex digits, or None."""
-    span = _current.get()
+    span = _innermost()
     return span.trace_id if span else None
 
 
 def get_current_traceparent() -> str | None:
     """Return the innermost open span in the form of the W3C header `traceparent`; None outside any."""
-    span = _current.get()
+    span = _innermost()
     return span.traceparent if span else None
 
 
@@ -195,7 +207,7 @@ def start_span(
 
     Arguments as for `trace`. Give it to `end_span`, or it is never exported.
     """
-    above = _current.get() if parent is None else parse_traceparent(parent)
+    above = _innermost() if parent is None else parse_traceparent(parent)
     span = Span(
         name,
         os.urandom(16).hex() if above is None else above.trace_id,
@@ -226,22 +238,24 @@ class continuing:  # noqa: N801  # used like a function, as `trace`
     """A block in which `parent` is the current span: one that outlives the block, or one from another process.
 
     The latter is given as its W3C `traceparent`, and what is sent in the block carries that on: a process which exports
-    nothing does not break a trace. A malformed one changes nothing.
+    nothing does not break a trace. A malformed one changes nothing. With None, the block is in no trace.
     """
 
-    def __init__(self, parent: Span | str) -> None:
+    def __init__(self, parent: Span | str | None) -> None:
         self._parent = parse_traceparent(parent) if isinstance(parent, str) else parent
-        self._token: Token[Span | SpanContext | None] | None = None
+        self._leaves_trace = parent is None
+        self._leave: Callable[[], None] | None = None
 
     def __enter__(self) -> None:
-        if self._parent is not None:
-            self._token = _current.set(self._parent)
+        if self._parent is not None or (self._leaves_trace and is_in_trace()):
+            self._leave = _enter(self._parent)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if self._token is not None:
-            _current.reset(self._token)
+        leave, self._leave = self._leave, None
+        if leave is not None:
+            leave()
 
 
 class trace:  # noqa: N801  # used like a function: `with trace("name"):`, `async with`, `@trace("name")`
@@ -265,19 +279,19 @@ class trace:  # noqa: N801  # used like a function: `with trace("name"):`, `asyn
         self._name, self._attributes, self._parent = name, attributes, parent
         self._kind: SpanKind = kind
         self._links = links
-        self._open: list[tuple[Span, Token[Span | SpanContext | None], int]] = []
+        self._open: list[tuple[Span, Callable[[], None], int]] = []
 
     def __enter__(self) -> Span:
         span = start_span(self._name, self._attributes, parent=self._parent, kind=self._kind, links=self._links)
-        self._open.append((span, _current.set(span), time.perf_counter_ns()))
+        self._open.append((span, _enter(span), time.perf_counter_ns()))
         return span
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        span, token, started = self._open.pop()
+        span, leave, started = self._open.pop()
         with suppress(ValueError):  # an async generator may be closed in another context, where this was never set
-            _current.reset(token)
+            leave()
         end_span(span, error, end_ns=span.start_ns + time.perf_counter_ns() - started)
 
     async def __aenter__(self) -> Span:
@@ -310,6 +324,29 @@ class trace:  # noqa: N801  # used like a function: `with trace("name"):`, `asyn
 
     def _another(self) -> trace:
         return trace(self._name, self._attributes, parent=self._parent, kind=self._kind, links=self._links)
+
+
+def _innermost() -> Span | SpanContext | None:
+    ours, theirs = _current.get(), _opentelemetry.current()
+    if theirs is None or theirs is ours.covered:
+        return ours.span
+    return SpanContext(*_opentelemetry.ids_of(theirs))
+
+
+def _enter(span: Span | SpanContext | None) -> Callable[[], None]:
+    """Make `span` the current one, for OpenTelemetry too. Return the function that undoes it."""
+    attached, is_remote = None, isinstance(span, SpanContext)
+    if span is None:
+        attached = _opentelemetry.attach()
+    elif is_remote or _exporters:  # the children of a span that nobody exports would be orphans
+        attached = _opentelemetry.attach(span.trace_id, span.span_id, sampled=span.sampled, is_remote=is_remote)
+    token = _current.set(_Current(span, _opentelemetry.current()))
+
+    def leave() -> None:
+        _current.reset(token)
+        _opentelemetry.detach(attached)
+
+    return leave
 
 
 def _is_wanted(root: Span) -> bool:
