@@ -12,7 +12,7 @@ from converge.app import App, NotOpen, TaskFailed, _stranded, _writes
 from converge.app._writes import NotStored
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import StoreUnavailable
-from converge.core.task import TaskState
+from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from tests.core.runtime.conftest import until
@@ -218,6 +218,16 @@ async def test_tasks_left_in_memory_are_reported_soon_and_at_the_close(caplog, m
     async with app:
         late = hang.submit()
     assert f"nobody works on {late.id} (hang)" in caplog.text
+
+
+async def test_a_task_that_another_app_on_the_store_will_do_is_not_reported(caplog):
+    store = MemoryStore()
+    (working, _, _), (submitting, double, _) = program(store), program(store)
+    async with working.workers():
+        submitting.tasks.submit(Task(objective="unknown", required_capabilities=["unknown"]))
+        double.submit(1)
+        submitting._client._stranded.report()
+        assert ("(unknown)" in caplog.text, "(double)" in caplog.text) == (True, False)
 
 
 async def test_background_writes_share_commits_and_keep_their_order(disk):

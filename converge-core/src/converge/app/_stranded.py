@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from converge.coordination.task_manager import TaskManager
+    from converge.core.task import Task
 
 __all__ = ["NO_WORKERS", "StrandedTasks"]
 
@@ -27,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 
 class StrandedTasks:
-    """Logs each of the pending `tasks` once, unless the app `has_workers`. Thread-safe."""
+    """Logs each of the pending `tasks` once, unless the app `has_workers` or another has one for it. Thread-safe."""
 
     def __init__(self, tasks: TaskManager, has_workers: Callable[[], bool]) -> None:
         self._tasks, self._has_workers = tasks, has_workers
@@ -54,7 +55,20 @@ class StrandedTasks:
                 return
             count, _ = self._tasks._progress.open()
             left = self._tasks.list_tasks(TaskState.PENDING, limit=count) if count else []
+            left = left if is_exiting else self._not_offered(left)
             new = [task for task in left if task.id not in self._reported]
             self._reported = {task.id for task in left}
         if new:
             _log.error("nobody works on %s, which will be lost when this process ends: %s", names_of(new), NO_WORKERS)
+
+    def _not_offered(self, tasks: list[Task]) -> list[Task]:
+        if not tasks:
+            return []
+        from converge.network.discovery import DiscoveryQuery, DiscoveryService  # most programs never need it
+
+        discovery = DiscoveryService(self._tasks.store)
+        offered = {
+            needed: bool(discovery.query(DiscoveryQuery(capabilities=[*needed]), refresh_from_store=True))
+            for needed in {(*task.required_capabilities,) for task in tasks}
+        }
+        return [task for task in tasks if not offered[(*task.required_capabilities,)]]
