@@ -9,13 +9,14 @@ import threading
 import weakref
 from contextlib import suppress
 from contextvars import Context
+from types import BuiltinFunctionType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
     from concurrent.futures import Future
 
-__all__ = ["BackgroundLoop", "at_exit", "call_here", "running_loop"]
+__all__ = ["BackgroundLoop", "at_exit", "call_here", "has_green_threads", "running_loop"]
 
 _IDLE_SEC = 1.0
 _T = TypeVar("_T")
@@ -37,7 +38,7 @@ class BackgroundLoop:
     def start(self, work: Coroutine[Any, Any, _T]) -> Future[_T]:
         """Run `work`, without the caller's context variables. Cancelling the future cancels it."""
         with self._lock:
-            if self._running is None or not self._running[0].is_alive():  # a fork leaves threads behind
+            if self._running is None or not self._running[0].is_alive():
                 loop, stop = asyncio.SelectorEventLoop(), asyncio.Event()
                 thread = threading.Thread(target=self._run, args=(loop, stop), name="converge-client", daemon=True)
                 thread.start()
@@ -82,9 +83,17 @@ async def call_here(call: Callable[..., _T], *args: object) -> _T:
 def running_loop() -> asyncio.AbstractEventLoop | None:
     """Return the event loop that this thread runs now, if any."""
     try:
-        return asyncio.get_running_loop()
+        loop = asyncio.get_running_loop()
     except RuntimeError:
         return None
+    if has_green_threads() and getattr(loop, "_thread_id", None) not in (None, threading.get_ident()):
+        return None  # asyncio shows it to all greenlets
+    return loop
+
+
+def has_green_threads() -> bool:
+    """Return whether threads are greenlets, as after gevent's monkey-patching. Only one of them can run a loop."""
+    return not isinstance(threading.get_ident, BuiltinFunctionType)
 
 
 def at_exit(method: Callable[[], None]) -> None:

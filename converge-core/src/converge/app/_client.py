@@ -7,15 +7,17 @@ import logging
 import os
 import threading
 import time
+import weakref
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from converge.app._attempt import SHORT_WAIT_SEC, current_attempt, current_replay
-from converge.app._background import BackgroundLoop, at_exit, call_here, running_loop
+from converge.app._background import BackgroundLoop, at_exit, call_here, has_green_threads, running_loop
 from converge.app._handle import Handle
 from converge.app._options import request_of
+from converge.app._store import reopener
 from converge.app._stranded import NO_WORKERS, StrandedTasks
 from converge.app._worker import awaiting, current_agent
 from converge.app._writes import BATCH_SIZE, NotStored, PendingWrites, Route, Write
@@ -60,9 +62,11 @@ class Client:
     """Submits an app's tasks and waits for them.
 
     An agent's job uses the batcher of that agent, so that its submissions precede its result. Other coroutines use a
-    background loop, because their own may end at any time. Code without an event loop uses the store directly.
+    background loop, because their own may end at any time. Code without an event loop uses the store directly,
+    and so does all code under gevent, where no second loop can run.
 
-    `open_store` is called when the store is first needed. Methods may be called from any thread.
+    `open_store` is called when the store is first needed. Methods may be called from any thread. After a fork or
+    monkey-patching, it opens the store again.
     """
 
     def __init__(self, open_store: Callable[[], Store]) -> None:
@@ -72,9 +76,11 @@ class Client:
         """The steps of the app by name, and whether each needs approval."""
         self._open_store = open_store
         self._store: Store | None = None
-        self._tasks: TaskManager | None = None
-        self._stranded: StrandedTasks | None = None  # of a memory store
-        self._opening = threading.Lock()
+        self._start_in_process()
+        _clients.add(self)
+
+    def _start_in_process(self) -> None:
+        self._forget_store()
         self._background = BackgroundLoop()
         self._background_route = Route(None, self._background.start, self._carry_out, may_block=True)
         self._submitted: dict[str, Write] = {}
@@ -86,11 +92,29 @@ class Client:
         self._workers: set[object] = set()
         self._results: dict[tuple[object, ...], Results] = {}
         self._waits: dict[asyncio.Future[Task], Agent | None] = {}  # outside jobs, with their `block_agent`
-        self._writes = PendingWrites(is_open=lambda: bool(self._agents))
+        self._writes = PendingWrites(lambda: bool(self._agents), self._background_route)
+
+    def _forget_store(self) -> None:
+        """Drop what has connections or locks. A memory store stays, because it cannot be opened again."""
+        if self._store is not None and getattr(self._store, "shared", False):
+            self._open_store, self._store = reopener(self._store) or self._open_store, None
+        self._tasks: TaskManager | None = None
+        self._stranded: StrandedTasks | None = None  # of a memory store
+        self._opening, self._make_lock = threading.Lock(), threading.Lock
+
+    def _follow_patching(self) -> None:
+        # A greenlet that waits for a lock from before the patching blocks its thread, and so the holder of the lock.
+        if self._make_lock is not threading.Lock and not self._agents:
+            self._forget_store()
+
+    def _start_in_child(self) -> None:
+        self._of_parent = vars(self).copy()  # if it were collected, its cleanup would act on shared descriptors
+        self._start_in_process()
 
     @property
     def store(self) -> Store:
         """The app's store, opened on first use."""
+        self._follow_patching()
         with self._opening:
             if self._store is None:
                 self._store = self._open_store()
@@ -99,6 +123,7 @@ class Client:
     @property
     def tasks(self) -> TaskManager:
         """The tasks in that store."""
+        self._follow_patching()
         if self._tasks is None:
             return self._open_tasks()
         return self._tasks
@@ -218,7 +243,7 @@ class Client:
             self.cancel(task, write, "cancelled, as nobody waits for it any more")
 
     def _would_block(self) -> bool:
-        if not in_event_loop():
+        if not in_event_loop() or (has_green_threads() and current_agent.get() is None):
             return False
         return (self._tasks is None and current_agent.get() is None) or self._tasks_here().blocking
 
@@ -266,13 +291,14 @@ class Client:
         await self.open()
         if self._lacks_workers():
             return await call_in_thread("converge-read", self._ended_without_workers, task)
-        if self.tasks.blocking or self.is_shared:
+        watches = self.tasks.blocking or self.is_shared
+        if watches and not has_green_threads():
             job = self._background.start(self._ended(task, write, watches=True))
             ended = asyncio.wrap_future(job)
             if write is not None:  # it may be given up while the store blocks that loop
                 self._writes.ending(write).add_done_callback(lambda _: write.failure and job.cancel())
         else:
-            ended = asyncio.create_task(self._ended(task))
+            ended = asyncio.create_task(self._ended(task, watches=watches))
         self._waits[ended] = block_agent.get()
         try:
             if self._lacks_workers():  # another thread has just stopped them
@@ -471,6 +497,20 @@ class Client:
                 "the function a coroutine (async def), or use a store that processes share, such as "
                 "CONVERGE_STORE=sqlite:converge.db"
             )
+
+
+_clients: weakref.WeakSet[Client] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    for client in [*_clients]:
+        client._start_in_child()
+    for of_parent in (block_agent, current_agent, current_attempt, current_replay):
+        of_parent.set(None)
+
+
+if hasattr(os, "register_at_fork"):  # not on Windows
+    os.register_at_fork(after_in_child=_after_fork)
 
 
 def in_event_loop() -> bool:

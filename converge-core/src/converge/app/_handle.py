@@ -6,6 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from converge.app import _streams
+from converge.app._background import running_loop
 from converge.coordination.errors import UnknownTask
 from converge.core._user_code import call_in_thread
 from converge.core.errors import ConvergeError
@@ -141,7 +142,10 @@ class LookedUp(Handle[R_co]):
 
     async def stored(self) -> Self:
         """Return this handle. Raises `UnknownTask`, and `ValueError` for the task of another function."""
-        await call_in_thread("converge-read", self.status)
+        if running_loop() is None:
+            self.status()
+        else:
+            await call_in_thread("converge-read", self.status)
         return self
 
     def _value_of(self, task: Task) -> R_co:

@@ -13,9 +13,11 @@ from converge.core.store import Store
 from converge.core.tools import current_call
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from converge.application._store_names import NamedStore
 
-__all__ = ["open_store"]
+__all__ = ["open_store", "reopener"]
 
 
 def open_store(program: Program) -> Store:
@@ -24,7 +26,7 @@ def open_store(program: Program) -> Store:
     named = program._store_of_run or _store_of_parent(program)
     if named is None:
         if isinstance(name, Store):
-            return name
+            return name if (reopen := reopener(name)) is None else reopen()
         file = None if name else program._config_file()
         if not name and file is None and "CONVERGE_STORE__USE" not in os.environ:
             return MemoryStore()
@@ -37,6 +39,11 @@ def open_store(program: Program) -> Store:
             config = load_config(file or program._file)
             named = NamedStore(str(config.file), config.store, config)
     return named.open(create=True)
+
+
+def reopener(store: Store) -> Callable[[], Store] | None:
+    """Return the store's method, if any, that gives one of the same data for use after a fork or monkey-patching."""
+    return getattr(store, "_reopened", None)
 
 
 def _store_of_parent(program: Program) -> NamedStore | None:

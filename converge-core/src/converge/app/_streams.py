@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, cast
 
 from converge.app._attempt import current_attempt, replay_id
-from converge.app._background import running_loop
+from converge.app._background import has_green_threads, running_loop
 from converge.core._typed_values import as_plain
 from converge.core._user_code import call_in_thread
 from converge.core.task import Task, TaskState
@@ -171,5 +171,9 @@ def stream(client: Client, task_id: str, after: int | str | None, *, ready: Call
 
 def _block_until(ready: Callable[[], Awaitable[object]]) -> None:
     """Wait for the write of a task, which a coroutine may have submitted."""
+    if has_green_threads():  # another greenlet may run a loop; nothing is written in the background, so none is needed
+        with suppress(StopIteration):
+            next(ready().__await__())
+        return
     with closing(asyncio.new_event_loop()) as loop:
         loop.run_until_complete(ready())

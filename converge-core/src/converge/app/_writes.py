@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import logging
-import os
 import threading
 import time
 from contextlib import suppress
@@ -76,11 +75,12 @@ class PendingWrites:
     """Stores the writes of one app in batches, retrying each until it is stored, rejected or given up. Thread-safe.
 
     A batch has one coroutine, and takes further writes until its commit begins. Failed submissions are kept until a
-    caller knows of them.
+    caller knows of them. A write that was pending at a fork is the parent's; a child that waits for it repeats it
+    through `own_route`.
     """
 
-    def __init__(self, is_open: Callable[[], bool]) -> None:
-        self._is_open = is_open
+    def __init__(self, is_open: Callable[[], bool], own_route: Route) -> None:
+        self._is_open, self._own_route = is_open, own_route
         self._lock = threading.Lock()
         self._writes: dict[Write, None] = {}
         self._filling: dict[Hashable, list[Write]] = {}
@@ -90,7 +90,7 @@ class PendingWrites:
         """Store up to `BATCH_SIZE` writes in the background, once `after` has ended."""
         if after is not None and after.has_ended:
             after = None
-        key = os.getpid(), route.key, after  # a fork inherits batches without their coroutines
+        key = route.key, after
         with self._lock:
             for write in writes:
                 self._writes[write] = None
@@ -117,12 +117,17 @@ class PendingWrites:
     def ending(self, write: Write) -> concurrent.futures.Future[None]:
         """Return a future that is done when `write` has ended."""
         with self._lock:
+            if is_inherited := not write.has_ended and write not in self._writes:
+                self._writes[write] = write.waiter = None
             if write.waiter is None:
                 write.waiter = concurrent.futures.Future()
                 write.waiter.set_running_or_notify_cancel()  # so that a waiter who leaves does not cancel it
                 if write.has_ended:
                     write.waiter.set_result(None)
-            return write.waiter
+            waiter = write.waiter
+        if is_inherited:
+            self.add([write], self._own_route)
+        return waiter
 
     async def wait(self, write: Write | None) -> None:
         """Wait until `write`, if any, has ended."""
@@ -214,7 +219,7 @@ class PendingWrites:
             for write in ended:
                 write.failure = reasons.get(write)
                 write.has_ended = True
-                del self._writes[write]
+                self._writes.pop(write, None)
             if failure is not None and self._is_open():
                 self._failed += [write for write in ended if write.is_submission]
             waiters = [write.waiter for write in ended if write.waiter is not None]

@@ -3,6 +3,8 @@
 
 from __future__ import annotations
 
+import copy
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar, Self
 
@@ -62,10 +64,21 @@ class FileStore(VersionedStore):
     def __init__(self, base_path: str | PathLike[str]) -> None:
         if not str(base_path):
             raise ValueError("the path is empty; give the path of a folder")
-        self._folder = Folder(Path(base_path))
+        self._open(Path(base_path))
+
+    def _open(self, path: Path) -> None:
+        self._folder, self._process = Folder(path), os.getpid()
         self._records = Records(self._folder)
         self._ledger = Ledger(self._folder, self._records, self.remembered_writes)
         self._maintenance = Maintenance(self._folder, self._ledger, self._records)
+
+    def _reopened(self) -> Self:
+        """Return this store or, after a fork, a copy with its own descriptors and locks."""
+        if self._process == os.getpid():
+            return self
+        other = copy.copy(self)
+        other._open(self._folder.path)
+        return other
 
     @classmethod
     def from_options(cls, options: FileOptions) -> Self:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import selectors
 import struct
 from typing import TYPE_CHECKING, Any
@@ -59,7 +60,7 @@ class Connection:
     def __init__(self, parameters: dict[str, str], timeout_sec: float) -> None:
         self.timeout_sec: float | None = timeout_sec  # TCP does not notice a server that hangs
         self._owner = psycopg.connect(make_conninfo(**parameters), autocommit=True)
-        self._libpq = self._owner.pgconn
+        self._libpq, self._process = self._owner.pgconn, os.getpid()
         self._loader = Transformer(self._owner)
         self._prepared: dict[bytes, bytes] = {}
         self._selector = _Selector()
@@ -122,8 +123,9 @@ class Connection:
         return self._libpq.socket
 
     def close(self) -> None:
-        """Disconnect, without cancelling what the server is doing."""
-        self._owner.close()
+        """Disconnect, without cancelling what the server is doing. A forked child leaves that to its parent."""
+        if os.getpid() == self._process:
+            self._owner.close()
 
     def _prepare(self, query: bytes) -> bytes:
         name = b"converge_%d" % len(self._prepared)
@@ -155,6 +157,8 @@ class Connection:
     def _receive(self) -> None:
         if not self._selector.select(self.timeout_sec):
             raise psycopg.OperationalError(f"{self.host} timed out after {self.timeout_sec:g} s")
+        if os.getpid() != self._process:  # under gevent, a call survives a fork
+            raise psycopg.InterfaceError("this connection was opened before a fork")
         self._libpq.consume_input()
 
     def _rows(self, result: PGresult) -> list[Row]:

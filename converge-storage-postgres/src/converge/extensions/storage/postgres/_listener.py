@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import logging
+import os
 import selectors
 import socket
 import threading
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
 import psycopg
@@ -39,7 +40,7 @@ class Listener:
 
     def __init__(self, address: Address, timeout_sec: float) -> None:
         self._address, self._timeout_sec = address, timeout_sec
-        self._lock = threading.Lock()
+        self._lock, self._process = threading.Lock(), os.getpid()
         self._notifiers: dict[bytes, Notifier] = {}
         self._stop: socket.socket | None = None
         self._has_tried, self._closed = threading.Event(), threading.Event()
@@ -59,12 +60,13 @@ class Listener:
         with self._lock:
             self._closed.set()
             if self._stop is not None:
-                self._stop.close()
+                with suppress(OSError), self._stop:
+                    self._stop.shutdown(socket.SHUT_RDWR)  # closing is not enough while a forked child has a copy
 
     def _run(self, stop: socket.socket) -> None:
         pauses = retry_pauses()
         with stop:
-            while not self._closed.is_set():
+            while self._is_wanted():
                 try:
                     with closing(Connection(self._address.parameters, self._timeout_sec)) as connection:
                         connection.script(statement("LISTEN {schema}", self._address.schema))
@@ -76,6 +78,8 @@ class Listener:
                     _log.log(level, "not listening for writes, trying again: %s", reason)
                     self._has_tried.set()
                     self._closed.wait(next(pauses))
+        if os.getpid() != self._process:
+            threading.Event().wait()  # `threading` has forgotten this greenlet, and would fail at its end
 
     def _listen(self, connection: Connection, stop: socket.socket) -> None:
         self._signal(b"")  # for the writes while nobody listened
@@ -83,9 +87,12 @@ class Listener:
         with selectors.DefaultSelector() as selector:
             selector.register(stop, selectors.EVENT_READ)
             selector.register(connection.fileno(), selectors.EVENT_READ)
-            while selector.select() and not self._closed.is_set():
+            while selector.select() and self._is_wanted():
                 for tags in {*connection.notifications()}:
                     self._signal(tags)
+
+    def _is_wanted(self) -> bool:
+        return not self._closed.is_set() and os.getpid() == self._process  # under gevent, this thread survives a fork
 
     def _signal(self, tags: bytes) -> None:
         for tag, notifier in self._notifiers.copy().items():

@@ -3,7 +3,11 @@
 
 from __future__ import annotations
 
+import copy
+import os
+import threading
 import weakref
+from functools import partial
 from typing import TYPE_CHECKING, ClassVar
 
 from attrs import field, frozen, validators
@@ -23,7 +27,7 @@ from converge.plugins import Secret
 if TYPE_CHECKING:
     import builtins
     from collections.abc import Iterable, Iterator, Mapping, Sequence
-    from typing import Any
+    from typing import Any, Self
 
     from converge.core.errors import StoreError
     from converge.core.store import Lanes, Notices
@@ -97,8 +101,20 @@ class PostgresStore(VersionedStore):
         password = None if password is None else _revealed(password)
         self._address = parse(_revealed(url), password, schema)
         listen_at = None if listen_url is None else parse(_revealed(listen_url), password, self._address.schema)
-        self._server = Server(self._address, listen_at, timeout_sec, create=create)
+        self._make_server = partial(Server, self._address, listen_at, timeout_sec, create=create)
+        self._open()
+
+    def _open(self) -> None:
+        self._server, self._made_with = self._make_server(), (os.getpid(), threading.Lock)
         self._close = weakref.finalize(self, self._server.close)
+
+    def _reopened(self) -> Self:
+        """Return this store or, after a fork or monkey-patching, a copy with its own connections and locks."""
+        if self._made_with == (os.getpid(), threading.Lock):
+            return self
+        other = copy.copy(self)
+        other._open()
+        return other
 
     def __repr__(self) -> str:
         return f"PostgresStore('{self._address}')"
