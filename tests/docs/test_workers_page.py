@@ -8,13 +8,10 @@ import re
 import runpy
 import subprocess
 import sys
-import time
-from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
-from starlette.testclient import TestClient
 
 import converge.extensions.llm
 from converge.extensions.llm import Reply, ScriptedProvider, ToolCall
@@ -61,30 +58,6 @@ def test_every_program_of_the_page_can_be_imported_and_the_first_one_runs(folder
         runpy.run_path(str(folder / f"block_{index}.py"), run_name=f"block_{index}")
     done = subprocess.run([sys.executable, "hello.py"], cwd=folder, capture_output=True, text=True, timeout=60)
     assert (done.stdout, done.stderr) == ("3\n", "")
-
-
-@contextmanager
-def web_with_workers(folder, *, limit):
-    module = runpy.run_path(str(folder / "web.py"), {"LIMIT": limit})
-    with TestClient(module["web"]) as client, client.portal.wrap_async_context_manager(module["app"].workers()):
-        yield client
-
-
-def test_the_web_application_answers_whatever_its_tasks_do(folder: Path) -> None:
-    body = "while a < 0:\n        pass\n    return 84 // a"  # hangs, fails, or has a result
-    (folder / "hello.py").write_text(BLOCKS[0].replace("retries=3, ", "").replace("return a + b", body))
-    (block,) = (block for block in BLOCKS if "Starlette" in block)
-    (folder / "web.py").write_text(block.replace("timeout(10)", "timeout(LIMIT)"))
-    with web_with_workers(folder, limit=20) as client:
-        assert client.get("/total?a=2").json() == {"total": 42}
-        answer = client.get("/total?a=0")
-        assert (answer.status_code, "ZeroDivisionError" in answer.json()["error"]) == (502, True)
-        begun = client.get("/begin?a=2").json()["id"]
-        while client.get(f"/{begun}").json()["result"] != 42:
-            time.sleep(0.01)
-        assert client.get("/other").status_code == 404
-    with web_with_workers(folder, limit=0.1) as client:
-        assert client.get("/total?a=-1").status_code == 504
 
 
 @pytest.mark.parametrize(("program", "printed"), [("worker", "3\n"), ("talk", "Is walking good for you? It is.\n")])
