@@ -17,7 +17,7 @@ from converge.extensions.storage.sqlite._errors import (
     translated,
     translation,
 )
-from converge.extensions.storage.sqlite._opening import sync_folder
+from converge.extensions.storage.sqlite._opening import sqlite_name, sync_folder
 from converge.extensions.storage.sqlite._rows import decode, floor_of, label_of, newest_of
 from converge.extensions.storage.sqlite._schema import has_sound_tables
 
@@ -76,7 +76,7 @@ def back_up(database: Database, target: Path) -> None:
     temporary = target.with_name(f".{target.name}.{os.getpid()}-{os.urandom(4).hex()}.new")
     with database.apart() as source, translated(target):
         try:
-            os.close(os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
+            os.close(os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
             _copy(source, temporary)
             _name(temporary, target)
         finally:
@@ -86,7 +86,7 @@ def back_up(database: Database, target: Path) -> None:
 
 
 def _copy(source: apsw.Connection, temporary: Path) -> None:
-    copy = apsw.Connection(str(temporary), flags=apsw.SQLITE_OPEN_READWRITE)
+    copy = apsw.Connection(sqlite_name(temporary), flags=apsw.SQLITE_OPEN_READWRITE)
     try:
         copy.pragma("synchronous", "FULL")
         with copy.backup("main", source, "main") as backup:

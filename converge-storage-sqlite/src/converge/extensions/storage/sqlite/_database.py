@@ -16,23 +16,16 @@ from converge.core.errors import StoreError, StoreReplaced
 from converge.extensions.storage.sqlite._errors import FAILURES, again_if_corrupt, translated, translation
 from converge.extensions.storage.sqlite._files import OpenFiles, require_own_log
 from converge.extensions.storage.sqlite._holds import Holds
+from converge.extensions.storage.sqlite._lock_file import open_lock_file
 from converge.extensions.storage.sqlite._notices import PrefixNotifier
 from converge.extensions.storage.sqlite._opening import (
     connect,
     make_folder,
-    open_lock_file,
     prepare,
-    require_sound_wal,
+    require_sound_wal
 )
 from converge.extensions.storage.sqlite._rows import Writer, newest_of
 from converge.extensions.storage.sqlite._schema import SCHEMA_VERSION, schema_of, upgrade
-
-try:
-    import fcntl
-except ModuleNotFoundError:
-    raise ModuleNotFoundError(
-        "the SQLite store needs Linux or macOS; on Windows, use the memory store, or WSL", name="fcntl"
-    ) from None
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -68,11 +61,9 @@ class Database:
             self._real = Path(os.path.realpath(path))  # one lock file, whatever links lead to the database
             make_folder(self._real.parent)
             self._lock_file = open_lock_file(self._real)
-            self._file_lock = _FileLock(self._lock_file)
-            self.drop_lock_file = weakref.finalize(self, os.close, self._lock_file)
             opened: list[apsw.Connection] = []
             try:
-                with self._file_lock:
+                with self._lock_file:
                     require_own_log(self._real, self._lock_file)
                     opened.append(again_if_corrupt(lambda: prepare(self._real, path, durability)))
                     self._is_upgraded = schema_of(opened[0], path) == SCHEMA_VERSION
@@ -81,7 +72,7 @@ class Database:
             except BaseException:
                 for connection in opened:
                     connection.close()
-                self.drop_lock_file()
+                self._lock_file.close()
                 raise
         self._writer = Writer(opened[0], remembered)
         self._reader, self._newest = opened[1:]
@@ -99,7 +90,7 @@ class Database:
             if self._closed or self._files.problem:  # it happened during the wait for the lock
                 self._require_usable()
             try:
-                with self._file_lock:
+                with self._lock_file:
                     self._files.check_data()
                     if self._interrupted:
                         self._writer.undo()
@@ -122,7 +113,7 @@ class Database:
         with self._write_lock:
             self._require_usable()
             try:
-                with self._file_lock:
+                with self._lock_file:
                     if self._interrupted:
                         self._writer.undo()
                     # The writer's cache survives its own commits, and the claims that follow need the same pages.
@@ -195,7 +186,7 @@ class Database:
         self._require_usable()
         with self._write_lock:
             self._require_usable()
-            with translated(self.path), self._file_lock:
+            with translated(self.path), self._lock_file:
                 self._files.check_data()
                 self._writer.undo()  # what an interrupted commit may have left
                 before = self._size()
@@ -218,7 +209,7 @@ class Database:
                 if self._files.is_overwritten:
                     connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)  # the log belongs to the old content
                 connection.close()
-            self.drop_lock_file()
+            self._lock_file.close()
 
     def _upgrade(self) -> None:
         self._transact(lambda writer: upgrade(writer.connection, self.path), single=False)
@@ -243,9 +234,9 @@ class Database:
     def _forget_if_another_wrote(self) -> None:
         # The token goes into the file before anything is committed: a writer that dies in between, or cannot write it,
         # leaves the others with a token that is not theirs, which costs them only a query.
-        if os.pread(self._lock_file, _TOKEN_BYTES, 0) != self._token:
+        if self._lock_file.read(_TOKEN_BYTES, 0) != self._token:
             self._writer.newest = None
-            os.pwrite(self._lock_file, self._token, 0)
+            self._lock_file.write(self._token, 0)
 
     @property
     def _log(self) -> Path:
@@ -282,26 +273,14 @@ class Database:
         return newest
 
 
-class _FileLock:
-    """An exclusive `flock`, as a context manager."""
-
-    def __init__(self, descriptor: int) -> None:
-        self._descriptor = descriptor
-
-    def __enter__(self) -> None:
-        fcntl.flock(self._descriptor, fcntl.LOCK_EX)
-
-    def __exit__(self, *_error: object) -> None:
-        fcntl.flock(self._descriptor, fcntl.LOCK_UN)
-
-
 _databases: weakref.WeakSet[Database] = weakref.WeakSet()
 
 
 def _drop_inherited_lock_files() -> None:
     # A child that keeps its copy of the descriptor would keep the lock of a parent that dies while it writes.
     for database in list(_databases):
-        database.drop_lock_file()
+        database._lock_file.close()
 
 
-os.register_at_fork(after_in_child=_drop_inherited_lock_files)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_drop_inherited_lock_files)

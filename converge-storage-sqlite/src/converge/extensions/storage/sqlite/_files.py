@@ -10,9 +10,12 @@ from typing import TYPE_CHECKING, NoReturn
 import apsw
 
 from converge.core.errors import StoreReplaced
+from converge.extensions.storage.sqlite._opening import sqlite_name
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+    from converge.extensions.storage.sqlite._lock_file import LockFile
 
 __all__ = ["OpenFiles", "require_own_log"]
 
@@ -25,25 +28,26 @@ _HEADER = struct.Struct(">24xII8xI")  # change counter, pages, schema cookie (sq
 class OpenFiles:
     """The files of a database that has just been opened. Create it under the lock. Thread-safe."""
 
-    def __init__(self, path: Path, lock_file: int) -> None:
+    def __init__(self, path: Path, lock_file: LockFile) -> None:
         self.problem: str | None = None
         """Why the database must not be used any more."""
         self.is_overwritten = False
         self._path, self._lock_file = str(path), lock_file
         self._inodes = _inodes(path)
         self._lock = threading.Lock()
-        self._modified = (0, 0)
+        self._modified = (0, 0, 0)
         self._header = self._read_header()
-        os.pwrite(lock_file, _INODES.pack(*self._inodes.values()), _INODES_AT)
+        lock_file.write(_INODES.pack(*self._inodes.values()), _INODES_AT)
 
     def check_data(self) -> None:
         """Raise `StoreReplaced` unless the database is still the one that was opened; usually one stat."""
         found = self._stat(self._path)
-        if (modified := (found.st_ctime_ns, found.st_size)) != self._modified:
+        # On Windows, ctime is the time of creation.
+        if (modified := (found.st_ctime_ns, found.st_mtime_ns, found.st_size)) != self._modified:
             with self._lock:
                 if not (self._advance() or self._advance()):  # twice: a checkpoint may be writing the header
                     self.is_overwritten = True
-                    os.pwrite(self._lock_file, bytes(8), _INODES_AT)  # for `require_own_log`, it is another file now
+                    self._lock_file.write(bytes(8), _INODES_AT)  # for `require_own_log`, it is another file now
                     self.fail("the file was overwritten")
                 self._modified = modified
 
@@ -78,7 +82,7 @@ class OpenFiles:
 
     def _read_header(self) -> tuple[int, ...]:
         # Through SQLite: closing any other descriptor of the file would drop the locks that SQLite holds on it.
-        file = apsw.VFSFile("", self._path, [apsw.SQLITE_OPEN_MAIN_DB | apsw.SQLITE_OPEN_READONLY, 0])
+        file = apsw.VFSFile("", sqlite_name(self._path), [apsw.SQLITE_OPEN_MAIN_DB | apsw.SQLITE_OPEN_READONLY, 0])
         try:
             data = file.xRead(_HEADER.size, 0)
         finally:
@@ -86,9 +90,9 @@ class OpenFiles:
         return _HEADER.unpack(data) if len(data) == _HEADER.size and data.startswith(b"SQLite") else (0, 0, 0)
 
 
-def require_own_log(path: Path, lock_file: int) -> None:
+def require_own_log(path: Path, lock_file: LockFile) -> None:
     """Raise `StoreReplaced` if the database was replaced and the old log is still there, which would corrupt it."""
-    noted = os.pread(lock_file, _INODES.size, _INODES_AT)
+    noted = lock_file.read(_INODES.size, _INODES_AT)
     if len(noted) < _INODES.size:
         return
     (former, *former_others), (present, *others) = _INODES.unpack(noted), _inodes(path).values()

@@ -34,7 +34,7 @@ class PrefixNotifier:
         """Watch the keys that start with the byte `initial`. Return None if that is not possible."""
         path = Path(f"{self._start}{initial:02x}")
         try:
-            os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))
+            os.close(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600))
         except OSError as error:
             _log.info("cannot create %s (%s); watching all writes instead", path, error)
             return None

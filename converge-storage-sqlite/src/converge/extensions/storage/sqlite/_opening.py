@@ -1,4 +1,4 @@
-"""Opening the files of a store: the folder, the lock file, the database and its schema."""
+"""Opening the files of a store: the folder, the database and its schema."""
 
 from __future__ import annotations
 
@@ -17,10 +17,11 @@ if TYPE_CHECKING:
 
 __all__ = [
     "connect",
+    "create_file",
     "make_folder",
-    "open_lock_file",
     "prepare",
     "require_sound_wal",
+    "sqlite_name",
     "sync_folder",
 ]
 
@@ -48,17 +49,12 @@ def make_folder(folder: Path) -> None:
         sync_folder(place.parent)
 
 
-def open_lock_file(path: Path) -> int:
-    """Open `<path>.lock`, creating it with mode 0600, and return the descriptor. Writers hold `flock` on it."""
-    return os.open(f"{path}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-
-
 def prepare(path: Path, shown: Path, durability: Literal["power", "process"]) -> apsw.Connection:
     """Return the write connection to `path`, creating the file and schema if needed. Call it under the lock.
 
     A database that is not a Converge store is rejected without being changed.
     """
-    created = _create(path)
+    created = create_file(path)
     connection = connect(path)
     try:
         tables = {row[0] for row in connection.execute("SELECT name FROM sqlite_master")}
@@ -80,7 +76,7 @@ def prepare(path: Path, shown: Path, durability: Literal["power", "process"]) ->
 
 def connect(path: Path, *, reads_only: bool = False) -> apsw.Connection:
     """Return a connection to the existing file `path` that waits for a busy database and trusts no schema."""
-    connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
+    connection = apsw.Connection(sqlite_name(path), flags=apsw.SQLITE_OPEN_READWRITE)
     try:
         connection.set_busy_timeout(_BUSY_MS)
         connection.pragma("trusted_schema", False)
@@ -93,11 +89,17 @@ def connect(path: Path, *, reads_only: bool = False) -> apsw.Connection:
     return connection
 
 
-def _create(path: Path) -> bool:
+def sqlite_name(path: Path | str) -> str:
+    """Return `path` for SQLite, which encodes names as UTF-8 whatever the locale is."""
+    return os.fsencode(path).decode(errors="surrogateescape")
+
+
+def create_file(path: Path) -> bool:
+    """Create an empty database with mode 0600. Return False if the file exists."""
     # Only a file that was not there may be opened and closed here: closing any descriptor of a database drops the
     # POSIX locks that SQLite holds on it elsewhere in this process (sqlite.org/howtocorrupt.html, section 2.2).
     try:
-        os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
+        os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
     except FileExistsError:
         return False
     return True
@@ -123,7 +125,9 @@ def _write_something(connection: apsw.Connection, schema: int | None) -> None:
 
 def sync_folder(folder: Path) -> None:
     """Make the names in `folder` durable."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    if not hasattr(os, "O_DIRECTORY"):
+        return  # Windows cannot open a folder to flush it
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
     finally:
