@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from functools import partial
 from typing import TYPE_CHECKING
+
+from converge.extensions.storage.sqlite import SQLiteStore
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -72,16 +75,51 @@ converge("run", "--progress", "--http", "127.0.0.1:0")
     assert "Traceback" not in "".join(errors)
 
 
+def test_an_app_a_run_and_the_commands_work_on_sqlite(tmp_path: Path) -> None:
+    code = """
+os.environ["CONVERGE_STORE"] = "sqlite:x.db"
+from hello import add, app
+print(app.run(add.submit(1, 2)))
+converge("run", "--store", "sqlite:x.db")
+converge("submit", "add", '{"a": 2, "b": 3}', "--id", "t")
+converge("store", "check")
+from converge.extensions.storage.sqlite import SQLiteStore
+with SQLiteStore("x.db") as store:
+    store.compact()
+    store.backup("y.db")
+converge("cancel", "t", "--store", "sqlite:y.db")
+"""
+    printed, errors = without_unix(tmp_path, code)
+    assert printed[:4] == ["3", "exit 130", "t", "exit 0"], errors
+    assert printed[-3:] == ["exit 0", "Cancelled t.", "exit 0"], errors
+    assert "Traceback" not in "".join(errors)
+
+
+def test_processes_lose_no_write_on_sqlite_and_a_killed_one_frees_the_lock(tmp_path: Path) -> None:
+    opened = f"""{WITHOUT_UNIX}
+from converge.core.store import update
+from converge.extensions.storage.sqlite import SQLiteStore
+store = SQLiteStore("x.db", "process")
+"""
+    holding = opened + "store._database.write(lambda writer: print(flush=True) or input())"
+    counting = opened + "for _ in range(300): update(store, 'count', lambda count: (count or 0) + 1)"
+    start = partial(subprocess.Popen, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    with start([sys.executable, "-c", holding]) as holder:
+        assert holder.stdout.readline()
+        with start([sys.executable, "-c", counting]) as one, start([sys.executable, "-c", counting]) as other:
+            holder.kill()
+    assert (one.returncode, other.returncode) == (0, 0)
+    with SQLiteStore(tmp_path / "x.db") as store:
+        assert store.get_versioned("count") == (600, 600)
+
+
 def test_what_needs_unix_says_so_in_one_line(tmp_path: Path) -> None:
     code = """
 converge("run", "--processes", "2")
-converge("run", "--store", "sqlite:x.db")
 converge("store", "ls", "file:x")
-converge("tasks", "--store", "sqlite:x.db")
-converge("approvals", "list", "--store", "sqlite:x.db")
 converge("mcp", "serve", "--store", "sqlite:x.db", "--pool", "p")
 """
     printed, errors = without_unix(tmp_path, code)
-    assert printed == ["exit 2"] * 6
-    assert ["Linux or macOS" in line for line in errors] == [True] * 6, errors
+    assert printed == ["exit 2"] * 3
+    assert ["Linux or macOS" in line for line in errors] == [True] * 3, errors
     assert "reinstall" not in "".join(errors)

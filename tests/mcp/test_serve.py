@@ -91,13 +91,13 @@ async def test_a_client_over_stdio_submits_a_task_and_gets_its_result(config: Pa
         assert set(tools) == {"submit_task", "task_result", "cancel_task", "list_tasks"}
         assert tools["submit_task"].input_schema["required"] == ["objective"]
         assert tools["submit_task"].description
-        submitted = await call(client, "submit_task", objective="add", inputs={"numbers": [1, 2]})
+        submitted = await call(client, "submit_task", objective="add", inputs={"numbers": {"$in": [1, 2]}})
         assert submitted["state"] == "pending"
         waiting = asyncio.create_task(call(client, "task_result", task_id=submitted["task_id"], wait_sec=60))
         with SQLiteStore(tmp_path / "work.db") as store:
             task = TaskManager(store).get_task(submitted["task_id"])
             assert task is not None
-            assert (task.objective, task.inputs, task.pool_id) == ("add", {"numbers": [1, 2]}, "clerks")
+            assert (task.objective, task.inputs, task.pool_id) == ("add", {"numbers": {"$in": [1, 2]}}, "clerks")
             do(store, task.id, {"sum": 3, "blob": b"\0"})
         assert await waiting == {
             "task_id": task.id,

@@ -15,6 +15,7 @@ from converge.core.errors import CursorExpired, StoreError, VersionConflict
 from converge.core.store import Store, Write
 from converge.extensions.storage.sqlite import SQLiteStore, StoreFileError
 from converge.testing.store import StoreContract
+from tests.storage_sqlite.portable import open_without_flock
 from tests.thorough import THOROUGH, examples
 
 if TYPE_CHECKING:
@@ -43,6 +44,13 @@ class TestSQLiteStoreSafeFromTheProcessOnly(StoreContract):
     @pytest.fixture
     def reopen(self, opener: Callable[[], Store]) -> Callable[[Store], Store]:
         return lambda store: opener()  # beside the first one, which stays open
+
+
+@pytest.mark.soak
+class TestSQLiteStoreWithoutFlock(StoreContract):
+    @pytest.fixture
+    def opener(self, path: Path) -> Callable[[], Store]:
+        return partial(open_without_flock, path)
 
 
 # Beside others

@@ -240,8 +240,8 @@ def test_a_file_that_is_missing_or_cannot_be_read_is_named(tmp_path: Path) -> No
         load_config(tmp_path / "nowhere.toml")
     with pytest.raises(ConfigError, match="it cannot be read: Is a directory"):
         load_config(tmp_path)
-    (tmp_path / "binary.toml").write_bytes(b"\xff\xfe")
-    with pytest.raises(ConfigError, match=r"^binary\.toml: invalid TOML"):
+    (tmp_path / "binary.toml").write_bytes(b"\n\xff\xfe")
+    with pytest.raises(ConfigError, match=r"^binary\.toml: invalid TOML: the file, line 2: .* save it as UTF-8"):
         load_config(tmp_path / "binary.toml")
 
 

@@ -235,3 +235,15 @@ async def test_an_event_is_sent_once_or_refused(url: str, tasks: TaskManager) ->
     tasks.cancel_task("t")
     assert await call(url, request) == (409, {"error": "cannot send 'e': task t has already ended (cancelled)"})
     assert events(tasks) == [True]
+
+
+async def test_dollar_keys_come_back_as_sent_and_bad_numbers_and_depths_are_rejected(url, tasks) -> None:
+    inputs = {"schema": {"$ref": "#/a"}, "odd": {"$bytes": 7}, "raw": {"$bytes": "eA=="}}
+    _, task = await call(url, "POST /tasks/find", json.dumps(inputs).encode("utf-16"))
+    assert task["inputs"] == inputs
+    assert tasks.get_task(task["id"]).inputs == inputs | {"raw": b"x"}
+    assert await call(url, f"POST /tasks/{task['id']}/events/e", '{"$gt": 1}') == (202, {})
+    for value in ("1e999", "9" * 5000, "[" * 62 + "]" * 62, "[" * 9000):
+        for path in ("find", f"{task['id']}/events/e"):
+            status, answer = await call(url, f"POST /tasks/{path}", f'{{"a": {value}}}')
+            assert (status, len(answer["error"]) < 120) == (400, True)

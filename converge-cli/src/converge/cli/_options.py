@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+import io
 import json
 import re
 import sys
 from contextlib import contextmanager, suppress
-from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import IO, TYPE_CHECKING, Final
 
 import click
 
 from converge.application import NamedStore, find_config, named_store
-from converge.cli._output import printable
+from converge.cli._output import fail, printable
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import ConvergeError
-from converge.core.plain import from_json
+from converge.core.plain import parse_json, to_json
+from converge.core.text import read_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,13 +31,16 @@ __all__ = [
     "full_id",
     "json_object",
     "json_option",
+    "json_value",
     "open_store",
     "open_view",
+    "standard_input",
     "store_option",
     "wait_option",
 ]
 
 _MAX_COMPLETIONS: Final = 200
+_MAX_CHARACTERS: Final = 2**26
 
 
 def _seconds(context: click.Context, parameter: click.Parameter, text: str | None) -> float | None:
@@ -121,24 +125,37 @@ def complete_id(context: click.Context, parameter: click.Parameter, start: str) 
     return [each for each in found if re.fullmatch(r"\w[\w.:/~-]*", each)] if len(found) <= _MAX_COMPLETIONS else []
 
 
+def standard_input() -> IO[bytes]:
+    """Return standard input as bytes, also if it is closed, or a caller has replaced it with text."""
+    if hasattr(sys.stdin, "buffer"):
+        return sys.stdin.buffer
+    return io.BytesIO(sys.stdin.read().encode() if sys.stdin else b"")
+
+
 def json_object(texts: tuple[str, ...], command: str) -> dict[str, Plain]:
     """Parse a JSON object from the single argument, from a file for `@FILE`, or from standard input for `-`."""
     example = f"""write them as one JSON object, with their names: converge {command} '{{"a": 2, "b": 3}}'"""
     if len(texts) > 1:
         raise click.UsageError(f"These are {len(texts)} inputs; {example}")
-    text = texts[0] if texts else "{}"
+    rows = "\nFor a task for each row, add --format jsonl or --format csv." if command.startswith("submit ") else ""
+    value = json_value(texts[0] if texts else "{}", "The inputs are", example, lines_hint=rows, as_object=True)
+    if not isinstance(value, dict):
+        raise click.UsageError(f"The inputs are {printable(json.dumps(to_json(value))[:40])}; {example}")
+    return value
+
+
+def json_value(text: str, subject: str, hint: str, *, lines_hint: str = "", as_object: bool = False) -> Plain:
+    """Parse JSON from an argument, `@FILE` or `-`. A syntax error begins with `subject` and ends with the hints."""
     try:
         if text == "-":
-            text = sys.stdin.read()
+            text = read_text(standard_input(), name="standard input", limit=_MAX_CHARACTERS)
         elif text.startswith("@"):
-            text = Path(text[1:]).read_text(encoding="utf-8")
-        value = from_json(json.loads(text))
+            text = read_text(text[1:], limit=_MAX_CHARACTERS)
+        return parse_json(text.removeprefix("\ufeff"), as_object=as_object)
     except OSError as error:
-        raise click.UsageError(f"Cannot read the inputs from {error.filename}: {error.strerror}") from None
-    except (ValueError, RecursionError) as error:
-        if command.startswith("submit ") and "\n" in text.strip():
-            example += "\nFor a task for each row, add --format jsonl or --format csv."
-        raise click.UsageError(f"The inputs are not JSON ({error}); {example}") from None
-    if not isinstance(value, dict):
-        raise click.UsageError(f"The inputs are {printable(text.strip()[:40])}; {example}")
-    return value
+        raise click.UsageError(f"Cannot read {error.filename or 'standard input'}: {error.strerror}") from None
+    except json.JSONDecodeError as error:
+        hint += lines_hint if "\n" in text.strip() else ""
+        raise click.UsageError(f"{subject} not JSON ({error}); {hint}") from None
+    except ValueError as error:
+        fail(str(error), 2)

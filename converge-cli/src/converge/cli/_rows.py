@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import codecs
 import csv
-import io
 import json
-import math
 import re
 from collections import Counter
 from itertools import chain
-from typing import IO, TYPE_CHECKING, Any, Final
+from typing import IO, TYPE_CHECKING, Final
 
 import click
 
-from converge.core.plain import from_json
+from converge.core.plain import parse_json
+from converge.core.text import read_lines
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,7 +22,8 @@ if TYPE_CHECKING:
 __all__ = ["RowReader"]
 
 _MAX_CHARACTERS: Final = 2**24
-_NOT_TEXT: Final = re.compile("[\udc80-\udcff]")
+_MAX_PIPED_LINES: Final = 2**20
+_MAX_PIPED_CHARACTERS: Final = 2**30
 _MAY_BE_THOUSANDS: Final = re.compile(r"\s*-?[1-9]\d{0,2}\.\d{3}\s*")
 _DELIMITERS: Final = ",;\t|"
 
@@ -32,26 +31,22 @@ _DELIMITERS: Final = ",;\t|"
 class RowReader:
     """Reads the rows of `file`, and skips blank lines. Raises `ValueError` for the row that begins at `line`.
 
-    Without an `encoding`, the file is UTF-8, or UTF-16 with a byte order mark.
+    `line` is 0 if the error names the `source` itself. A pipe may never end, so its size is limited.
     """
 
-    def __init__(self, file: IO[bytes], encoding: str | None) -> None:
-        self._file, self._encoding = file, encoding
+    def __init__(self, file: IO[bytes], source: str, encoding: str | None) -> None:
+        self._file, self._source, self._encoding = file, source, encoding
         self.line = 0
-        self._lines_read = 0
         self._is_in_row = False
 
     def json_lines(self) -> Iterator[dict[str, Plain]]:
         """Yield the JSON object of each line."""
-        decoder = json.JSONDecoder(object_pairs_hook=_object, parse_float=_finite)
         for text in self._lines():
             try:
-                row = from_json(decoder.decode(text))
+                row = parse_json(text, as_object=True)
             except json.JSONDecodeError as error:
                 reason = f"{error.msg}, column {error.pos + 1}"
                 raise ValueError(f"not JSON ({reason}); write one object on each line") from None
-            except RecursionError:
-                raise ValueError("nested too deeply") from None
             if not isinstance(row, dict):
                 raise ValueError(f'expected an object such as {{"a": 2, "b": 3}}, not {text.strip():.40}')
             yield row
@@ -102,41 +97,29 @@ class RowReader:
             click.echo(f"Warning: skipped rows whose cells are all empty: {empty}.", err=True)
 
     def _lines(self) -> Iterator[str]:
-        file: Any = self._file
-        is_wide = file.peek(2).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        encoding = self._encoding or ("utf-16" if is_wide else "utf-8")
-        with io.TextIOWrapper(file, encoding, "surrogateescape", newline="") as stream:
-            while text := stream.readline(_MAX_CHARACTERS + 1):
-                self._lines_read += 1
-                if not self._is_in_row:
-                    self.line = self._lines_read
-                if len(text) > _MAX_CHARACTERS:
-                    raise ValueError(f"longer than {_MAX_CHARACTERS:,} characters")
-                if "\0" in text:
-                    raise ValueError("it has a NUL character; remove that or, for UTF-16, add --encoding utf-16-le")
-                if _NOT_TEXT.search(text):
-                    raise ValueError(f"not {encoding} text; save it as UTF-8, or add an --encoding, such as cp1252")
-                if not self._is_in_row:
-                    text = text.removeprefix("\ufeff")
-                    self._is_in_row = bool(text.strip())
-                if self._is_in_row:
-                    yield text
+        is_pipe, size = not self._file.seekable(), 0
+        for number, line in enumerate(self._decoded_lines(), 1):
+            text, size = line, size + len(line)
+            if not self._is_in_row:
+                self.line = number
+                text = line.removeprefix("\ufeff")  # of the next file, after `cat`
+                self._is_in_row = bool(text.strip())
+            if is_pipe and (number > _MAX_PIPED_LINES or size > _MAX_PIPED_CHARACTERS):
+                limit = f"{_MAX_PIPED_LINES:,} lines and {_MAX_PIPED_CHARACTERS:,} characters"
+                raise ValueError(f"a pipe is limited to {limit}; save the rows to a file, and pass @FILE")
+            if self._is_in_row:
+                yield text
 
-
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(pairs)
-    if len(found) < len(pairs):
-        _check_distinct([name for name, _ in pairs])
-    return found
+    def _decoded_lines(self) -> Iterator[str]:
+        try:
+            yield from read_lines(self._file, name=self._source, encoding=self._encoding, limit=_MAX_CHARACTERS)
+        except ValueError as error:
+            self.line = 0
+            hint = ", or add an --encoding, such as cp1252" if "UTF-8" in str(error) else ""
+            raise ValueError(f"{error}{hint}") from None
 
 
 def _check_distinct(names: list[str]) -> None:
     for name, count in Counter(names).items():
         if count > 1:
             raise ValueError(f"the name {name!r:.60} appears {count} times")
-
-
-def _finite(text: str) -> float:
-    if not math.isfinite(number := float(text)):
-        raise ValueError(f"a float cannot hold {text:.40}")
-    return number

@@ -5,12 +5,14 @@ from __future__ import annotations
 import atexit
 import gc
 import importlib
+import io
+import os
 import sys
 
 import click
 from click.shell_completion import CompletionItem
 
-from converge.core.text import did_you_mean
+from converge.core.text import decode_argument, did_you_mean
 
 __all__ = ["cli", "main"]
 
@@ -135,6 +137,7 @@ def main() -> None:
         # Garbage collection, including at exit, takes a third of the time of `converge tasks` (benchmarks/commands.py).
         gc.set_threshold(500_000)
         atexit.register(gc.freeze)
+    _ignore_locale()
     try:
         cli(prog_name="converge")
     except Exception as error:
@@ -146,6 +149,22 @@ def main() -> None:
         from converge.cli._output import fail
 
         fail(str(error), code)
+
+
+def _ignore_locale() -> None:
+    """Read arguments as UTF-8, except for paths. Print UTF-8, except to a terminal that has another encoding."""
+    creates_paths = sys.argv[1:2] in (["hub"], ["init"], ["plugins"])
+    if sys.getfilesystemencoding() != "utf-8" and not creates_paths:
+        sys.argv[1:] = [each if _is_path(each) else decode_argument(each) for each in sys.argv[1:]]
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            is_chosen = os.environ.get("PYTHONIOENCODING") or (stream.isatty() and stream.encoding != "ascii")
+            stream.reconfigure(encoding=stream.encoding if is_chosen else "utf-8", errors="backslashreplace")
+
+
+def _is_path(argument: str) -> bool:
+    name = argument.partition("=")[2] if argument.startswith("--") else argument
+    return name.startswith("@") or os.path.exists(name.partition(":")[0])  # noqa: PTH110  # never raises
 
 
 def _exit_code(error: Exception) -> int | None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import tomllib
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +17,7 @@ from converge.application.config import Config, load_config
 from converge.core._store.format import format_of
 from converge.core.errors import ConvergeError, StoreError
 from converge.core.store import Store
+from converge.core.text import parse_toml
 from converge.plugins import PluginError, PluginOptionsError, PluginUnknown, default_manager
 from converge.runtime.errors import ConfigError
 
@@ -219,8 +219,8 @@ def _toml(value: object) -> str:
 def _value(text: str) -> object:
     """Return a TOML scalar, or else the text itself."""
     try:
-        table = tomllib.loads(f"value = {text}")
-    except tomllib.TOMLDecodeError:
+        table = parse_toml(f"value = {text}")
+    except ValueError:
         return text
     value = table["value"]
     return text if len(table) > 1 or isinstance(value, dict | list) else value

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+import io
 import json
 import logging
 import threading
@@ -17,7 +18,8 @@ from converge.coordination.task_manager import TaskManager
 from converge.core._footprint import has_too_many_values
 from converge.core._user_code import call_in_thread
 from converge.core.errors import StoreError
-from converge.core.plain import from_json, to_json
+from converge.core.plain import parse_json, to_json
+from converge.core.text import read_text
 from converge.inspection import StoreView, TaskSubmitter
 from converge.observability._http import Response, Timeouts
 
@@ -134,7 +136,7 @@ class TaskApi:
         return _json(202, {})
 
     def _submit(self, request: Request, body: bytes) -> str:
-        inputs = _parsed(body or b"{}")
+        inputs = _parsed(body or b"{}", as_object=True)
         if not isinstance(inputs, dict):
             raise ValueError('the body must be a JSON object with the inputs by name, such as {"a": 2, "b": 3}')
         priority = request.query.get("priority", "0")
@@ -186,10 +188,10 @@ async def _while_connected(request: Request, work: Awaitable[object]) -> None:
         ended.result()
 
 
-def _parsed(body: bytes) -> Plain:
+def _parsed(body: bytes, *, as_object: bool = False) -> Plain:
     try:
-        return from_json(json.loads(body))
-    except (ValueError, RecursionError) as error:
+        return parse_json(read_text(io.BytesIO(body), name="the body"), as_object=as_object)
+    except json.JSONDecodeError as error:
         raise ValueError(f"the body is not JSON: {error}") from None
 
 

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any, Literal
 from attrs import field, frozen, validators
 
 from converge.coordination.retention import Retention
-from converge.core.text import did_you_mean
+from converge.core.plain import MAX_DEPTH
+from converge.core.text import decode_argument, did_you_mean, parse_toml, read_text
 from converge.plugins import PluginError
 from converge.plugins._options import InvalidOptions, structure
 from converge.policy.limits import Limits
@@ -214,18 +215,18 @@ def _override(data: _Table, settings: Iterable[str], environment: Mapping[str, s
     for source, keys, text in _overrides(settings, environment):
         if keys[0] not in data:
             added[keys[0]] = source
-        _set(data, keys, _value(text), source)
+        _set(data, keys, _value(decode_argument(text), source), source)
     return added
 
 
 def _read(file: Path, path: str | Path) -> _Table:
     try:
-        return tomllib.loads(file.read_text(encoding="utf-8"))
+        return parse_toml(read_text(file, name="the file"))
     except FileNotFoundError:
         raise FileNotFoundError(errno.ENOENT, "config file not found", str(path)) from None
     except OSError as error:
         raise ConfigError(str(path), f"it cannot be read: {error.strerror}") from error
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+    except ValueError as error:
         raise ConfigError(file.name, f"invalid TOML: {error}") from None
 
 
@@ -253,18 +254,22 @@ def _overrides(settings: Iterable[str], environment: Mapping[str, str]) -> Itera
         key, equals, text = setting.partition("=")
         if not equals or not all(key.split(".")):
             raise ConfigError(f"--set {setting}", "a setting is written table.key=value")
-        yield f"--set {setting}", key.split("."), text
+        yield f"--set {setting:.200}", key.split("."), text
 
 
-def _value(text: str) -> object:
+def _value(text: str, source: str) -> object:
     try:
-        table = tomllib.loads(f"value = {text}")
+        table = parse_toml(f"value = {text}")
     except tomllib.TOMLDecodeError:
         return text
+    except ValueError as error:
+        raise ConfigError(source, str(error)) from None
     return table["value"] if len(table) == 1 else text
 
 
 def _set(data: _Table, keys: list[str], value: object, source: str) -> None:
+    if len(keys) > MAX_DEPTH:
+        raise ConfigError(source[:200], f"nested deeper than {MAX_DEPTH}")
     place: Any = data
     for key, following in zip(keys, [*keys[1:], None], strict=True):
         if isinstance(place, list):

@@ -16,6 +16,7 @@ from converge.core._lineage import digest, journal_id
 from converge.core._store import task_layout as layout
 from converge.core._store.updates import resolve
 from converge.core.errors import OutcomeUnknown
+from converge.core.plain import check
 from converge.core.store import Write
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ __all__ = ["check_event", "read_event", "send_event"]
 
 MAX_EVENTS: Final = 10_000
 MAX_NAME_LENGTH: Final = 200
+_DEPTH_IN_JOURNAL: Final = 4  # of the durable task that receives it
 
 
 def send_event(tasks: TaskManager, task_id: str, name: str, value: Plain, *, key: str | None = None) -> None:
@@ -76,6 +78,7 @@ def check_event(name: object, value: object, key: object) -> None:
     if key is not None and (not isinstance(key, str) or not key):
         raise ValueError(f"the key of an event must be a str that is not empty, not {key!r:.80}")
     checked_size(value, f"the event {name!r}")
+    check(value, f"the event {name!r}", _DEPTH_IN_JOURNAL)
 
 
 def _check_room(record: TaskRecord, name: str, number: int) -> None:

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from converge.core.errors import IdentityError
+from converge.core.text import read_text
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -107,12 +108,14 @@ def _read(path: Path) -> bytes:
             mode = stat.S_IMODE(status.st_mode)
             raise IdentityError(f"{path} has mode {mode:04o}: others can reach the private key; run: chmod 600 {path}")
         with open(descriptor, "rb", closefd=False) as file:  # a descriptor, not a path
-            content = file.read(_MAX_BYTES + 1)
+            # PEM is ASCII, but the text around it may be in any encoding.
+            return read_text(file, name=str(path), encoding="latin-1", limit=_MAX_BYTES).encode()
+    except IdentityError:
+        raise
+    except ValueError as error:
+        raise IdentityError(f"not a PEM private key: {error}") from None
     finally:
         os.close(descriptor)
-    if len(content) > _MAX_BYTES:
-        raise IdentityError(f"{path} has more than {_MAX_BYTES} bytes; too large for a key file")
-    return content
 
 
 def _write_new(path: Path, content: bytes) -> None:

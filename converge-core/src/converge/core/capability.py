@@ -60,8 +60,8 @@ class Capability:
             "name": self.name,
             "version": self.version,
             "description": self.description,
-            "constraints": to_json(self.constraints),
-            "costs": to_json(self.costs),
+            "constraints": to_json(self.constraints, strict=True),
+            "costs": to_json(self.costs, strict=True),
             "latency_ms": self.latency_ms,
         }
 
@@ -74,7 +74,8 @@ class Capability:
         if not isinstance(data, Mapping):
             raise ValueError(f"a capability is read from a dict, not from {type(data).__name__}")  # bad data
         values: dict[str, Any] = {
-            key: from_json(value, str(key)) if key in ("constraints", "costs") else value for key, value in data.items()
+            key: from_json(value, str(key), strict=True) if key in ("constraints", "costs") else value
+            for key, value in data.items()
         }
         try:
             return cls(**values)

@@ -330,7 +330,7 @@ class Message:
         pack_limited(self.payload, "payload")
         data: dict[str, Json] = self._fields() | {
             "topics": [topic.to_dict() for topic in self.topics],
-            "payload": to_json(self.payload),
+            "payload": to_json(self.payload, strict=True),
             "headers": dict(self.headers),
             "signature": self.signature.hex(),
         }
@@ -363,7 +363,7 @@ class Message:
             if not isinstance(topics, list):
                 raise TypeError("topics must be a list")
             fields["topics"] = [Topic.from_dict(topic) for topic in topics]
-            fields["payload"] = from_json(fields["payload"], "payload")
+            fields["payload"] = from_json(fields["payload"], "payload", strict=True)
             fields["signature"] = _from_hex(fields.get("signature")) or b""
             message = cls(**fields)
             pack_limited(message.payload, "payload")

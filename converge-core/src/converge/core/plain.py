@@ -4,17 +4,18 @@ Plain data are None, bool, int (64 bit signed), float, str, bytes, list and dict
 `MAX_DEPTH` deep. A tuple is taken as a list. Equal input in equal order gives equal bytes.
 
 JSON has no bytes, NaN or infinities. They are written as a dict with one key that begins with a dollar sign:
-`{"$bytes": base64}` and `{"$float": hex of the 8 IEEE 754 bytes, big-endian}`. A dict of the user's own with exactly
-one key that begins with a dollar sign is wrapped as `{"$dict": {…}}`, so that it comes back unchanged.
+`{"$bytes": base64}` and `{"$float": hex of the 8 IEEE 754 bytes, big-endian}`. A dict of the user's own that would
+be read as such a tag is wrapped as `{"$dict": {…}}`, so that it comes back unchanged. Any other stays as it is.
 """
 
 from __future__ import annotations
 
 import base64
-import binascii
+import json
 import math
 import re
 import struct
+from collections import Counter
 from typing import Any, TypeAlias, Union
 
 import msgpack
@@ -37,6 +38,7 @@ __all__ = [
     "from_json",
     "has_too_many_values",
     "pack",
+    "parse_json",
     "repack",
     "same",
     "sorted_copy",
@@ -88,7 +90,8 @@ def check(value: object, where: str = "$", depth: int = 0) -> None:
         _check_str(value, where)  # type: ignore[arg-type]  # exact type tested above
     elif kind is int:
         if not -MAX_INT - 1 <= value <= MAX_INT:  # type: ignore[operator]  # exact type tested above
-            raise TypeError(f"{where}: {value} does not fit in 64 bits; plain data has 64-bit integers")
+            shown = value if abs(value) < 10**40 else "the integer"  # type: ignore[arg-type]  # as above
+            raise TypeError(f"{where}: {shown} does not fit in 64 bits; plain data has 64-bit integers")
     elif kind is dict:
         _check_depth(depth, where)
         for key, item in value.items():  # type: ignore[attr-defined]  # exact type tested above
@@ -109,7 +112,11 @@ def check(value: object, where: str = "$", depth: int = 0) -> None:
 
 def _check_depth(depth: int, where: str) -> None:
     if depth >= MAX_DEPTH:
-        raise TypeError(f"{where}: nested deeper than {MAX_DEPTH}")
+        raise TypeError(_too_deep(where))
+
+
+def _too_deep(where: str) -> str:
+    return f"{where:.60}…: nested deeper than {MAX_DEPTH}"
 
 
 def _check_str(value: str, where: str) -> None:
@@ -293,13 +300,16 @@ def sorted_copy(value: Any) -> Any:  # noqa: ANN401  # any plain data
     return [sorted_copy(item) for item in value] if isinstance(value, list | tuple) else value
 
 
-def to_json(value: Any) -> Any:  # noqa: ANN401  # Plain in, Json out; the shape is the caller's
-    """Convert plain data to a form that `json.dumps(…, allow_nan=False)` accepts."""
+def to_json(value: Any, *, strict: bool = False) -> Any:  # noqa: ANN401  # Plain in, Json out; the shape is the caller's
+    """Convert plain data to a form that `json.dumps(…, allow_nan=False)` accepts.
+
+    With `strict`, as in stored records, each dict whose only key begins with a dollar sign is wrapped.
+    """
     if isinstance(value, dict):
-        encoded = {key: to_json(item) for key, item in value.items()}
-        return {"$dict": encoded} if _looks_tagged(encoded) else encoded
+        encoded = {key: to_json(item, strict=strict) for key, item in value.items()}
+        return {"$dict": encoded} if _looks_tagged(encoded) and (strict or _is_tag(encoded)) else encoded
     if isinstance(value, list | tuple):
-        return [to_json(item) for item in value]
+        return [to_json(item, strict=strict) for item in value]
     if isinstance(value, bytes):
         return {"$bytes": base64.b64encode(value).decode()}
     if isinstance(value, float) and not math.isfinite(value):
@@ -307,43 +317,90 @@ def to_json(value: Any) -> Any:  # noqa: ANN401  # Plain in, Json out; the shape
     return value
 
 
-def from_json(value: object, where: str = "$", depth: int = 0) -> Plain:
-    """Convert the output of `to_json` back to plain data. Raises `ValueError` with the path of invalid input."""
+def from_json(value: object, where: str = "$", depth: int = 0, *, strict: bool = False) -> Plain:
+    """Convert parsed JSON, such as the output of `to_json`, to plain data. Raises `ValueError` with the path.
+
+    With `strict`, a dict whose only key begins with a dollar sign must be a valid tag.
+    """
     if value is None or isinstance(value, bool | int | float | str):
         return value
     if depth > MAX_DEPTH:
-        raise ValueError(f"{where}: nested deeper than {MAX_DEPTH}")
+        raise ValueError(_too_deep(where))
     if isinstance(value, list):
-        return [from_json(item, f"{where}[{index}]", depth + 1) for index, item in enumerate(value)]
+        return [from_json(item, f"{where}[{index}]", depth + 1, strict=strict) for index, item in enumerate(value)]
     if not isinstance(value, dict):
         raise ValueError(f"{where}: {type(value).__name__} is not JSON; bytes are written as {{'$bytes': base64}}")
     for key in value:
         if not isinstance(key, str):
             raise ValueError(f"{where}: a key is {type(key).__name__}; JSON has str keys only")
-    if _looks_tagged(value):
-        return _from_tag(value, where, depth)
-    return _from_entries(value, where, depth)
+    if _looks_tagged(value) and (strict or _is_tag(value)):
+        value = _tagged_value(value, where)
+        if not isinstance(value, dict):
+            return value
+    return {key: from_json(item, f"{where}.{key}", depth + 1, strict=strict) for key, item in value.items()}
+
+
+def parse_json(text: str, *, as_object: bool = False) -> Plain:
+    """Parse a JSON text as plain data, like `from_json`. With `as_object`, a tag for the whole stays a dict.
+
+    Raises `json.JSONDecodeError` for invalid syntax, and a plain `ValueError` for deep nesting, a repeated key or a
+    number that is too large for a float.
+    """
+    try:
+        parsed = _DECODER.decode(text)
+    except RecursionError:
+        raise ValueError(f"nested deeper than {MAX_DEPTH}") from None
+    value = from_json(parsed)
+    return parsed if as_object and isinstance(value, bytes | float) else value
+
+
+def _json_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    found = dict(pairs)
+    if len(found) < len(pairs):
+        ((name, count),) = Counter(name for name, _ in pairs).most_common(1)
+        raise ValueError(f"the name {name!r:.60} appears {count} times")
+    return found
+
+
+def _json_float(text: str) -> float:
+    if not math.isfinite(number := float(text)):
+        raise ValueError(f"a float cannot hold {text:.40}; put it in quotes")
+    return number
+
+
+def _json_int(text: str) -> int:
+    if len(text) > _MAX_DIGITS:
+        raise ValueError(f"{text:.20}… does not fit in 64 bits; put it in quotes")
+    return int(text)
+
+
+_MAX_DIGITS = 40  # `check` finds the shorter ones that are too large, and knows their path
+_DECODER = json.JSONDecoder(object_pairs_hook=_json_object, parse_float=_json_float, parse_int=_json_int)
 
 
 def _looks_tagged(value: dict[str, Any]) -> bool:
-    return len(value) == 1 and next(iter(value)).startswith("$")
+    return len(value) == 1 and str(next(iter(value))).startswith("$")
 
 
-def _from_entries(value: dict[str, Any], where: str, depth: int) -> dict[str, Plain]:
-    return {key: from_json(item, f"{where}.{key}", depth + 1) for key, item in value.items()}
+def _is_tag(value: dict[str, Any]) -> bool:
+    try:
+        content = _tagged_value(value, "$")
+    except ValueError:
+        return False
+    return not isinstance(content, dict) or _looks_tagged(content)
 
 
-def _from_tag(value: dict[str, Any], where: str, depth: int) -> Plain:
+def _tagged_value(value: dict[str, Any], where: str) -> bytes | float | dict[str, Any]:
     tag, content = next(iter(value.items()))
     if tag == "$bytes" and isinstance(content, str):
         try:
             return base64.b64decode(content, validate=True)
-        except (binascii.Error, ValueError):
+        except ValueError:
             raise ValueError(f"{where}.$bytes: not base64") from None
     if tag == "$float" and isinstance(content, str):
         return _non_finite(content, where)
     if tag == "$dict" and isinstance(content, dict) and len(content) == 1:
-        return _from_entries(content, where, depth)
+        return content
     raise ValueError(f"{where}: {tag[:60]!r} is not a tag with content of its kind; tags are $bytes, $float, $dict")
 
 

@@ -1,16 +1,28 @@
-"""Text for people to read in terminals, logs and error messages."""
+"""Text that people write in files and arguments, and text for them to read in terminals, logs and errors."""
 
 from __future__ import annotations
 
 import re
 from typing import TYPE_CHECKING
 
+from converge.core._reading import decode_argument, parse_toml, read_lines, read_text
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from converge.core.plain import Plain
 
-__all__ = ["did_you_mean", "printable", "readable_duration", "readable_json", "shorten_ids"]
+__all__ = [
+    "decode_argument",
+    "did_you_mean",
+    "parse_toml",
+    "printable",
+    "read_lines",
+    "read_text",
+    "readable_duration",
+    "readable_json",
+    "shorten_ids",
+]
 
 _ID = re.compile(r"\b([0-9a-f]{8})(?:(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{56})\b")
 

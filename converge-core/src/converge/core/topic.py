@@ -71,7 +71,11 @@ class Topic:
 
     def to_dict(self) -> dict[str, Json]:
         """Return the topic as JSON-safe data; bytes and non-finite floats are tagged as `converge.core.plain` does."""
-        return {"namespace": self.namespace, "attributes": to_json(self._fields[1]), "version": self.version}
+        return {
+            "namespace": self.namespace,
+            "attributes": to_json(self._fields[1], strict=True),
+            "version": self.version,
+        }
 
     @classmethod
     def from_dict(cls, data: Mapping[str, object]) -> Self:
@@ -90,7 +94,7 @@ class Topic:
         values: dict[str, Any] = dict(data)
         try:
             if "attributes" in values:
-                values["attributes"] = from_json(values["attributes"], "attributes")
+                values["attributes"] = from_json(values["attributes"], "attributes", strict=True)
             return cls(**values)
         except TypeError as error:
             raise ValueError(str(error)) from None
@@ -98,7 +102,7 @@ class Topic:
     def __str__(self) -> str:
         """Return `namespace@version{attributes as JSON}`, quoted where needed; only equal topics have equal text."""
         attributes = self._fields[1]
-        shown = json.dumps(to_json(attributes), separators=(",", ":")) if attributes else ""
+        shown = json.dumps(to_json(attributes, strict=True), separators=(",", ":")) if attributes else ""
         return f"{_quote(self.namespace)}@{_quote(self.version)}{shown}"
 
     def __repr__(self) -> str:

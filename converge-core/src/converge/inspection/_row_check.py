@@ -9,7 +9,7 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
 from converge.core._shapes import ANY, Shape, check_shape
-from converge.core.plain import from_json
+from converge.core.plain import parse_json
 from converge.core.text import did_you_mean
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ def _parse(name: str, text: str, shape: Shape) -> Plain:
         return text if text in detail else next((each for each in detail if str(each) == bare), text)
     if kind in ("list", "dict", "object", "json"):
         try:
-            return from_json(json.loads(text))
+            return parse_json(text)
         except json.JSONDecodeError as error:
             raise ValueError(f"expected JSON ({error.msg})") from None
     if kind == "any" and _MAY_NOT_BE_TEXT.fullmatch(bare):

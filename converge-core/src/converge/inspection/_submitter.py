@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import IO, TYPE_CHECKING, Any, Final, cast
 
-from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS, TaskRecord
+from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS, TaskRecord, pack_request
 from converge.coordination._tasks.terms import FUNCTION_CONSTRAINTS, function_constraints
 from converge.core._task_text import current_user
-from converge.core.plain import pack, unpack_own
+from converge.core.plain import unpack_own
 from converge.core.task import Task
 
 if TYPE_CHECKING:
@@ -115,7 +115,7 @@ class TaskSubmitter:
         checker = RowChecker(self._published(name).get(PARAMETERS), cell_types)
         with TemporaryFile() as file:
             for row in rows:
-                packed = pack({"inputs": checker.inputs_of(row)})  # nested as in a record, whose depth is limited
+                packed = pack_request({"inputs": checker.inputs_of(row)})
                 file.write(len(packed).to_bytes(_LENGTH_BYTES) + packed)
             file.seek(0)
             for batch in _batches(file):
@@ -154,7 +154,7 @@ def _batches(file: IO[bytes]) -> Iterator[list[dict[str, Plain]]]:
     batch: list[dict[str, Plain]] = []
     size = 0
     while length := int.from_bytes(file.read(_LENGTH_BYTES)):
-        batch.append(unpack_own(file.read(length))["inputs"])
+        batch.append(unpack_own(file.read(length))[0]["inputs"])
         size += length
         if len(batch) == _BATCH_ROWS or size >= _BATCH_BYTES:
             yield batch

@@ -6,15 +6,16 @@ The file is JSON lines in ASCII: first a header, `{"format": "converge-replay", 
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import threading
 from collections import deque
-from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final, NoReturn, TypedDict
 
 from converge.core.clock import SystemClock
+from converge.core.text import read_lines
 from converge.observability.errors import ReplayLogError
 
 if TYPE_CHECKING:
@@ -94,7 +95,7 @@ class ReplayLog:
         with self._lock:
             lines, dropped = list(self._lines), self._dropped
         header = {"format": _FORMAT, "version": _VERSION, "events": len(lines), "dropped": dropped}
-        _replace_file(Path(path), chain([_line(header)], lines))
+        _replace_file(Path(path), itertools.chain([_line(header)], lines))
 
     def load(self, path: str | os.PathLike[str]) -> None:
         """Replace this log's content with the file `path`. If the file is too long, the newest events are kept.
@@ -128,11 +129,15 @@ def _line(item: object) -> bytes:
 
 def _objects(file: BinaryIO, path: str) -> Iterator[dict[str, object]]:
     """Yield the JSON object of each line."""
-    number = 0
-    while line := file.readline(_MAX_LINE_BYTES + 1):
-        number += 1
-        if not line.endswith(b"\n"):
-            raise ReplayLogError(path, number, f"the line is truncated, or longer than {_MAX_LINE_BYTES} bytes")
+    lines = read_lines(file, name=path, limit=_MAX_LINE_BYTES)
+    for number in itertools.count(1):
+        try:
+            if (line := next(lines, None)) is None:
+                return
+        except ValueError as error:
+            raise ReplayLogError(path, number, str(error).removeprefix(f"{path}, line {number}: ")) from None
+        if not line.endswith("\n"):
+            raise ReplayLogError(path, number, "the line is truncated")
         try:
             value = json.loads(line, parse_constant=_refuse)
         except (ValueError, RecursionError) as error:

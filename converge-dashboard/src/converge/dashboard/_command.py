@@ -18,6 +18,7 @@ import click
 
 from converge.application import NamedStore, named_store
 from converge.application.config import Config, RunConfig
+from converge.core.text import read_text
 from converge.observability.http import Address
 
 __all__ = ["dashboard"]
@@ -103,7 +104,10 @@ def _key(file: Path) -> str:
             with suppress(FileExistsError), NamedTemporaryFile(dir=file.parent, buffering=0) as new:
                 new.write(secrets.token_urlsafe(24).encode())
                 os.link(new.name, file)  # complete or absent, also when two dashboards start at once
-        key, source = file.read_text().strip(), str(file)
+        try:
+            key, source = read_text(file).strip(), str(file)
+        except ValueError as error:
+            raise click.UsageError(f"{error}. Remove it to get a new key.") from None
     if not re.fullmatch(r"[A-Za-z0-9_-]{16,}", key):
         raise click.UsageError(f"{source} must hold at least 16 letters, digits, - or _. Remove it to get a new key.")
     return key

@@ -6,7 +6,6 @@ import asyncio
 import hashlib
 import os
 import signal
-import tomllib
 from contextlib import AsyncExitStack, ExitStack
 from importlib.metadata import version
 from importlib.util import find_spec
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING
 import click
 
 from converge.core.errors import ConvergeError
+from converge.core.text import parse_toml
 from converge.observability.http import Address
 from converge.observability.logging import configure_logging
 
@@ -209,9 +209,12 @@ def _add_tool(text: str, runner: ToolRunner) -> None:
     """Register the tool that `--tool` names, or the tools of that source."""
     where = f"--tool {text}"
     try:
-        table: str | dict[str, object] = tomllib.loads(f"tool = {text}")["tool"] if text.startswith("{") else text
+        table: str | dict[str, object] = parse_toml(f"tool = {text}")["tool"] if text.startswith("{") else text
+    except ValueError as error:
+        raise ValueError(f"{where:.200}: {error}") from None
+    try:
         runner.add(table, where=where)
-    except (TypeError, tomllib.TOMLDecodeError) as error:
+    except TypeError as error:
         raise ValueError(f"{where}: {error}") from None
 
 

@@ -270,9 +270,7 @@ def _checked_wait(wait_sec: float) -> float:
 
 def _plain_inputs(inputs: dict[str, Any]) -> dict[str, Any]:
     plain = from_json(inputs)
-    if not isinstance(plain, dict):
-        raise TaskRefused("inputs is an object")
-    return plain
+    return plain if isinstance(plain, dict) else inputs  # the inputs as a whole are never bytes
 
 
 def _shown(task: Task) -> dict[str, Any]:

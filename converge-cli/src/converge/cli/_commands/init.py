@@ -47,7 +47,7 @@ async def add(a: int, b: int) -> int:
 @app.task(retries=1, timeout=60)
 def count(path: str) -> int:
     """Count the words in a file. A plain function runs in a process of its own, so it may block."""
-    return len(Path(path).read_text().split())
+    return len(Path(path).read_text("utf-8").split())
 
 
 @app.task
@@ -81,8 +81,8 @@ def init(folder: Path) -> None:
             raise click.ClickException(f"{folder / name} already exists; name a new folder: converge init FOLDER")
     folder.mkdir(parents=True, exist_ok=True)
     for name, text in _FILES.items():
-        (folder / name).write_text(text)
-    with (folder / ".gitignore").open("a+", errors="replace") as file:
+        (folder / name).write_text(text, "utf-8")
+    with (folder / ".gitignore").open("a+", encoding="utf-8-sig", errors="replace") as file:
         file.seek(0)
         present = file.read().splitlines()
         file.write("\n" if present else "")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import sys
 import time
 from contextlib import contextmanager
@@ -64,9 +63,6 @@ def store() -> None:
     STORE defaults to CONVERGE_STORE, then to the store of the project's converge.toml. A value is read as TOML ("a,b"
     in quotes, numbers, true), or else as text. Only copy creates a file or folder.
     """  # noqa: D301  # click reads the control character as "leave these lines as they are"
-    for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="backslashreplace")  # the output encoding may not cover every key
 
 
 @store.command("ls")

@@ -19,7 +19,9 @@ from converge.cli._options import (
     complete_id,
     full_id,
     json_object,
+    json_value,
     open_store,
+    standard_input,
     store_option,
     wait_option,
 )
@@ -27,7 +29,7 @@ from converge.cli._output import EXIT_INTERRUPTED, EXIT_TIMED_OUT, counted, fail
 from converge.coordination.errors import InvalidTransition, TaskError
 from converge.coordination.task_io import TaskStream, send_event
 from converge.coordination.task_manager import TaskManager
-from converge.core.plain import from_json, to_json
+from converge.core.plain import to_json
 from converge.core.task import TaskState
 from converge.core.text import did_you_mean, shorten_ids
 from converge.inspection import StoreView, TaskSubmitter, current_user
@@ -151,7 +153,7 @@ def _submit_rows(
     with ExitStack() as stack:
         try:
             "a".encode(encoding or "utf-8")
-            file = sys.stdin.buffer if inputs[0] == "-" else stack.enter_context(Path(source).open("rb"))
+            file = standard_input() if inputs[0] == "-" else stack.enter_context(Path(source).open("rb"))
         except LookupError:
             raise click.UsageError(f"Unknown --encoding {encoding!r}; try cp1252 or utf-16.") from None
         except OSError as error:
@@ -160,7 +162,7 @@ def _submit_rows(
         outcome = "the tasks wait for one, and their parameters are not checked"
         _wait_for_agents(manager.store, name, min(wait or 0.0, _STARTING_SEC), outcome)
         ids = sys.stdout if wait is None else stack.enter_context(TemporaryFile("w+", encoding="utf-8"))
-        reader = RowReader(file, encoding)
+        reader = RowReader(file, source, encoding)
         BulkSubmission(source, reader, key or uuid4().hex[:16], ids).run(
             partial(TaskSubmitter(manager).submit_many, name, cell_types=cell_types, **options),
             reader.json_lines() if cell_types is None else reader.csv(),
@@ -182,16 +184,7 @@ def event(task_id: str, name: str, value: str, key: str | None, store: str | Non
     VALUE is JSON, such as true or '"some text"', or @FILE, or - for standard input. The default is null. The exit code
     is 1 when the task has already ended.
     """
-    try:
-        if value == "-":
-            value = sys.stdin.read()
-        elif value.startswith("@"):
-            value = Path(value[1:]).read_text(encoding="utf-8")
-        given = from_json(json.loads(value))
-    except OSError as error:
-        raise click.UsageError(f"Cannot read the value from {error.filename}: {error.strerror}") from None
-    except (ValueError, RecursionError) as error:
-        raise click.UsageError(f"""The value is not JSON ({error}); write true, 5 or '"some text"'.""") from None
+    given = json_value(value, "The value is", """write true, 5 or '"some text"'.""")
     with _manager(store) as manager:
         task_id = full_id(manager, task_id)
         try:

@@ -29,7 +29,7 @@ from converge.core._lineage import LINEAGE, check_lineage, once_key_of
 from converge.core._store.lanes import LANE
 from converge.core._task_text import call_text, shorten_ids
 from converge.core.clock import backoff
-from converge.core.plain import Plain, copied, pack, repack, same, unpack_own
+from converge.core.plain import Plain, check, copied, pack, repack, same, unpack_own
 from converge.core.task import Task, TaskState
 from converge.core.text import did_you_mean
 from converge.core.topic import Topic
@@ -37,7 +37,7 @@ from converge.core.topic import Topic
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-__all__ = ["MAX_HISTORY", "Claim", "FailedAttempt", "TaskEvent", "TaskRecord", "retry_id"]
+__all__ = ["MAX_HISTORY", "Claim", "FailedAttempt", "TaskEvent", "TaskRecord", "pack_request", "retry_id"]
 
 DEFAULT_CLAIM_TTL_SEC = 300.0
 _SHORTEST_SEC = 0.1  # for leases and timeouts: less would mean constant renewals or instant timeouts
@@ -224,7 +224,7 @@ class TaskRecord:
             given.setdefault("traceparent", traceparent)
         if submitted_by is not None:
             given.setdefault("submitted_by", submitted_by)
-        given = unpack_own(pack(given))
+        given = unpack_own(pack_request(given))[0]
         given.update(state=_PENDING, submitted_at=now, history=[[now, "submitted", None, 0, None]])
         record = _record(given)
         try:
@@ -710,8 +710,8 @@ class TaskRecord:
             Topic.from_dict(self.topic)
         if self.constraints:
             packed = repack(self.constraints)
-            check = _check_packed if len(packed) <= _MAX_REMEMBERED_BYTES else _check_packed.__wrapped__
-            check(packed, is_new=is_new)
+            validate = _check_packed if len(packed) <= _MAX_REMEMBERED_BYTES else _check_packed.__wrapped__
+            validate(packed, is_new=is_new)
 
     def _check_shape(self) -> None:
         shape = (*self.__dict__, *map(type, self.__dict__.values()))
@@ -730,6 +730,15 @@ def _record(values: dict[str, Any]) -> TaskRecord:
     record = object.__new__(TaskRecord)
     _set(record, "__dict__", values)
     return record
+
+
+def pack_request(fields: dict[str, Any]) -> bytes:
+    """Pack `[fields]`: in a call to a worker process, inputs lie one level deeper than in their record."""
+    try:
+        return pack([fields])
+    except TypeError:
+        check(fields, depth=1)  # for a path without the list
+        raise
 
 
 def retry_id(task_id: str) -> str:

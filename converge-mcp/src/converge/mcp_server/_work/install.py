@@ -9,6 +9,8 @@ import tomllib
 from pathlib import Path
 from typing import Any, Final
 
+from converge.core.text import read_text
+
 FILES: Final = {
     "claude": Path(".mcp.json"),
     "codex": Path(".codex/config.toml"),
@@ -76,8 +78,8 @@ def write_settings(client: str, entry: dict[str, Any]) -> None:
     """Add `entry` to the client's file in this folder, atomically. Raises `ValueError` if it cannot be parsed."""
     file = FILES[client].resolve()
     try:
-        text = settings_with(client, entry, file.read_text("utf-8") if file.exists() else "")
-    except ValueError as error:
+        text = settings_with(client, entry, read_text(file, name=file.name) if file.exists() else "")
+    except (ValueError, RecursionError) as error:
         raise ValueError(f"{file} was not changed: {error}. Run this without --write and copy the entry") from None
     file.parent.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=file.parent) as folder:

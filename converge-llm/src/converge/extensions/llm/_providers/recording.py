@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias, cast
 import msgspec
 from attrs import asdict, frozen
 
+from converge.core.text import read_text
 from converge.extensions.llm import errors
 from converge.extensions.llm._providers.base import Provider, as_chat_provider, check_ready, takes_schema
 from converge.extensions.llm._providers.blocking import close
@@ -245,10 +246,10 @@ def _load(path: Path) -> tuple[dict[str, Any], list[_Entry]]:
     try:
         if path.stat().st_size > _MAX_FILE_BYTES:
             raise ValueError(f"{path} has more than {_MAX_FILE_BYTES} bytes, too many for a recording")
-        lines = path.read_bytes().splitlines()
+        lines = read_text(path, limit=_MAX_FILE_BYTES).rstrip().split("\n")
     except FileNotFoundError:
         raise FileNotFoundError(f"there is no recording at {path}; make it with mode='record'") from None
-    head = _decoded(path, 1, lines[0]) if lines else {}
+    head = _decoded(path, 1, lines[0]) if lines[0] else {}
     if _VERSION_KEY not in head:
         raise ValueError(f"{path} is not a recording of replies")
     if head[_VERSION_KEY] != _VERSION:
@@ -259,7 +260,7 @@ def _load(path: Path) -> tuple[dict[str, Any], list[_Entry]]:
     return head, entries
 
 
-def _decoded(path: Path, number: int, line: bytes) -> dict[str, Any]:
+def _decoded(path: Path, number: int, line: str) -> dict[str, Any]:
     try:
         value = msgspec.json.decode(line)
     except (msgspec.DecodeError, RecursionError):

@@ -18,12 +18,7 @@ from converge.extensions.storage.sqlite._files import OpenFiles, require_own_log
 from converge.extensions.storage.sqlite._holds import Holds
 from converge.extensions.storage.sqlite._lock_file import open_lock_file
 from converge.extensions.storage.sqlite._notices import PrefixNotifier
-from converge.extensions.storage.sqlite._opening import (
-    connect,
-    make_folder,
-    prepare,
-    require_sound_wal
-)
+from converge.extensions.storage.sqlite._opening import connect, make_folder, prepare, require_sound_wal
 from converge.extensions.storage.sqlite._rows import Writer, newest_of
 from converge.extensions.storage.sqlite._schema import SCHEMA_VERSION, schema_of, upgrade
 

@@ -14,6 +14,7 @@ import click
 
 from converge.core.errors import ConvergeError
 from converge.core.identity import Identity
+from converge.core.text import read_text
 from converge.network.transport.websocket._hub import WebSocketHub
 from converge.observability.http import Address, HttpServer, Response
 from converge.observability.metrics import CONTENT_TYPE, MetricsCollector, Sample
@@ -103,7 +104,7 @@ def _allowed(entries: tuple[str, ...]) -> set[str]:
         if _AGENT_ID.fullmatch(entry):
             ids.add(entry)
             continue
-        for number, line in enumerate(Path(entry).read_text().splitlines(), 1):
+        for number, line in enumerate(read_text(entry).split("\n"), 1):
             text = line.partition("#")[0].strip()
             if text and not _AGENT_ID.fullmatch(text):
                 raise ValueError(f"{entry}, line {number}: {text[:80]!r} is not an agent id (64 hex digits)")
