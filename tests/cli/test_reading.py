@@ -91,12 +91,24 @@ def test_arguments_paths_and_output_are_utf_8_in_the_c_locale(tasks, tmp_path):
     assert found == [("größe", {"a": "é"}), ("f", {"a": "ü"})]
 
 
+def test_piped_rows_that_are_read_ahead_keep_their_text_and_line(converge, tasks, monkeypatch):
+    def submit(text):
+        monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BufferedReader(Pipe(text.encode("utf-16"), 3))))
+        return converge("submit", "f", "-", "--format", "csv")
+
+    monkeypatch.setattr(_rows, "_CHECKED_ON_ARRIVAL", 2)
+    text = 'a\r\n"é\nx"\r\ny\r\n'
+    assert [task.inputs for task in tasks.get_tasks(submit(text).out.split())] == [{"a": "é\nx"}, {"a": "y"}]
+    assert "standard input, line 5: the number of cells" in submit(f"{text}y,z").err
+
+
 @pytest.mark.parametrize("form", ["json", "jsonl", "csv"])
 @pytest.mark.parametrize("data", [b"{}\n", b"\n", b"x", b"\0"])
 def test_endless_input_is_rejected(converge, tasks, monkeypatch, form, data):
     monkeypatch.setattr(_options, "_MAX_CHARACTERS", 1000)
     monkeypatch.setattr(_rows, "_MAX_CHARACTERS", 1000)
     monkeypatch.setattr(_rows, "_MAX_PIPED_LINES", 10)
+    monkeypatch.setattr(_rows, "_CHECKED_ON_ARRIVAL", 2)
     pipe = Pipe(data * 4, 4, times=100_000)
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BufferedReader(pipe)))
     done = converge("submit", "f", "-", "--format", form)

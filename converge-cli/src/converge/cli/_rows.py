@@ -6,7 +6,8 @@ import csv
 import json
 import re
 from collections import Counter
-from itertools import chain
+from itertools import chain, islice
+from tempfile import TemporaryFile
 from typing import IO, TYPE_CHECKING, Final
 
 import click
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 __all__ = ["RowReader"]
 
 _MAX_CHARACTERS: Final = 2**24
+_CHECKED_ON_ARRIVAL: Final = 10_000
 _MAX_PIPED_LINES: Final = 2**20
 _MAX_PIPED_CHARACTERS: Final = 2**30
 _MAY_BE_THOUSANDS: Final = re.compile(r"\s*-?[1-9]\d{0,2}\.\d{3}\s*")
@@ -97,26 +99,41 @@ class RowReader:
             click.echo(f"Warning: skipped rows whose cells are all empty: {empty}.", err=True)
 
     def _lines(self) -> Iterator[str]:
-        is_pipe, size = not self._file.seekable(), 0
         for number, line in enumerate(self._decoded_lines(), 1):
-            text, size = line, size + len(line)
+            text = line
             if not self._is_in_row:
                 self.line = number
                 text = line.removeprefix("\ufeff")  # of the next file, after `cat`
                 self._is_in_row = bool(text.strip())
-            if is_pipe and (number > _MAX_PIPED_LINES or size > _MAX_PIPED_CHARACTERS):
-                limit = f"{_MAX_PIPED_LINES:,} lines and {_MAX_PIPED_CHARACTERS:,} characters"
-                raise ValueError(f"a pipe is limited to {limit}; save the rows to a file, and pass @FILE")
             if self._is_in_row:
                 yield text
 
     def _decoded_lines(self) -> Iterator[str]:
+        lines = read_lines(self._file, name=self._source, encoding=self._encoding, limit=_MAX_CHARACTERS)
         try:
-            yield from read_lines(self._file, name=self._source, encoding=self._encoding, limit=_MAX_CHARACTERS)
+            if self._file.seekable():
+                yield from lines
+                return
+            lines = self._limited(lines)
+            yield from islice(lines, _CHECKED_ON_ARRIVAL)
+            # Checking a row takes far longer than copying it, so this finds out sooner that a pipe never ends.
+            with TemporaryFile("w+", encoding="utf-8", newline="") as rest:
+                rest.writelines(lines)
+                rest.seek(0)
+                yield from rest
         except ValueError as error:
             self.line = 0
             hint = ", or add an --encoding, such as cp1252" if "UTF-8" in str(error) else ""
             raise ValueError(f"{error}{hint}") from None
+
+    def _limited(self, lines: Iterator[str]) -> Iterator[str]:
+        size = 0
+        for number, line in enumerate(lines, 1):
+            size += len(line)
+            if number > _MAX_PIPED_LINES or size > _MAX_PIPED_CHARACTERS:
+                limit = f"{_MAX_PIPED_LINES:,} lines or {_MAX_PIPED_CHARACTERS:,} characters"
+                raise ValueError(f"{self._source} has more than {limit}; save the rows to a file, and pass @FILE")
+            yield line
 
 
 def _check_distinct(names: list[str]) -> None:

@@ -16,7 +16,7 @@ from converge.core.errors import StoreError, StoreReplaced
 from converge.extensions.storage.sqlite._errors import FAILURES, again_if_corrupt, translated, translation
 from converge.extensions.storage.sqlite._files import OpenFiles, require_own_log
 from converge.extensions.storage.sqlite._holds import Holds
-from converge.extensions.storage.sqlite._lock_file import open_lock_file
+from converge.extensions.storage.sqlite._lock_file import lock_file_of
 from converge.extensions.storage.sqlite._notices import PrefixNotifier
 from converge.extensions.storage.sqlite._opening import connect, make_folder, prepare, require_sound_wal
 from converge.extensions.storage.sqlite._rows import Writer, newest_of
@@ -55,7 +55,7 @@ class Database:
         with translated(path):
             self._real = Path(os.path.realpath(path))  # one lock file, whatever links lead to the database
             make_folder(self._real.parent)
-            self._lock_file = open_lock_file(self._real)
+            self._lock_file = lock_file_of(self._real)
             opened: list[apsw.Connection] = []
             try:
                 with self._lock_file:

@@ -8,7 +8,7 @@ import time
 import weakref
 from typing import TYPE_CHECKING
 
-from converge.extensions.storage.sqlite._opening import connect, create_file
+from converge.extensions.storage.sqlite._opening import connect, create_file, open_lock_file
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -20,13 +20,13 @@ except ModuleNotFoundError:
 else:
     _HAS_FLOCK = True
 
-__all__ = ["LockFile", "open_lock_file"]
+__all__ = ["LockFile", "lock_file_of"]
 
 _POLL_INTERVAL_SEC = 0.001
 
 
-def open_lock_file(database: Path) -> LockFile:
-    """Open the lock file of `database`, creating it with mode 0600."""
+def lock_file_of(database: Path) -> LockFile:
+    """Open the lock file of `database` with the lock that this system has."""
     return LockFile(database) if _HAS_FLOCK else _PortableLockFile(database)
 
 
@@ -34,7 +34,7 @@ class LockFile:
     """An exclusive `flock`, as a context manager, for one thread at a time. `read` and `write` are thread-safe."""
 
     def __init__(self, database: Path) -> None:
-        self._descriptor = os.open(f"{database}.lock", os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0), 0o600)
+        self._descriptor = open_lock_file(database)
         self._close = weakref.finalize(self, os.close, self._descriptor)
 
     def __enter__(self) -> None:

@@ -19,6 +19,7 @@ __all__ = [
     "connect",
     "create_file",
     "make_folder",
+    "open_lock_file",
     "prepare",
     "require_sound_wal",
     "sqlite_name",
@@ -47,6 +48,11 @@ def make_folder(folder: Path) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     for place in missing:
         sync_folder(place.parent)
+
+
+def open_lock_file(path: Path) -> int:
+    """Open `<path>.lock`, creating it with mode 0600, and return the descriptor. Writers hold `flock` on it."""
+    return os.open(f"{path}.lock", os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0), 0o600)
 
 
 def prepare(path: Path, shown: Path, durability: Literal["power", "process"]) -> apsw.Connection:
