@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from converge.app import App, receive
 from converge.application.config import load_config
 from converge.cli import _options, _rows
 from converge.coordination.task_manager import TaskManager
@@ -21,6 +20,7 @@ from converge.extensions.storage.sqlite import SQLiteStore
 from converge.network.transport.websocket._command import _allowed
 from converge.observability.replay import ReplayLog
 from converge.runtime.errors import ConfigError
+from tests.cli.echo_app import app, echo, relay
 
 CONFIG = '[store]\nuse = "sqlite"\npath = "é.db"\n'
 MARKED = ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"]
@@ -83,10 +83,11 @@ def test_each_kind_of_file_is_read_as_windows_saves_it(converge, tasks, tmp_path
 def test_arguments_paths_and_output_are_utf_8_in_the_c_locale(tasks, tmp_path):
     (tmp_path / "ü.json").write_text('{"a": "ü"}', "utf-8")
     script = f"""converge() {{ '{sys.executable}' -m converge.cli "$@"; }}
-    converge submit größe '{{"a": "é"}}' --id é && converge submit f @ü.json --id ü --store sqlite:é.db"""
+    converge submit größe '{{"a": "é"}}' --id é && converge submit f @ü.json --id ü --store sqlite:é.db &&
+    converge cancel ü"""
     environment = os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     done = subprocess.run(["/bin/sh", "-c", script], cwd=tmp_path, env=environment, capture_output=True, check=False)
-    assert done.stdout.decode() == "é\nü\n", done.stderr
+    assert done.stdout.decode() == "é\nü\nCancelled ü.\n", done.stderr
     found = [(task.objective, task.inputs) for task in tasks.get_tasks(["é", "ü"])]
     assert found == [("größe", {"a": "é"}), ("f", {"a": "ü"})]
 
@@ -131,17 +132,10 @@ def test_toml_past_the_limits_is_rejected_wherever_it_is_written(tmp_path, value
             load_config(tmp_path / f"{file}.toml", *rest)
 
 
-app = App()
-
-
-@app.task
-def echo(value):
-    return value
-
-
-@app.task(durable=True)
-async def relay():
-    return await receive("e", object)
+def test_a_character_that_only_looks_like_a_space_is_named(tmp_path):
+    (tmp_path / "c.toml").write_text("[store]\nuse =\xa0'memory'", "utf-8")
+    with pytest.raises(ConfigError, match=r"line 2, column 6\); that is NO-BREAK SPACE"):
+        load_config(tmp_path / "c.toml")
 
 
 def nested(depth):

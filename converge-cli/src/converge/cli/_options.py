@@ -155,7 +155,8 @@ def json_value(text: str, subject: str, hint: str, *, lines_hint: str = "", as_o
     except OSError as error:
         raise click.UsageError(f"Cannot read {error.filename or 'standard input'}: {error.strerror}") from None
     except json.JSONDecodeError as error:
-        hint += lines_hint if "\n" in text.strip() else ""
+        is_rows = "\n" in text.strip() and (error.pos == 0 or error.msg == "Extra data")
+        hint += lines_hint if is_rows else ""
         raise click.UsageError(f"{subject} not JSON ({error}); {hint}") from None
     except ValueError as error:
         fail(str(error), 2)

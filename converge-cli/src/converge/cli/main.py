@@ -160,6 +160,8 @@ def _ignore_locale() -> None:
         if isinstance(stream, io.TextIOWrapper):
             is_chosen = os.environ.get("PYTHONIOENCODING") or (stream.isatty() and stream.encoding != "ascii")
             stream.reconfigure(encoding=stream.encoding if is_chosen else "utf-8", errors="backslashreplace")
+    if sys.getfilesystemencoding() != "utf-8" and sys.stdout:  # worker processes print to the same place
+        os.environ.setdefault("PYTHONIOENCODING", f"{sys.stdout.encoding}:backslashreplace")
 
 
 def _is_path(argument: str) -> bool:

@@ -14,6 +14,7 @@ from attrs import frozen
 from converge.application._plugins import ConfiguredPlugins
 from converge.application._project import find_config
 from converge.application.config import Config, load_config
+from converge.core._reading import path_from_text
 from converge.core._store.format import format_of
 from converge.core.errors import ConvergeError, StoreError
 from converge.core.store import Store
@@ -55,7 +56,8 @@ class NamedStore:
         if "path" not in self.table:
             return _default_path(self)
         path = self.table["path"]
-        return (self.config.folder if self.config else Path()) / path if isinstance(path, str) else None
+        folder = self.config.folder if self.config else Path()
+        return path_from_text(str(folder / path)) if isinstance(path, str) else None
 
     @property
     def setting(self) -> str:

@@ -8,6 +8,7 @@ import json
 import math
 import os
 import re
+import unicodedata
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
@@ -113,10 +114,12 @@ def decode_argument(text: str) -> str:
 
 
 def path_from_text(text: str) -> Path:
-    """Return the path with the UTF-8 name `text` in any locale, unless the name exists in the locale's encoding."""
+    """Return the path with the UTF-8 name `text` in any locale. A part that exists in the locale's encoding stays."""
+    path = Path(text)
     if text.isascii() or os.path.exists(text):  # noqa: PTH110  # it does not raise for a name that cannot be encoded
-        return Path(text)
-    return Path(os.fsdecode(decode_argument(text).encode(errors="surrogateescape")))
+        return path
+    name = os.fsdecode(decode_argument(path.name).encode(errors="surrogateescape"))
+    return path if path.parent == path else path_from_text(str(path.parent)) / name
 
 
 def parse_toml(text: str) -> dict[str, Any]:
@@ -134,7 +137,8 @@ def parse_toml(text: str) -> dict[str, Any]:
         table = tomllib.loads(text, parse_float=_toml_float)
     except RecursionError:
         raise too_deep from None
-    except tomllib.TOMLDecodeError:
+    except tomllib.TOMLDecodeError as error:
+        error.args = (f"{error}{_odd_character(text, str(error))}",)
         raise
     except ValueError:
         raise too_large from None
@@ -146,6 +150,14 @@ def parse_toml(text: str) -> dict[str, Any]:
         if not (level := [item for each in containers for item in each]):
             return table
     raise too_deep
+
+
+def _odd_character(text: str, error: str) -> str:
+    """Name the character at the place of a TOML error if it is not ASCII: it may only look like a space or a quote."""
+    if (place := re.search(r"line (\d+), column (\d+)\)$", error)) is None:
+        return ""
+    found = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :][:1]
+    return "" if found.isascii() else f"; that is {unicodedata.name(found, ascii(found))}, so type it again in ASCII"
 
 
 def _toml_float(text: str) -> float:
