@@ -15,6 +15,7 @@ from converge.app._schedule import Schedule, Timetable
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
+from tests.core.runtime.conftest import until
 from tests.thorough import THOROUGH, examples
 
 if TYPE_CHECKING:
@@ -136,8 +137,6 @@ def test_a_running_app_calls_the_function() -> None:
         calls.append(datetime.now(UTC).timestamp())
 
     async def two_ticks() -> None:
-        from tests.core.runtime.conftest import until
-
         await until(lambda: len(calls) == 2)
 
     app.run(two_ticks())
@@ -292,3 +291,24 @@ def test_across_a_clock_change_a_schedule_runs_when_the_wall_clock_says(zone, da
             assert process.look(now) == (before not in (None, index)), (when, now)
             process.work()
             before = index
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_schedule_that_was_removed_does_not_catch_up_when_it_comes_back(is_removed):
+    store = MemoryStore()
+
+    def deploy(*, is_scheduled):
+        app = App(store)
+
+        @app.task
+        async def other() -> None: ...
+
+        async def report() -> None: ...
+
+        if is_scheduled:
+            app.every(HOUR)(report)
+        app.run(until(lambda: store.list("schedule:")))
+
+    deploy(is_scheduled=True)
+    deploy(is_scheduled=not is_removed)
+    assert Process(store).look(store.get("schedule:report")["at"] + 5.5 * HOUR) == (not is_removed)

@@ -167,8 +167,9 @@ class Timetable:
 
     def _advance(self, tasks: TaskManager, store: VersionedStore, now: float) -> None:
         due, following = self._schedule.latest(now), self._schedule.following(now)
-        found: Any = store.get_versioned(self._key)
-        last, version = found or ({"at": due, "task": "", "era": 0}, 0)  # a new schedule begins with its next period
+        new = {"at": due, "task": "", "era": 0}  # it begins with its next period
+        found: Any = store.get_versioned(self._key) or (new, 0)
+        last, version = found
         record = {**last}
         if last["at"] > now + _MAX_CLOCK_SKEW_SEC:  # the clock was set back, and the same times come once more
             record |= {"at": due, "era": last["era"] + 1}

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Self
 from converge.application._keys import Member
 from converge.application._plugins import ConfiguredPlugins, ToolSources
 from converge.application._program_config import ProgramAgent
+from converge.application._removed_schedules import retire_removed_schedules
 from converge.application._threads import in_thread
 from converge.application.config import AgentConfig, Config
 from converge.coordination.approvals import Approvals
@@ -139,6 +140,7 @@ class RuntimeBuilder:
                 trust = TaskTrust(self._store, pools=self.pools)
                 stack.callback(trust.close)
                 stack.callback(self.tasks.add_listener(trust))
+            retire_removed_schedules(self._config, self._store)
             yield
 
 

@@ -215,6 +215,7 @@ class Intake:
 @asynccontextmanager
 async def _held(lock: asyncio.Lock, seconds: float) -> AsyncIterator[None]:
     """Hold `lock` during the block, but at most for `seconds`: the block may wait for an agent that needs it."""
+    is_held: bool = await lock.acquire()
 
     def release() -> None:
         nonlocal is_held
@@ -222,7 +223,6 @@ async def _held(lock: asyncio.Lock, seconds: float) -> AsyncIterator[None]:
             is_held = False
             lock.release()
 
-    is_held: bool = await lock.acquire()
     timer = asyncio.get_running_loop().call_later(seconds, release)
     try:
         yield
