@@ -18,6 +18,7 @@ from converge.app._functions import TaskFunction
 from converge.app._hooks import TaskHooks
 from converge.app._opening import Opening
 from converge.app._pools import AppPool
+from converge.app._redefinition import is_interactive, is_redefinition
 from converge.app._schedule import Schedule
 from converge.app._store import open_store
 from converge.app._topics import AppTopic
@@ -102,7 +103,8 @@ class App(Program):
         self._made_at = self._file, caller.f_lineno
         self._client = Client(partial(open_store, self))
         self._hooks = TaskHooks()
-        self._step_names: set[str] = set()
+        self._steps: dict[str, Step[Any, Any]] = {}
+        self._kinds: dict[str, object] = {}  # the names of the classes and plugins that `add` was given
         self._opening = Opening(self, self._client)
         self.agents: dict[str, AppFunction[Any, Any] | AppAgent] = self._registered
         """The app's task functions and agents, by name."""
@@ -200,9 +202,9 @@ class App(Program):
 
         def decorate(function: Callable[..., Any]) -> Step[Any, Any]:
             made = Step[Any, Any](function, approval=approval, hooks=self._hooks)
-            if made.name in self._step_names:
+            if made.name in self._steps and not is_redefinition(self._steps[made.name], made):
                 raise ValueError(f"this app already has a step {made.name!r}; choose another name")
-            self._step_names.add(made.name)
+            self._steps[made.name] = made
             self._client.steps[made.name] = approval
             return made
 
@@ -252,15 +254,25 @@ class App(Program):
             made = AppAgent(self._client, name, lambda identity: kind(identity, *args, **kwargs))
             made._only_works = getattr(getattr(kind, "func", kind), "decide", None) is Worker.decide
             made._has_sessions = not isinstance(kind, type) or issubclass(kind, Worker)
-        self._add(made)
+        caller, kind_name = sys._getframe(1), getattr(kind, "__qualname__", kind)
+        is_again = self._kinds.get(name) == kind_name and is_interactive(caller.f_globals, caller.f_code)
+        self._add(made, is_again=is_again)
+        self._kinds[name] = kind_name
         return made
 
-    def _add(self, made: Registered) -> None:
-        if self._registered.setdefault(made.name, made) is not made:
-            if self._registered[made.name]._program is self:
-                raise ValueError(f"this app already has {made.name!r}; choose another name")
-            self._registered[made.name] = made  # the second load of this script came here first
-        made._program = self
+    def _add(self, made: Registered, *, is_again: bool = False) -> None:
+        old = self._registered.get(made.name)
+        if old is not None and old._program is not self:  # the second load of this script came here first
+            old = None
+        if old is not None and not (is_again or is_redefinition(_function_of(old), _function_of(made))):
+            raise ValueError(f"this app already has {made.name!r}; choose another name")
+        self._registered[made.name], made._program = made, self
+        if isinstance(old, AgentFunction) and isinstance(made, AgentFunction) and old._here is not None:
+            here = made._here = old._here  # a restart would lose the questions that are on their way
+            here._function, here._timeout = made.typed, made._timeout
+        elif old is not None:
+            for on_replaced in [*self._on_replaced]:
+                on_replaced(made.name)
         if self._script is not None:
             self._script._registered.setdefault(made.name, made)
 
@@ -321,7 +333,7 @@ class App(Program):
             async def work() -> None:
                 stop = asyncio.Event()
                 request.set_on_stop(stop)
-                async with self._opening.running(works=True, ended=stop):
+                async with self._opening.running(works=True, ended=stop, request=request):
                     await stop.wait()
 
             asyncio.run(work())
@@ -362,6 +374,10 @@ async def _ended(wanted: Awaitable[R]) -> tuple[R] | SystemExit | KeyboardInterr
         return (await wanted,)
     except (SystemExit, KeyboardInterrupt) as end:
         return end
+
+
+def _function_of(source: Registered) -> object:
+    return getattr(source, "_function", source)
 
 
 def _given(**options: object) -> dict[str, object]:

@@ -13,6 +13,7 @@ from typing import (
     ClassVar,
     Concatenate,
     Generic,
+    Literal,
     ParamSpec,
     Self,
     TypedDict,
@@ -25,6 +26,7 @@ from typing import (
 from attrs import field, frozen, validators
 
 from converge.app._attempt import current_attempt, current_replay
+from converge.app._endings import GiveUp
 from converge.app._handle import Batch, Handle, LookedUp
 from converge.app._hooks import TaskHooks
 from converge.app._limits import Limit, limit_constraints
@@ -40,8 +42,10 @@ from converge.core._budgets import check_budget
 from converge.core._shapes import PARAMETERS
 from converge.core._user_code import call_in_thread
 from converge.core.capability import Capability
+from converge.core.plain import check_text
 from converge.core.task import Task
 from converge.core.tools import ToolCall, calling, current_call
+from converge.runtime._emitting import on_wait
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -51,6 +55,8 @@ if TYPE_CHECKING:
     from converge.core.agent import Agent
     from converge.core.identity import Identity
     from converge.core.plain import Plain
+    from converge.runtime._agent.process_share import ProcessShare
+    from converge.runtime.context import AgentContext
 
 __all__ = ["FunctionWorker", "TaskFunction", "TaskOptions"]
 
@@ -63,13 +69,17 @@ _T2 = TypeVar("_T2")
 _T3 = TypeVar("_T3")
 _T4 = TypeVar("_T4")
 _T5 = TypeVar("_T5")
-_COROUTINES = 100
+_COROUTINES, _THREADS = 100, 32
 _log = logging.getLogger(__name__)
 
 
 class TaskOptions(TypedDict, total=False):
     """The options of `App.task` and `App.every`."""
 
+    name: str
+    """The name by which its tasks are submitted and find their workers. Default: that of the function."""
+    isolation: Literal["process", "thread"]
+    """Where a plain function runs. Default: in a process if one can import it, otherwise in a thread."""
     retries: int
     """How many times to retry a failed task. Default: 0."""
     backoff: float
@@ -77,7 +87,7 @@ class TaskOptions(TypedDict, total=False):
     timeout: float | timedelta | None
     """How long an attempt may take, in seconds or as a timedelta. Default: no limit."""
     concurrency: int | None
-    """How many tasks a worker runs at a time. Default: 100 for a coroutine function, otherwise one per CPU."""
+    """How many tasks a worker runs at a time. Default: 100 coroutines, 32 threads, or a share of the CPUs."""
     budget: dict[str, float] | None
     """The `requests`, `tokens` and `money` that language models may spend on each task, subtasks included."""
     durable: bool
@@ -100,6 +110,8 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         function: Callable[P, C_co],
         schedule: Schedule | None = None,
         *,
+        name: str | None = None,
+        isolation: Literal["process", "thread"] | None = None,
         retries: int = 0,
         backoff: float = 1.0,
         timeout: float | timedelta | None = None,
@@ -109,6 +121,16 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         limits: Sequence[Limit] = (),
     ) -> None:
         super().__init__(function)
+        if name is not None:
+            check_text(name, f"{self.name}: the name")
+            if name != name.strip() or not name.isprintable():
+                raise ValueError(f"{self.name}: the name {name!r} has control characters, or spaces at an end")
+            self.name = name
+        if isolation not in (None, "process", "thread"):
+            raise ValueError(f"{self.name}: isolation must be 'process' or 'thread', not {isolation!r}")
+        if isolation is not None and self.typed.is_async:
+            raise TypeError(f"{self.name}: a coroutine function runs on the event loop; remove isolation, or `async`")
+        self._isolation = isolation
         if durable and not self.typed.is_async:
             raise TypeError(f"{self.name}: durable=True needs a coroutine function; write `async def`")
         self._durable = durable
@@ -272,8 +294,8 @@ class FunctionWorker(Worker):
     """Runs the tasks of one function.
 
     A coroutine function runs on the event loop, 100 tasks at a time unless `concurrency` says otherwise. A plain one
-    runs in processes, as many as there are processors. They import it as `source`, a global of its module; a function
-    that cannot be imported runs in threads. With a `timetable` it submits the tasks that are due, too.
+    runs in processes, by default in those that the node shares. They import it as `source`, a global of its module; a
+    function that cannot be imported runs in threads. With a `timetable` it submits the tasks that are due, too.
     """
 
     converge_options: ClassVar[type[FunctionOptions]] = FunctionOptions
@@ -292,6 +314,8 @@ class FunctionWorker(Worker):
                 _log.warning("concurrency is not applied to %s: only a worker has it", getattr(function, "name", ""))
                 return agent
             agent.concurrency = options.concurrency
+            if isinstance(agent, FunctionWorker):
+                agent._shares_processes = False
         return agent
 
     def __init__(
@@ -303,14 +327,25 @@ class FunctionWorker(Worker):
         timetable: Timetable | None = None,
     ) -> None:
         super().__init__(identity)
-        self.name = function.function.__name__
+        own = source if isinstance(source, TaskFunction) else None
+        self.name = self._task_name = function.function.__name__ if own is None else own.name
         self.capabilities = [Capability(self.name, constraints={PARAMETERS: function.describe()})]
-        self.concurrency = concurrency or (_COROUTINES if function.is_async else os.cpu_count() or 1)
         self._function = function
-        self._reference = None if function.is_async else reference_of(source)
-        self._hooks = source._hooks if isinstance(source, TaskFunction) else TaskHooks()
+        self._hooks, self._isolation = (TaskHooks(), None) if own is None else (own._hooks, own._isolation)
+        self._reference = None if function.is_async or self._isolation == "thread" else reference_of(source)
+        if self._reference is None and self._isolation == "process":
+            raise TypeError(f"{self.name}: no process can import it; make it a global of a module, or remove isolation")
+        threads = _THREADS if self._isolation == "thread" else os.cpu_count() or 1
+        self.concurrency = concurrency or (_COROUTINES if function.is_async else threads)
+        self._shares_processes = concurrency is None and self._reference is not None
         self._timetable = timetable
         self._following: asyncio.Task[None] | None = None
+
+    def _process_share(self, context: AgentContext) -> ProcessShare | None:
+        if not self._shares_processes:
+            return None
+        self.concurrency = context.node._process_share.count
+        return context.node._process_share
 
     async def on_start(self) -> None:
         """Start submitting scheduled tasks."""
@@ -331,14 +366,20 @@ class FunctionWorker(Worker):
         return await self._call_function(task)
 
     def _call_for(self, task: Task, name: str | None = None) -> ToolCall:
-        return super()._call_for(task, self._function.function.__name__)
+        return super()._call_for(task, self._task_name)
 
     async def _call_function(self, task: Task) -> Plain:
         function, hooks = self._function, self._hooks
         if self._reference is not None:
+            if (attempt := current_attempt.get()) is not None:
+                on_wait.set(attempt.note_wait)
             try:
                 return await call_in_process(self._reference, task.inputs, current_call(), self.context, hooks)
             except NotImportable as error:
+                if self._isolation == "process":
+                    raise GiveUp(
+                        f"{self.name} has isolation='process', but no process can import it: {error}"
+                    ) from None
                 self._reference = None
                 text = "%s: its function runs in threads, which cannot be ended, as no process can import it: %s"
                 _log.warning(text, self.name, error)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from converge.app import _streams
 from converge.app._background import running_loop
+from converge.app._blocking_waits import blocked_on, note_wait
 from converge.coordination.errors import UnknownTask
 from converge.core._user_code import call_in_thread
 from converge.core.errors import ConvergeError
@@ -76,7 +77,8 @@ class Handle(Generic[R_co]):
 
     async def _wait(self) -> R_co:
         try:
-            self._task = await self._client.wait(self._task, self._write)
+            with blocked_on(self.id):  # a plain function may run an event loop
+                self._task = await self._client.wait(self._task, self._write)
         except asyncio.CancelledError:
             if not self._is_shared:
                 self._client.abandon(self._task, self._write)
@@ -89,13 +91,18 @@ class Handle(Generic[R_co]):
 
         Blocks the thread: in a coroutine, await the handle instead.
         """
-        return self._value_of(self._client.wait_blocking(self._task, self._write, timeout))
+        with blocked_on(self.id):
+            return self._value_of(self._client.wait_blocking(self._task, self._write, timeout))
 
     def status(self) -> TaskState:
         """Return the task's state from the store or, in an event loop, the last known state without blocking."""
         if self._write is not None:
             self._write.check()
-        return self._client.state_of(self._task)
+        return self._polled(self._client.state_of(self._task))
+
+    def _polled(self, state: TaskState) -> TaskState:
+        note_wait(self.id, not state.is_final)  # a plain function may ask until the task has ended
+        return state
 
     def cancel(self) -> None:
         """Cancel the task and any work on it. Does nothing if it has already ended."""
@@ -114,6 +121,7 @@ class Handle(Generic[R_co]):
 
         To resume, give the last position that was read as `after`.
         """
+        note_wait(self.id, True)
         return _streams.stream(self._client, self.id, after, ready=self.stored)
 
     def _value_of(self, task: Task) -> R_co:
@@ -138,7 +146,7 @@ class LookedUp(Handle[R_co]):
         found = self._client.tasks.get_task(self.id)
         if found is None:
             raise UnknownTask(self.id)
-        return self._own(found).state
+        return self._polled(self._own(found).state)
 
     async def stored(self) -> Self:
         """Return this handle. Raises `UnknownTask`, and `ValueError` for the task of another function."""

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
     from converge.app._client import Client
     from converge.application._registry import Program
+    from converge.application._signals import StopRequest
     from converge.core.agent import Agent
 
 __all__ = ["Opening"]
@@ -88,7 +89,9 @@ class Opening:
         await block.context.__aexit__(None, None, None)
 
     @asynccontextmanager
-    async def running(self, *, works: bool, ended: asyncio.Event | None = None) -> AsyncIterator[None]:
+    async def running(
+        self, *, works: bool, ended: asyncio.Event | None = None, request: StopRequest | None = None
+    ) -> AsyncIterator[None]:
         """Keep the app open during the block. See `embedded`. Raises `NotStored` at its end for unwritten tasks."""
         client, loop, job = self._client, asyncio.get_running_loop(), current_agent.get()
         if not works and job is not None and job.context.node.loop is loop:  # a job must not keep its workers running
@@ -99,7 +102,7 @@ class Opening:
         key = loop, works or self._needs_workers(loop)
         run = self._runs.get(key)
         if run is None or not run.blocks:
-            run = self._runs[key] = _Run(self._agents(works=key[1], ended=ended), after=run)
+            run = self._runs[key] = _Run(self._agents(works=key[1], ended=ended, request=request), after=run)
         run.blocks += 1
         block, token = object(), None
         if works:
@@ -132,11 +135,21 @@ class Opening:
                 del self._runs[key]
 
     @asynccontextmanager
-    async def _agents(self, *, works: bool, ended: asyncio.Event | None) -> AsyncIterator[Agent]:
+    async def _agents(
+        self, *, works: bool, ended: asyncio.Event | None, request: StopRequest | None
+    ) -> AsyncIterator[Agent]:
         client = self._client
         with client.starting(works=works):
             from converge.application._embedded import embedded  # what only submits tasks needs none of it
 
-            agents = embedded(self._program, client.store, client.tasks, works=works, ended=ended)
+            agents = embedded(
+                self._program,
+                client.store,
+                client.tasks,
+                works=works,
+                ended=ended,
+                request=request,
+                is_interrupted=lambda: client.keeps_tasks,
+            )
             async with agents as agent, client.using(agent):
                 yield agent

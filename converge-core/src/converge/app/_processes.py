@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from attrs import astuple
 
+from converge.app._blocking_waits import report_to_runtime
 from converge.app._endings import GiveUp, Retry, details_of, reason_of
 from converge.app._hooks import TaskHooks
 from converge.app._streams import attempt_writer
@@ -151,6 +152,7 @@ class _Runner:
             if inputs is None:
                 return self._import(ToolReference(*named[0]), named[1])
             function, hooks = self._functions[named]
+            report_to_runtime()
             return ["done", function.to_result(hooks.call(function.call, inputs))]
         except GiveUp as error:
             return ["give up", str(error)]

@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 import inspect
-import sys
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-__all__ = ["is_redefinition"]
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from types import CodeType
+
+__all__ = ["is_interactive", "is_redefinition"]
 
 
-def is_redefinition(old: Any, new: Any) -> bool:  # noqa: ANN401  # functions, classes, or their wrappers
+def is_redefinition(old: Any, new: Any) -> bool:  # noqa: ANN401  # functions, or their wrappers
     """Return whether `new` has the name and the module of `old`, and comes from a later cell or prompt."""
     old, new = inspect.unwrap(old), inspect.unwrap(new)
-    name = getattr(new, "__qualname__", "<lambda>")
-    if "<lambda>" in name or (getattr(old, "__qualname__", None), old.__module__) != (name, new.__module__):
+    if not (inspect.isfunction(old) and inspect.isfunction(new)) or new.__name__ == "<lambda>":
         return False
-    if old is not new and getattr(old, "__code__", old) is getattr(new, "__code__", new):  # two closures of a factory
+    if old is not new and old.__code__ is new.__code__:  # two closures of one factory
         return False
-    scope = getattr(new, "__globals__", None) or getattr(sys.modules.get(new.__module__), "__dict__", {})
+    is_same = (old.__module__, old.__qualname__) == (new.__module__, new.__qualname__)
+    return is_same and is_interactive(new.__globals__, new.__code__)
+
+
+def is_interactive(scope: Mapping[str, Any], code: CodeType) -> bool:
+    """Return whether `code`, with the globals `scope`, is in no file that another process could import."""
     file = scope.get("__file__")
-    if file is None or not Path(file).is_file():
-        return True
-    # The prompt of `python -i script.py`, or one of Python 3.13, has the globals of a file.
-    return hasattr(new, "__code__") and new.__code__.co_filename.startswith(("<stdin", "<python-input", "<console"))
+    is_prompt = code.co_filename.startswith(("<stdin", "<python-input", "<console"))  # its globals may be of a file
+    return is_prompt or file is None or not Path(file).is_file()

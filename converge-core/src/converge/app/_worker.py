@@ -15,13 +15,13 @@ from converge.app._endings import GiveUp, Parked, Retry, details_of, reason_of
 from converge.app._writes import may_pass
 from converge.core._budgets import budgets_of
 from converge.core._lineage import once_key_of
-from converge.core._user_code import GRACE_SEC, call_in_thread, call_user_code, cancel_all
+from converge.core._user_code import call_in_thread, call_user_code, cancel_all
 from converge.core.agent import Agent
 from converge.core.decisions import ClaimTask, Decision, FailTask, ReleaseTask, ReportTask
 from converge.core.task import TaskState
 from converge.core.tools import ToolCall, calling
 from converge.observability.tracing import continuing, get_current_traceparent, is_tracing, trace
-from converge.runtime._agent.slots import Slots
+from converge.runtime._agent.slots import CLEANUP_SEC, Slots
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Container, Coroutine, Hashable, Iterable, Iterator, Sequence
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from converge.core.message import Message
     from converge.core.plain import Plain
     from converge.core.task import Task
+    from converge.runtime._agent.process_share import ProcessShare
     from converge.runtime.context import AgentContext
 
 __all__ = [
@@ -75,7 +76,7 @@ class BackgroundAgent(Agent):
     async def on_stop(self) -> None:
         """Cancel the jobs. An override should await this one."""
         if self._jobs:
-            await cancel_all(self._jobs.values(), GRACE_SEC)
+            await cancel_all(self._jobs.values(), CLEANUP_SEC)
 
     def bind(self, context: AgentContext | None) -> None:
         """Set the context like `Agent.bind`. Removing it cancels all jobs."""
@@ -134,7 +135,13 @@ class Worker(BackgroundAgent):
         super().bind(context)
         methods = [getattr(method, "__func__", None) for method in (self.decide, self.on_tick)]
         takes_offers = methods == [type(self)._standard_decide, Agent.on_tick]
-        self._task_slots = None if context is None else Slots(self, context, takes_offers=takes_offers)
+        self._task_slots = None
+        if context is not None:
+            self._task_slots = Slots(self, context, takes_offers=takes_offers, share=self._process_share(context))
+
+    def _process_share(self, context: AgentContext) -> ProcessShare | None:
+        """Return the processes that its jobs share with those of other workers, if they do."""
+        return None
 
     def work(self, task: Task) -> Plain | Awaitable[Plain]:
         """Do `task`, and return its result, which is plain data.
@@ -153,9 +160,9 @@ class Worker(BackgroundAgent):
         if slots is None:  # called without a runtime
             return [*map(ClaimTask, pending[: self.concurrency])]
         slots.hold(task for task in tasks if task.assigned_to == agent_id)
-        free = slots.free
+        free = slots.reserve(min(slots.room, len(pending)))
         wanted = [*pending[:free], *(task_id for task_id in pending[free:] if task_id in slots.ahead.ids)]
-        if not free and (waiting := slots.waiting()):
+        if not slots.room and not slots.is_draining and (waiting := slots.waiting()):
             wanted = self._lend(slots, self.concurrency + waiting - len(slots.running))
         return [*slots.results(), *map(ClaimTask, wanted)]
 
@@ -164,8 +171,10 @@ class Worker(BackgroundAgent):
     def _lend(self, slots: Slots, count: int) -> list[str]:
         """Give `count` slots of waiting jobs to awaited tasks. Return the ids of those that must be claimed first."""
         self.context.call_again(_AWAITED_SEC)
-        wanted = []
-        for task in islice(self._awaited_tasks(slots.ahead.queue), max(0, count)):
+        wanted, running = [], {task_id for (task_id, _), _ in slots.running.values()}
+        awaited = (task for task in self._awaited_tasks(slots.ahead.queue) if task.id not in running)
+        tasks = [*islice(awaited, max(0, count))]
+        for task in tasks[: slots.reserve(len(tasks))]:
             if task.id in slots.ahead.queue:
                 slots.start_queued(task.id, asyncio.get_running_loop().time())
             else:
@@ -192,6 +201,7 @@ class Worker(BackgroundAgent):
                 try:
                     result: Any = await self._work_on(attempt)
                 finally:
+                    attempt.end_waits()
                     if attempt.stream is not None:
                         await attempt.stream.flush()
         except Parked as parked:
@@ -224,7 +234,11 @@ class Worker(BackgroundAgent):
         if self.durable:
             from converge.app._durable.replay import Replay  # most workers never need it
 
-            return call_user_code(Replay(attempt).run, lambda: call_user_code(self.work, attempt.task))
+            slots = self._task_slots
+            replay = Replay(attempt, is_draining=lambda: slots is not None and slots.is_draining)
+            if slots is not None:
+                slots.only_waits[asyncio.current_task()] = replay.only_waits
+            return call_user_code(replay.run, lambda: call_user_code(self.work, attempt.task))
         if inspect.iscoroutinefunction(self.work):
             return call_user_code(self.work, attempt.task)
         return call_in_thread(f"converge-work-{self.name}", self.work, attempt.task)
@@ -251,14 +265,19 @@ def awaiting(task: Task) -> Iterator[None]:
         return
     awaited, wait = agent.context.node.awaited, object()
     awaited.setdefault(job, {})[wait] = task
+    slots = agent._task_slots if isinstance(agent, Worker) else None
     if isinstance(agent, Worker) and len(agent._jobs) >= agent.concurrency:
         agent.context.wake()
+    if slots is not None:
+        slots.count_processes()
     try:
         yield
     finally:
         del awaited[job][wait]
         if not awaited[job]:
             del awaited[job]
+        if slots is not None:
+            slots.count_processes()
 
 
 def _span(task: Task) -> AbstractContextManager[object]:

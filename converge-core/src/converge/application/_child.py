@@ -1,7 +1,7 @@
 """One process of a run, started by `converge.application._supervisor` as `python -m converge.application._start_child`.
 
-It holds one end of a socket pair, the lifeline, whose other end the parent never writes to. When the parent ends, in
-whatever way, the lifeline is closed, and this process ends too.
+It holds one end of a socket pair, the lifeline, to which the parent writes only that a stop has no grace period. When
+the parent ends, in whatever way, the lifeline is closed, and this process ends too.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from attrs import asdict, frozen
 from converge.application._health import answer_reports
 from converge.application._private import private
 from converge.application._program import is_config_file, load_target
+from converge.application._signals import signal_grace
 from converge.application.application import Application, check, log_as_configured
 from converge.application.config import load_config
 from converge.core.errors import ConvergeError
@@ -91,6 +92,7 @@ def main(request: StopRequest) -> int:
     try:
         with private(options.lock, options.reports, options.lifeline, *options.output_readers):
             config = prepare(options.config, options.settings)
+            request.allow_grace(config.run.grace_sec)
             asyncio.run(_run(options, config, request))
     except Exception as error:
         if options.debug or not isinstance(error, (ConvergeError, OSError)):
@@ -115,7 +117,8 @@ def prepare(target: str, settings: Sequence[str]) -> ProgramConfig:
 async def _run(options: ChildOptions, config: Config, request: StopRequest) -> None:
     stop = asyncio.Event()
     request.set_on_stop(stop)
-    end_with_parent = (options.lifeline, asyncio.get_running_loop(), stop)
+    no_grace = threading.Event()
+    end_with_parent = (options.lifeline, asyncio.get_running_loop(), stop, no_grace)
     threading.Thread(target=_end_with_parent, args=end_with_parent, name="converge-parent", daemon=True).start()
 
     @asynccontextmanager
@@ -129,12 +132,17 @@ async def _run(options: ChildOptions, config: Config, request: StopRequest) -> N
             answering.cancel()
             await asyncio.wait({answering})
 
-    await Application(config, options.process, watch).run(stop=stop)
+    application = Application(config, options.process, watch)
+    application._grace_sec = lambda: 0.0 if no_grace.is_set() else signal_grace(config.run.grace_sec)
+    await application.run(stop=stop)
 
 
-def _end_with_parent(lifeline: int, loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
+def _end_with_parent(
+    lifeline: int, loop: asyncio.AbstractEventLoop, stop: asyncio.Event, no_grace: threading.Event
+) -> None:
     while os.read(lifeline, 1024):
-        pass
+        no_grace.set()
+    no_grace.set()
     loop.call_soon_threadsafe(stop.set)
     threading.Event().wait(_ORPHAN_TIMEOUT_SEC)
     os._exit(1)

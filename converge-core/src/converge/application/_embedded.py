@@ -19,6 +19,8 @@ from converge.application._health import ProcessMonitor, serve_health
 from converge.application._keys import Member, members, run_lock
 from converge.application._program import config_of_programs
 from converge.application._program_config import ProgramAgent, ProgramConfig
+from converge.application._replacing import replacing
+from converge.application._signals import signal_grace
 from converge.application.application import Application, _check_agents, log_as_configured
 from converge.application.config import Config, LogConfig, PluginsConfig
 from converge.core._user_code import FailureStreak
@@ -27,9 +29,10 @@ from converge.core.identity import Identity
 from converge.runtime.errors import AlreadyRunning, ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Callable
 
     from converge.application._registry import Program
+    from converge.application._signals import StopRequest
     from converge.coordination.task_manager import TaskManager
     from converge.core.store import Store
 
@@ -43,11 +46,19 @@ _log = logging.getLogger(__name__)
 
 @asynccontextmanager
 async def embedded(
-    program: Program, store: Store, tasks: TaskManager, *, works: bool, ended: asyncio.Event | None = None
+    program: Program,
+    store: Store,
+    tasks: TaskManager,
+    *,
+    works: bool,
+    ended: asyncio.Event | None = None,
+    request: StopRequest | None = None,
+    is_interrupted: Callable[[], bool] = bool,
 ) -> AsyncIterator[Agent]:
     """Yield a running agent that stands for the program itself. If it `works`, its agents run too.
 
-    `ended` is set when the agents of `[run] until` have ended.
+    `ended` is set when the agents of `[run] until` have ended. The grace period is that of a signal if one has made
+    the `request`, or if the program `is_interrupted`.
     """
     config = config_of_programs([program], store=store)
     own = Agent(Identity.generate())
@@ -65,6 +76,13 @@ async def embedded(
         return
 
     config = _for_this_process(config, can_end=ended is not None)
+    if request is not None:
+        request.allow_grace(config.run.grace_sec)
+
+    def grace_sec() -> float:
+        is_signalled = is_interrupted() or (request is not None and request.number is not None)
+        return signal_grace(config.run.grace_sec) if is_signalled else config.run.grace_sec or 0.0
+
     async with AsyncExitStack() as stack:
         here, busy = _choose_members(config, stack, is_shared=store.shared)
         builder = await stack.enter_async_context(RuntimeBuilder(config, store, tasks=tasks))
@@ -75,12 +93,18 @@ async def embedded(
                     leave = partial(builder.pools.leave_pool, member.identity.fingerprint, pool)
                     stack.push_async_callback(own.context.run, leave)
         application = Application(config, watch=partial(_serving, config), agents=here)
+        application._grace_sec = grace_sec
         await stack.enter_async_context(application._started(builder, asyncio.Event()))
-        jobs = [asyncio.create_task(_stand_by(config, each)) for each in busy if not _can_copy(config, each)]
+        standby: list[Application] = []
+        jobs = [asyncio.create_task(_stand_by(config, each, standby)) for each in busy if not _can_copy(config, each)]
         if ended is not None and config.run.until is not None:
             jobs.append(asyncio.create_task(_wait_for_end(application, ended)))
         try:
-            yield own
+            async with replacing(program, application, builder):
+                yield own
+            for other in standby:
+                other._grace_sec = grace_sec
+            await asyncio.gather(*(each._drain() for each in (application, *standby)))
         finally:
             for job in jobs:
                 job.cancel()
@@ -164,14 +188,18 @@ def _can_copy(config: Config, entry: ProgramAgent) -> bool:
     return entry.source._only_works and not any(pool.governance or pool.admission or pool.trust for pool in pools)
 
 
-async def _stand_by(config: ProgramConfig, entry: ProgramAgent) -> None:
-    """Run the agents of `entry` once their keys are free."""
+async def _stand_by(config: ProgramConfig, entry: ProgramAgent, started: list[Application]) -> None:
+    """Run the agents of `entry` once their keys are free, and list them in `started`."""
     config = evolve(config, run=evolve(config.run, until=None))
     while True:
         await asyncio.sleep(_STANDBY_SEC)
         try:
             with run_lock(entry.lock_folder, timeout_sec=0):
-                await Application(config, 1, agents=members(evolve(config, agents=[entry]))).run()
+                started.append(application := Application(config, 1, agents=members(evolve(config, agents=[entry]))))
+                try:
+                    await application.run()
+                finally:
+                    started.remove(application)
                 return
         except AlreadyRunning:
             continue

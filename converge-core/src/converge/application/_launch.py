@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = ["RunCallbacks", "run"]
 
-_STOP_TIMEOUT_SEC = 20.0  # a stop takes at most 10 s; child processes are killed after 15 s
+_STOP_TIMEOUT_SEC = 20.0  # after the grace period, a stop takes at most 10 s; child processes are killed after 15 s
 _log = logging.getLogger(__name__)
 
 
@@ -62,6 +62,7 @@ def run(
         if Path(target).is_file():  # a program may change the current folder before its children start
             target = str(Path(target).absolute())
         config = prepare(target, settings)
+        request.allow_grace(config.run.grace_sec)
         for note in config.notes:
             _log.warning("%s", note)
 

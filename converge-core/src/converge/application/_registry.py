@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from converge.application._project import find_config, module_of
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from converge.application._store_names import NamedStore
     from converge.core.agent import Agent
@@ -52,6 +52,7 @@ class Program:
         self._module = getattr(scope.get("__spec__"), "name", None) or module_of(self._file)[1]
         self._store, self._tables = store, tables
         self._registered: dict[str, Any] = {}  # each is a `Registered`
+        self._on_replaced: list[Callable[[str], None]] = []  # each gets the name of an agent that was defined again
         self._store_of_run: NamedStore | None = None
 
     def _config_file(self) -> Path | None:

@@ -18,9 +18,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
     from types import FrameType
 
-__all__ = ["StopRequest", "stop_signals"]
+__all__ = ["StopRequest", "signal_grace", "stop_signals"]
 
 _STDERR = 2
+_DEFAULT_GRACE_SEC = 5.0
+
+
+def signal_grace(grace_sec: float | None) -> float:
+    """Return the seconds that running tasks have after a signal, given `[run] grace_sec`."""
+    return _DEFAULT_GRACE_SEC if grace_sec is None else grace_sec
 
 
 class StopRequest:
@@ -30,6 +36,10 @@ class StopRequest:
         self.number: int | None = None
         self._timeout = timeout_sec
         self._waiting: tuple[asyncio.AbstractEventLoop, asyncio.Event] | None = None
+
+    def allow_grace(self, grace_sec: float | None) -> None:
+        """Add `[run] grace_sec` to the time that the process has for its stop."""
+        self._timeout += signal_grace(grace_sec)
 
     def set_on_stop(self, event: asyncio.Event) -> None:
         """Set `event`, of the running event loop, when the request comes, or now if it has come already."""

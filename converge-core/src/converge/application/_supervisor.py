@@ -22,6 +22,7 @@ from converge.application._keys import members, run_lock
 from converge.application._plugins import ConfiguredPlugins
 from converge.application._program_config import ProgramAgent
 from converge.application._runs import LeaseThread
+from converge.application._signals import signal_grace
 from converge.application.application import Application, OnProgress, check, in_thread, reporting
 from converge.application.config import Config
 from converge.coordination.task_manager import TaskManager
@@ -34,7 +35,7 @@ __all__ = ["OnOutput", "run"]
 OnOutput = Callable[[str, bool], None]
 """Called with each line that a child process prints, and whether it was to its standard error."""
 
-_STOP_TIMEOUT_SEC = 15.0
+_STOP_TIMEOUT_SEC = 15.0  # after the grace period
 _MAX_STARTS = 3  # of a process that has never started
 _MAX_PAUSE_SEC = 10.0  # before a restart
 _BACKOFF_RESET_SEC = 60.0  # uptime after which the backoff resets
@@ -74,6 +75,9 @@ async def run(
     stop = asyncio.Event() if stop is None else stop
     on_listening = _log_url if on_listening is None else on_listening
 
+    def grace_sec() -> float:
+        return signal_grace(config.run.grace_sec) if stop.is_set() else 0.0  # else its job or its lease has ended
+
     async def run_agents(lock: int, stop: asyncio.Event) -> bool:
         if on_start is not None:
             on_start()
@@ -81,6 +85,7 @@ async def run(
             application = Application(
                 config, watch=lambda monitor: serve_health(config, monitor.report, on_listening, monitor.store)
             )
+            application._grace_sec = grace_sec
             with watch_loop():
                 return await application.run(on_progress, stop)
         members(config)  # creates the keys, so that the children only read them
@@ -98,7 +103,7 @@ async def run(
                 debug=debug,
             )
             processes = [_Process(number, on_output or _print_line) for number in range(config.run.processes)]
-            supervisor = _Supervisor(config, options, processes)
+            supervisor = _Supervisor(config, options, processes, grace_sec)
             await stack.enter_async_context(serve_health(config, supervisor.report, on_listening, store))
             return await supervisor.run(stop)
 
@@ -146,6 +151,7 @@ class _Supervisor:
     _config: Config
     _options: Callable[..., ChildOptions]
     _processes: list[_Process]
+    _grace_sec: Callable[[], float]
     _metrics: MetricsCollector = field(factory=MetricsCollector)
     _stopping: asyncio.Event = field(factory=asyncio.Event)
 
@@ -177,7 +183,10 @@ class _Supervisor:
         finally:
             self._stopping.set()
             stopped.cancel()
-            await _stop([process.child for process in self._processes if process.child is not None])
+            if not (grace_sec := self._grace_sec()):
+                for process in self._processes:
+                    process.cancel_grace()
+            await _stop([process.child for process in self._processes if process.child is not None], grace_sec)
             await asyncio.wait({stopped, *running})
             for process in self._processes:
                 await process.close()
@@ -229,6 +238,7 @@ class _Process:
     _state: str = ""  # what `/health` says while there is no report
     _last_line: str = ""  # of the current child's standard error
     _client: ReportClient | None = None
+    _lifeline: socket.socket | None = None
     _outputs: set[asyncio.Task[None]] = field(factory=set)
 
     async def report(self) -> Report | str:
@@ -237,6 +247,12 @@ class _Process:
             with suppress(TimeoutError, EOFError, OSError, ValueError):
                 return await self._client.ask()
         return self._state
+
+    def cancel_grace(self) -> None:
+        """Tell the child not to wait for its tasks when it stops."""
+        if self._lifeline is not None:
+            with suppress(OSError):  # it has ended
+                self._lifeline.send(b"\n")
 
     def ended(self, code: int, what: str) -> str:
         """Record the exit and what happens next, and return that as a sentence."""
@@ -256,7 +272,7 @@ class _Process:
                 child = await self._start(
                     partial(options, process=self.number, reports=reports.fileno(), lifeline=child_lifeline.fileno())
                 )
-            self.child, self._client = child, client
+            self.child, self._client, self._lifeline = child, client, lifeline
             if stopping.is_set():  # since this process was being started
                 await _stop([child])
             return await self._wait(child, lifeline)
@@ -264,7 +280,7 @@ class _Process:
             self._last_line = str(error)
             return EXIT_NOT_STARTED
         finally:
-            self.child = self._client = None
+            self.child = self._client = self._lifeline = None
             client.close()
             lifeline.close()
 
@@ -386,15 +402,16 @@ async def _stack(child: asyncio.subprocess.Process, lifeline: socket.socket) -> 
     return stack.decode(errors="replace").strip()
 
 
-async def _stop(children: Sequence[asyncio.subprocess.Process]) -> None:
+async def _stop(children: Sequence[asyncio.subprocess.Process], grace_sec: float = 0.0) -> None:
     """Send SIGTERM to all, and SIGKILL to those that do not end in time."""
     for child in children:
         child.send_signal(signal.SIGTERM)
     if not children:
         return
-    _, late = await asyncio.wait({asyncio.create_task(child.wait()) for child in children}, timeout=_STOP_TIMEOUT_SEC)
+    timeout = grace_sec + _STOP_TIMEOUT_SEC
+    _, late = await asyncio.wait({asyncio.create_task(child.wait()) for child in children}, timeout=timeout)
     for child in children:
         if late and child.returncode is None:
-            _log.error("process %d did not stop within %s s; killing it", child.pid, _STOP_TIMEOUT_SEC)
+            _log.error("process %d did not stop within %s s; killing it", child.pid, timeout)
             child.kill()
             await child.wait()

@@ -22,6 +22,7 @@ from converge.application._health import ProcessMonitor, check_http
 from converge.application._keys import Member, members
 from converge.application._plugins import ConfiguredPlugins
 from converge.application._program_config import ProgramAgent
+from converge.application._signals import signal_grace
 from converge.application._threads import in_thread
 from converge.coordination.retention import Sweeper
 from converge.coordination.task_manager import TaskManager, TaskProgress
@@ -59,6 +60,7 @@ Watch = Callable[[ProcessMonitor], AbstractAsyncContextManager[object]]
 _PROGRESS_INTERVAL_SEC = 0.1
 _START_TOGETHER = 256  # more would wait for each other until their start times out
 _LAST_PROGRESS_SEC = 1.0
+_DRAIN_CHECK_SEC = 0.02
 _log = logging.getLogger(__name__)
 
 
@@ -122,6 +124,7 @@ class Application:
         self._members = members(config, process) if agents is None else list(agents)
         self._until = {member.name for member in self._members if member.config.name == config.run.until}
         self._runtimes: dict[str, AgentRuntime] = {}  # once all have started
+        self._grace_sec: Callable[[], float] = partial(signal_grace, config.run.grace_sec)  # may change during a stop
 
     @property
     def runtimes(self) -> Mapping[str, AgentRuntime]:
@@ -132,7 +135,7 @@ class Application:
         """Run until the agents named by `until` have ended (True) or `stop` is set (False).
 
         Raises `ConfigError` or a `PluginError` for what cannot be built, and `AgentFailed` when the runtime of an agent
-        fails. Agents, managers and store are closed in every case.
+        fails. Agents, managers and store are closed in every case. After `stop`, running tasks have `[run] grace_sec`.
         """
         stop = asyncio.Event() if stop is None else stop
         async with AsyncExitStack() as stack:
@@ -150,6 +153,8 @@ class Application:
     async def _started(self, builder: RuntimeBuilder, stop: asyncio.Event) -> AsyncIterator[bool]:
         """Run the agents during the block. Yields False when `stop` is set before all have started."""
         config = self._config
+        if config.run.processes > 1:
+            builder._node._place_in_run = self._process, config.run.processes
         if self._process == 0:
             await builder._node.run(Sweeper(builder.tasks.store, config.retention, tasks=builder.tasks)._log_retention)
         inboxes = [Inbox() for _ in self._members]
@@ -188,9 +193,29 @@ class Application:
             if not self._until:
                 self._end_all()
 
-    def _end_all(self, _: object = None) -> None:
+    def _end_all(self) -> None:
         for runtime in self._runtimes.values():
             runtime.begin_stop()
+
+    def _end_if_drained(self) -> bool:
+        """Let the agents claim nothing new. Stop them and return True, unless a running task has a grace period."""
+        if sum(runtime._drain() for runtime in self._runtimes.values()) and self._grace_sec():
+            return False
+        self._end_all()
+        return True
+
+    async def _drain(self) -> None:
+        """Wait until the running tasks have finished, for at most the grace period."""
+        now = asyncio.get_running_loop().time
+        began = now()
+        if not self._end_if_drained():
+            _log.info("stopping: running tasks have %g s to finish", self._grace_sec())
+        while not self._end_if_drained():
+            if now() - began >= self._grace_sec():
+                _log.warning("cancelling the tasks that did not finish within [run] grace_sec, %g s", self._grace_sec())
+                self._end_all()
+                return
+            await asyncio.sleep(_DRAIN_CHECK_SEC)
 
     async def _start_unless_stopped(
         self, runtimes: dict[str, AgentRuntime], builder: RuntimeBuilder, stop: asyncio.Event
@@ -246,11 +271,12 @@ class Application:
             asyncio.create_task(runtime.wait_stopped(), name=name) for name, runtime in self._runtimes.items()
         }
         stopped: asyncio.Task[object] = asyncio.create_task(stop.wait())
-        stopped.add_done_callback(self._end_all)
+        stopped.add_done_callback(lambda _: stop.is_set() and self._end_if_drained())
         try:
             while running:
                 done, _ = await asyncio.wait({*running, stopped}, return_when=asyncio.FIRST_COMPLETED)
                 if stopped in done:
+                    await self._drain()
                     return False
                 for task in running & done:
                     if (error := task.exception()) is not None:

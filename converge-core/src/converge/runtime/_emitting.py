@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from converge.coordination.task_manager import TaskManager
     from converge.core.plain import Plain
 
-__all__ = ["NO_TASK", "StreamWriter", "current_writer", "emitting", "to_runtime"]
+__all__ = ["NO_TASK", "WAIT_NOTICE", "StreamWriter", "current_writer", "emitting", "on_wait", "to_runtime"]
 
 NO_TASK = (
     "emit() needs a running task; call it in a submitted task, or in one of its steps or tools. "
@@ -32,6 +32,11 @@ current_writer: ContextVar[StreamWriter | None] = ContextVar("converge_stream_wr
 
 to_runtime: ContextVar[Callable[[Plain], None] | None] = ContextVar("converge_to_runtime", default=None)
 """In a worker process: passes an item to the `current_writer` of its caller."""
+
+WAIT_NOTICE = b"\0converge: waiting"
+"""Begins an item that is not stored: `[WAIT_NOTICE, task id, whether the process waits for it]` goes to `on_wait`."""
+
+on_wait: ContextVar[Callable[..., None] | None] = ContextVar("converge_on_wait", default=None)
 
 _BATCH_SEC = 0.05
 _BATCH_ITEMS = 1_000
@@ -65,6 +70,10 @@ class StreamWriter:
         """Queue an item. Raises `ValueError` if it is too large."""
         from converge.coordination._streams import Item, checked_size  # as above
 
+        if isinstance(value, list) and value[:1] == [WAIT_NOTICE]:
+            if (listener := on_wait.get()) is not None:
+                listener(*value[1:])
+            return
         if self._error is not None:
             raise self._error.with_traceback(None)
         size = checked_size(value, "the item")

@@ -18,6 +18,7 @@ from converge.core._store.task_layout import READY
 from converge.core._user_code import FailureStreak, as_exception, describe
 from converge.core.clock import backoff
 from converge.observability.logging import logged_agent
+from converge.runtime._blocked_loop import BlockedLoopWatch
 from converge.runtime._poll_budget import PollBudget
 
 if TYPE_CHECKING:
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from converge.coordination.task_manager import TaskChanges, TaskManager
     from converge.core.agent import Agent
     from converge.core.store import Notices
+    from converge.runtime._agent.slots import Slots
 
 _CLAIM_CHECK_SEC = 30.0  # for claims that an agent made by itself, in a `decide` that goes on
 _FLOOD_WRITES = 200  # between two polls
@@ -68,6 +70,8 @@ class TaskService:
         self._has_woken = False  # somebody for new tasks, since the last poll began
         self._has_exact_notices = False
         self._members: dict[str, _Member] = {}
+        self._slots: dict[str, Slots] = {}  # of the members that are workers
+        self._blocked_loop: BlockedLoopWatch | None = None
         self._loop, self._thread_id = asyncio.get_running_loop(), threading.get_ident()
         self._changes: deque[tuple[TaskChanges, set[str]]] = deque()  # not passed on yet; with the awarded workers
         self._place = 0  # of the latest of them
@@ -109,6 +113,8 @@ class TaskService:
         if self._remove_listener is not None:
             self._remove_listener()
         self._pace.close()
+        if self._blocked_loop is not None:
+            self._blocked_loop.close()
         for job in self._jobs:
             job.cancel()
         if self._jobs:
@@ -118,12 +124,16 @@ class TaskService:
     def add(self, agent: Agent, wake: Callable[[], None], renewal_failed: Callable[[], None]) -> None:
         """Serve an agent until `remove`: `wake` is called when its tasks may have changed, on the event loop."""
         self._members[agent.id] = _Member(agent, wake, renewal_failed)
+        if (slots := getattr(agent, "_task_slots", None)) is not None and not hasattr(self._loop, "simulate_thread"):
+            self._slots[agent.id] = slots
+            self._blocked_loop = self._blocked_loop or BlockedLoopWatch(self._tasks, self._slots)
         self.look_at_claims(agent.id)
 
     def remove(self, agent_id: str) -> None:
         """Undo `add`; an unknown id is ignored."""
         self._members.pop(agent_id, None)
         self._workers.pop(agent_id, None)
+        self._slots.pop(agent_id, None)
         self._due.pop(agent_id, None)
 
     def look_at_claims(self, agent_id: str) -> None:

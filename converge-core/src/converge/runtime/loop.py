@@ -40,6 +40,7 @@ from converge.runtime._agent.held_tasks import HeldTasks, TaskView, WorkLost
 from converge.runtime._agent.intake import Intake
 from converge.runtime._agent.reporter import Reporter
 from converge.runtime._agent.run_state import RunState
+from converge.runtime._agent.slots import CLEANUP_SEC
 from converge.runtime._agent.tracing import TurnTrace
 from converge.runtime._inbox import MAX_FAILURES, Attempt, Inbox, loop_time
 from converge.runtime.context import AgentContext
@@ -397,6 +398,12 @@ class AgentRuntime:
         else:
             self._run.task.cancel()  # it is still starting
 
+    def _drain(self) -> bool:
+        """Claim no more tasks, and return whether the agent still works on one."""
+        self._held.drain()
+        is_in_turn = self.agent.state is AgentState.BUSY or self._is_executing or self._has_tool_results()
+        return self.running and self._held.is_working(is_in_turn=is_in_turn)
+
     async def wait_stopped(self) -> None:
         """Wait until the agent has stopped, by `stop` or by itself. Raises the error that ended it, if any."""
         life = self._run.task
@@ -518,7 +525,8 @@ class AgentRuntime:
         await self._reporter.emit("agent_started")
 
     async def _leave(self) -> None:
-        await self._step("on_stop", self.agent.on_stop)
+        cleanup_sec = CLEANUP_SEC if getattr(self.agent, "_jobs", None) else 0.0
+        await self._step("on_stop", self.agent.on_stop, seconds=_STEP_SEC + cleanup_sec)
         await self._reporter.emit("agent_stopped")
 
     async def _leave_tasks(self, tasks: TaskManager, service: TaskService) -> None:
@@ -536,10 +544,10 @@ class AgentRuntime:
         self._held.close()
         self._intake.close()
 
-    async def _step(self, what: str, call: Callable[..., object], *args: object) -> None:
+    async def _step(self, what: str, call: Callable[..., object], *args: object, seconds: float = _STEP_SEC) -> None:
         """Run one shutdown step. A failure or a hang does not prevent the other steps."""
         try:
-            await call_with_timeout(_STEP_SEC, what, call, *args)
+            await call_with_timeout(seconds, what, call, *args)
         except Exception:  # noqa: BLE001  # counted and logged; the other steps follow
             self._reporter.count("converge_stop_failures_total")
             _log.exception("%s: %s failed", self.agent.name, what)

@@ -9,7 +9,7 @@ import os
 import platform
 import time
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache
+from functools import cache, cached_property
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar
 from uuid import uuid4
@@ -17,6 +17,8 @@ from uuid import uuid4
 from converge.core._user_code import as_exception, call_directly
 from converge.core.clock import backoff
 from converge.network.nodes import AgentStatus, NodeRecord
+from converge.runtime._agent.process_share import ProcessShare
+from converge.runtime._cpus import usable_cpus
 from converge.runtime._main_guard import check_main_guard
 from converge.runtime._services import ApprovalService, TaskService, start_job
 from converge.runtime._tools.settings import TaskProcesses
@@ -80,6 +82,7 @@ class Node:
         self._approvals: dict[Approvals, ApprovalService] = {}
         self._tool_pool: ToolPool | None = None
         self._task_processes = TaskProcesses()
+        self._place_in_run = 0, 1  # the number of this process, and how many the run has
         self._discoveries: list[DiscoveryService] = []
         self._heartbeat: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
@@ -173,6 +176,13 @@ class Node:
 
             self._tool_pool = ToolPool(settings=self._task_processes)
         return self._tool_pool
+
+    @cached_property
+    def _process_share(self) -> ProcessShare:
+        """The node's part of the processes that the plain functions of its run share."""
+        number, nodes = self._place_in_run
+        each, rest = divmod(self._task_processes.count or usable_cpus(), nodes)
+        return ProcessShare(max(1, each + (number < rest)))
 
     # -- its record
 

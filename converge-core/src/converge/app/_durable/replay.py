@@ -49,10 +49,13 @@ class Wait(NamedTuple):
 
 
 class Replay:
-    """Runs a body against the journal of `attempt`. Use it once, on the event loop of the worker."""
+    """Runs a body against the journal of `attempt`. Use it once, on the event loop of the worker.
 
-    def __init__(self, attempt: Attempt) -> None:
-        self.attempt = attempt
+    Once its worker `is_draining`, it begins no more calls.
+    """
+
+    def __init__(self, attempt: Attempt, is_draining: Callable[[], bool] = bool) -> None:
+        self.attempt, self._is_draining = attempt, is_draining
         self.writer = JournalWriter(attempt, self.fail)
         self.entries = self.writer.log.calls
         self.journal: object = None
@@ -129,6 +132,8 @@ class Replay:
             self._abandoned.append(is_wanted := asyncio.Event())
             await self.suspend(is_wanted.wait())
             self.record(call, again=True)
+        if self._is_draining():
+            await self.suspend(self._loop.create_future())  # until the stop cancels it
         self._check_caller()
 
     def record(self, call: Call, **fields: Plain) -> None:
@@ -231,6 +236,10 @@ class Replay:
 
     # -- the attempt
 
+    def only_waits(self) -> bool:
+        """Return whether all branches of the body wait for the journal."""
+        return bool(self._suspended) and not self._main.done() and not self._order.is_busy and self._is_idle()
+
     def _is_idle(self) -> bool:
         return self._working <= self._suspended.keys() and is_idle(self, self._suspended)
 
@@ -260,6 +269,8 @@ class Replay:
 
     async def _look(self, quiet_sec: float) -> None:
         """Decide about a body in which no step runs."""
+        if self._is_draining():  # a call that was held back must not be parked with the waits beside it
+            return
         blocked = [each for each in self._suspended.values() if isinstance(each, Call)]
         waits = [each for each in self._suspended.values() if isinstance(each, Wait)]
         if self._abandoned:

@@ -94,6 +94,7 @@ class HeldTasks:
         self._offers: Offers | None = None
         self._needs_listing = True  # a worker may hold tasks that it did not claim here, such as awards
         self._last_results: Sequence[Decision] = ()
+        self._is_draining = False
 
     def open(self) -> None:
         """Use offers instead of lists if the agent, which is bound by now, is a worker that takes them."""
@@ -111,6 +112,18 @@ class HeldTasks:
                 claims_ahead=self._tasks.blocking and self._gate is None,
             )
             self._node.tasks(self._tasks)._add_worker(self._agent.id, self._notice)
+
+    def drain(self) -> None:
+        """Show the agent no more pending tasks."""
+        self._is_draining = True
+        if isinstance(slots := getattr(self._agent, "_task_slots", None), Slots):
+            slots.is_draining = True
+
+    def is_working(self, *, is_in_turn: bool) -> bool:
+        """Return whether a stop would interrupt work on a task."""
+        if is_in_turn and self._held:
+            return True
+        return isinstance(slots := getattr(self._agent, "_task_slots", None), Slots) and slots.is_working
 
     def close(self) -> None:
         """Start no more jobs, after the last turn."""
@@ -141,6 +154,8 @@ class HeldTasks:
         self._note_listed(self._tasks, held)
         if held:
             await self._take_idle_tasks()
+        if self._is_draining:
+            return self.view.look(self._held, [])
         return self.view.look(self._held, pending, place)
 
     async def _look_at_offers(self, tasks: TaskManager, offers: Offers) -> tuple[list[Task], bool]:
@@ -178,7 +193,10 @@ class HeldTasks:
         """Return the loop time at which a worker needs a turn without a notice; None for other agents."""
         if self._offers is None:
             return None
-        return self._offers.slots.ahead.overdue_at if self.view.hides_tasks else self._offers.due_at()
+        if not self.view.hides_tasks:
+            return self._offers.due_at()
+        self._offers.slots.rest()
+        return self._offers.slots.ahead.overdue_at
 
     def claimed(self, tasks: Sequence[Task], outcomes: Sequence[Outcome]) -> None:
         """Note the outcomes of the claims on `tasks`. A limit that refuses one says nothing about its task."""

@@ -62,14 +62,23 @@ class Offers:
         self._allowance = math.inf  # claims in one turn; lowered by limits, so that few offers are kept from others
 
     def due_at(self) -> float:
-        """Return the loop time at which there is something to do without a notice; infinite for never."""
-        at = math.inf
-        if any(self._room()):
+        """Return the loop time at which there is something to do without a notice; infinite for never.
+
+        Call it before each wait: a worker with nothing to claim gives back its processes, and one that lacks a process
+        queues for it.
+        """
+        slots, at = self.slots, math.inf
+        if slots.room or self._room()[1]:
             if self.is_noticed or self._has_backlog or self._spare:
                 at = self._limited_until
             elif self._asks_again:
                 at = max(self._held_until, self._limited_until)
-        return min(at, self.slots.ahead.overdue_at)
+        if slots.share is not None:
+            if at > loop_time() or not slots.room:
+                slots.rest()
+            elif not slots.reserve(slots.room) and not self._room()[1]:
+                at = math.inf
+        return min(at, slots.ahead.overdue_at)
 
     def held(self, known: Iterable[Task], done: Container[str]) -> list[Task] | None:
         """Return the tasks claimed here and not `done`, reusing `known` objects. None if that needs the store."""
@@ -107,6 +116,7 @@ class Offers:
         self._asks_again = True
         if not (free or ahead) or not may_find or now < self._limited_until:
             return []
+        free = self.slots.reserve(free)
         most = int(min(free + ahead, self._allowance))
         tasks = [] if self._spare else await self._ask(free, most)
         if self._spare and not tasks:
