@@ -104,6 +104,14 @@ def ends_with_the_probe(run):
     return run.process.returncode == 0
 
 
+def waits_at_the_stop(run):
+    if (task := TaskManager(run.store).get_task("long")) is None:
+        TaskManager(run.store).submit(Task("long", required_capabilities=["helper"]))
+    elif task.assigned_to and not run.process.stdin.is_closing():
+        run.stop()
+    return "did not finish within [run] grace_sec, 0.1 s" in run.log
+
+
 COMMON = [
     Row("store", {"use": "sqlite", "path": "team.db"}, lambda run: TaskManager(run.store).get_task("a").attempt),
     Row("plugins.hooks", ["probe", "log"], "ClaimTask done"),
@@ -142,6 +150,9 @@ TABLE = {
         Row("pools.2.id", "trusted", lambda run: run.pool("trusted")),
         Row("pools.2.trust", {"use": "default", "scores": {"bob": 1.0}}, lambda run: "bob" in run.admits("trusted")),
         Row("pools.2.trust_threshold", 0.6, lambda run: "ann" not in run.admits("trusted")),
+        Row("run.task_processes.count", 7, "shares 7 processes", (WORK,), "[run.task_processes]"),
+        of_agent("1.function", "jobs:helper", "started .*helper"),
+        Row("run.grace_sec", 0.1, waits_at_the_stop, (WORK,)),  # last, because it ends the run
     ],
     "processes": [
         *COMMON,
@@ -246,10 +257,13 @@ class Launch:
         return self
 
     async def __aexit__(self, *_):
+        self.stop()
+        await self.process.communicate()
+
+    def stop(self):
         self.process.stdin.close()
         if self.process.returncode is None and self.entry not in (WORKERS, WORK):
             self.process.terminate()
-        await self.process.communicate()
 
     async def shows(self, condition):
         while self.process.returncode is None and time.monotonic() < self.deadline:

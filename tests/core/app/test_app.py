@@ -534,6 +534,7 @@ if __name__ == "__main__":
 
 def test_ctrl_c_leaves_all_tasks_to_the_next_workers_and_says_so(tmp_path: Path) -> None:
     (tmp_path / "wait.py").write_text(WAITING)
+    (tmp_path / "converge.toml").write_text("[run]\ngrace_sec = 0")
     command = [sys.executable, "wait.py"]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as script:
         assert script.stdout is not None

@@ -12,7 +12,8 @@ probe = app.add("probe", Probe)
 
 
 @app.task
-async def helper() -> None: ...
+async def helper() -> None:
+    await asyncio.Event().wait()
 
 
 @app.task

@@ -79,6 +79,7 @@ class Hooks:
         pools, tasks = agent.context.pools.get_pools_for_agent(agent.id), agent.context.tasks
         record(f"started {agent.name} in {sorted(pools)} with {sorted(agent.capabilities.names())}")
         if not self.is_watching:
+            record(f"shares {agent.context.node._process_share.count} processes")
             self.is_watching, release = True, tasks.release_expired_claims
             tasks.release_expired_claims = lambda *args: record("releasing") or release(*args)
 

@@ -54,6 +54,8 @@ def describe_unused(config: Config, pool_id: str) -> str:
         "[run] until": run.until,
         "[run] only": run.only,
         "[run] dashboard": run.dashboard,
+        "[run] grace_sec": run.grace_sec is not None,
+        "[run.task_processes]": run.task_processes != RunConfig().task_processes,
         "[http]": config.http != HttpConfig(),
         "[[agents]]": config.agents or config.agents_elsewhere,
         '[transport] use = "local"': config.transport and config.transport["use"] == "local",
