@@ -150,7 +150,7 @@ TABLE = {
         Row("pools.2.id", "trusted", lambda run: run.pool("trusted")),
         Row("pools.2.trust", {"use": "default", "scores": {"bob": 1.0}}, lambda run: "bob" in run.admits("trusted")),
         Row("pools.2.trust_threshold", 0.6, lambda run: "ann" not in run.admits("trusted")),
-        Row("run.task_processes.count", 7, "shares 7 processes", (WORK,), "[run.task_processes]"),
+        Row("run.task_processes.count", 7, "concurrency 7", (WORK,), "[run.task_processes]"),
         of_agent("1.function", "jobs:helper", "started .*helper"),
         Row("run.grace_sec", 0.1, waits_at_the_stop, (WORK,)),  # last, because it ends the run
     ],

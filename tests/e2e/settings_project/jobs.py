@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+import time
 
 from probes import Probe
 
@@ -12,8 +13,8 @@ probe = app.add("probe", Probe)
 
 
 @app.task
-async def helper() -> None:
-    await asyncio.Event().wait()
+def helper() -> None:
+    time.sleep(600)
 
 
 @app.task

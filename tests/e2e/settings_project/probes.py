@@ -78,8 +78,8 @@ class Hooks:
     def converge_agent_started(self, agent):
         pools, tasks = agent.context.pools.get_pools_for_agent(agent.id), agent.context.tasks
         record(f"started {agent.name} in {sorted(pools)} with {sorted(agent.capabilities.names())}")
+        record(f"concurrency {getattr(agent, 'concurrency', None)}")
         if not self.is_watching:
-            record(f"shares {agent.context.node._process_share.count} processes")
             self.is_watching, release = True, tasks.release_expired_claims
             tasks.release_expired_claims = lambda *args: record("releasing") or release(*args)
 
