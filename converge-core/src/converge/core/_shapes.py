@@ -11,7 +11,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import lru_cache
 from pathlib import PurePath
-from typing import Annotated, Any, Final, TypeAlias
+from typing import Annotated, Any, Final, TypeAlias, get_origin
 from uuid import UUID
 
 __all__ = ["ANY", "PARAMETERS", "Shape", "check_shape", "shape_of"]
@@ -39,8 +39,14 @@ def shape_of(info: Any, depth: int = 0) -> Shape:  # noqa: ANN401  # a type of `
         is_open = kind == "enum" and info.cls._missing_.__qualname__ != "Enum._missing_"
         return ANY if is_open or not all(each is None or _is_simple(each) for each in values) else ["choice", values]
     if kind == "custom":
-        return ["str", {}] if issubclass(info.cls, PurePath) else ["json", None]
+        return _custom_shape(get_origin(info.cls) or info.cls)
     return _container_shape(kind, info, depth + 1) if depth < _MAX_DEPTH else ANY
+
+
+def _custom_shape(kind: type) -> Shape:
+    if issubclass(kind, PurePath | str) or kind.__name__.endswith(("Url", "Dsn")):
+        return ["str", {}]
+    return ["json", None]
 
 
 def _container_shape(kind: str, info: Any, depth: int) -> Shape:  # noqa: ANN401  # as above

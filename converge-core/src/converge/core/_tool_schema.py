@@ -6,13 +6,13 @@ msgspec and docstring_parser do the work. They are imported when a tool is first
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import inspect
 import typing
 from types import UnionType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from converge.core._typed_values import add_enum_types, decode_custom, hints_of, schema_of_custom
+from converge.core._plain_form import decode_custom, is_for_pydantic, is_pydantic, schema_of_custom
+from converge.core._typed_values import add_enum_types, hints_of
 from converge.core.errors import ToolParameterError
 
 if TYPE_CHECKING:
@@ -26,7 +26,6 @@ __all__ = [
     "Documentation",
     "ToolSchema",
     "documentation_of",
-    "is_for_pydantic",
     "is_simple",
     "schema_of",
     "with_integers",
@@ -94,7 +93,7 @@ def is_simple(function: Callable[..., object]) -> bool:
     """
     hints = hints_of(function)
     parameters = inspect.signature(function).parameters.values()
-    return all(_is_simple(hints[each.name]) and not _is_pydantic(each.default) for each in parameters)
+    return all(_is_simple(hints[each.name]) and not is_pydantic(each.default) for each in parameters)
 
 
 def schema_of(function: Callable[..., object], tool: str) -> ToolSchema:
@@ -115,7 +114,7 @@ def schema_of(function: Callable[..., object], tool: str) -> ToolSchema:
     adapters: dict[str, TypeAdapter[Any]] = {}
     for name, parameter in parameters.items():
         hint, is_optional = hints[name], parameter.default is not parameter.empty
-        if _is_pydantic(parameter.default):  # x: int = Field(default=3, ge=1)
+        if is_pydantic(parameter.default):  # x: int = Field(default=3, ge=1)
             hint = typing.Annotated[hint, parameter.default]
             is_optional = not parameter.default.is_required()
             if is_optional:
@@ -164,7 +163,7 @@ def _annotate(entry: dict[str, Any], parameter: inspect.Parameter, description: 
 
     if description is not None:
         entry.setdefault("description", description)
-    if parameter.default is not parameter.empty and not _is_pydantic(parameter.default):
+    if parameter.default is not parameter.empty and not is_pydantic(parameter.default):
         with contextlib.suppress(TypeError):  # a default without a JSON form works, it is only not shown
             entry["default"] = msgspec.to_builtins(parameter.default)
 
@@ -187,25 +186,6 @@ def _is_simple(hint: Any) -> bool:  # noqa: ANN401  # as above
     if origin is None:
         return hint is ... or (hint.__hash__ is not None and hint in _SIMPLE)
     return origin in (*_SIMPLE, typing.Union, UnionType) and all(map(_is_simple, typing.get_args(hint)))
-
-
-def _is_pydantic(value: object) -> bool:
-    """Return whether `value` is a `Field` of pydantic or one of the bounds that it reads. It need not be installed."""
-    return type(value).__module__.partition(".")[0] in ("pydantic", "annotated_types")
-
-
-def is_for_pydantic(hint: Any, seen: set[Any]) -> bool:  # noqa: ANN401  # as above
-    """Return whether `hint` has parts, perhaps in the fields of a class, that only pydantic understands."""
-    if any(map(_is_pydantic, getattr(hint, "__metadata__", ()))):
-        return True
-    if hasattr(hint, "__get_pydantic_core_schema__") or hasattr(hint, "__pydantic_validator__"):
-        return True
-    parts: tuple[Any, ...] = typing.get_args(hint)
-    if isinstance(hint, type) and (dataclasses.is_dataclass(hint) or typing.is_typeddict(hint)) and hint not in seen:
-        seen.add(hint)
-        with contextlib.suppress(NameError):  # msgspec reports it
-            parts = tuple(typing.get_type_hints(hint, include_extras=True).values())
-    return any(is_for_pydantic(part, seen) for part in parts)
 
 
 def _adapter(function: Callable[..., object], hint: Any) -> TypeAdapter[Any]:  # noqa: ANN401  # as above

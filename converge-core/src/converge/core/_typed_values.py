@@ -1,33 +1,26 @@
-"""Converting typed values to plain data and back, for tool parameters and task functions.
+"""Storing values by their type hints, so that they arrive as they were sent.
 
-msgspec does the work, and is imported when it is first needed. It knows scalars, bytes, datetimes, enums, UUIDs,
-decimals, dataclasses, attrs classes, Structs, TypedDicts and containers of them; this module adds paths and pydantic
-models.
+A value is stored in its plain form. If decoding that gives another value, its exact form is stored too.
 """
 
 from __future__ import annotations
 
 import inspect
 import typing
-from pathlib import PurePath
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, cast
 
 import attrs
 
-from converge.core.plain import Plain, check, copied, repack
+from converge.core._conforming import conformed
+from converge.core._exact_form import ExactForm, exact_part, plain_part, with_exact
+from converge.core._plain_form import can_decode, decode, encode, for_msgspec, without_subclasses
+from converge.core.plain import Plain, check, copied, same
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-__all__ = [
-    "ValueType",
-    "add_enum_types",
-    "as_plain",
-    "check_parameters",
-    "decode_custom",
-    "hints_of",
-    "schema_of_custom",
-]
+__all__ = ["ValueType", "add_enum_types", "as_plain", "check_parameters", "hints_of"]
 
 _JSON_TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null"}
 _PLAIN = frozenset(
@@ -58,62 +51,99 @@ def hints_of(function: Callable[..., object]) -> dict[str, Any]:
 
 
 class ValueType:
-    """Converts values of one type hint for storage. Raises `TypeError` if such values cannot be stored."""
+    """Converts values of one type hint for storage. Raises `TypeError` if such values cannot be stored.
 
-    def __init__(self, hint: Any) -> None:  # noqa: ANN401  # a hint is not a class
+    Where the hint is `Any`, a value has to be made of builtins, unless `any_class` is set.
+    """
+
+    def __init__(self, hint: Any, *, any_class: bool = False) -> None:  # noqa: ANN401  # a hint is not a class
         import msgspec
 
-        self._hint = Any if hint is object else hint
+        self._hint, self._decoded_hint = hint, for_msgspec(hint)
         self._scalar = hint if hint in (*_JSON_TYPES, bytes) else None  # a value of just this type needs no conversion
-        self.info = msgspec.inspect.type_info(self._hint)
+        self.info = msgspec.inspect.type_info(self._decoded_hint)
         parts = [*_parts(self.info, set())]
         for part in parts:
             if (reason := _why_unusable(part)) is not None:
                 raise TypeError(reason)
-        self._may_have_sets = any(type(part).__name__ in ("SetType", "FrozenSetType", "CustomType") for part in parts)
-        self._is_plain = all(
+        self._exact = ExactForm(kind for part in parts if isinstance(kind := getattr(part, "cls", None), type))
+        self._is_plain = not any_class and all(
             type(part).__name__ in _PLAIN
             or (isinstance(part, msgspec.inspect.DictType) and type(part.key_type).__name__ in ("AnyType", "StrType"))
             for part in parts
         )
 
-    def to_plain(self, value: object) -> Plain:
-        """Return `value` as plain data. Raises `TypeError` if it does not have this type, or cannot be stored.
+    def to_plain(self, value: Any) -> Plain:  # noqa: ANN401  # it is checked here
+        """Return `value` as plain data that shares nothing with it, and from which `from_plain` restores it.
 
-        Where the hint does not say what a value is (`Any`, `dict`), it has to be plain data already: its type could not
-        be restored.
+        Raises `TypeError` if it does not have this type, or cannot be stored.
         """
         if type(value) is self._scalar:
             check(value)
             return cast("Plain", value)
-        import msgspec
+        if self._is_plain:
+            with suppress(TypeError):
+                check(value)
+                data = copied(value)
+                if decode(data, self._decoded_hint, is_json=False) == value and exact_part(data) is None:
+                    return data
+        try:
+            return self._checked(value, self._encode(value))
+        except RecursionError:
+            raise TypeError("it contains itself, or is nested too deeply") from None
 
-        data = value
+    def _encode(self, value: object) -> Plain:
         if not self._is_plain:
-            data = msgspec.to_builtins(value, builtin_types=(bytes,), str_keys=True, enc_hook=_encode_custom)
+            return encode(value)
+        data = without_subclasses(value)
         try:
             check(data)
         except TypeError as error:
             raise TypeError(f"{error}, or a type hint that says what it is") from None
+        return cast("Plain", data)
+
+    def _checked(self, value: object, data: Plain) -> Plain:
+        """Return `data`, with the exact form of `value` if that is needed to restore it."""
+        node, arrives = self._exact.node(value), object()
+        with suppress(Exception):  # a validator may reject its own output, in any way
+            arrives = self._exact.node(decode(copied(data), self._decoded_hint))
+        if exact_part(data) is not None:
+            arrives = object()
+        if arrives != node and (converted := conformed(value, self._hint)) is not value:
+            node = self._exact.node(converted)
+        if arrives == node:
+            return data
+        stored = with_exact(data, node)
         try:
-            msgspec.convert(data, self._hint, builtin_types=(bytes,), str_keys=True, dec_hook=decode_custom)
-        except msgspec.ValidationError as error:
+            restored = self._restore(stored)
+        except LookupError as error:
             raise TypeError(str(error)) from None
-        return cast("Plain", _with_sorted_sets(value, data) if self._may_have_sets else data)
+        if self._exact.node(restored) != node:
+            raise TypeError(f"it would arrive as {restored!r:.200}")
+        return stored
 
     def from_plain(self, data: Plain) -> Any:  # noqa: ANN401  # what the hint says
-        """Restore a value from the output of `to_plain`. Raises `TypeError` if `data` does not match.
-
-        JSON is accepted too: bytes may be base64.
-        """
+        """Restore a value from the output of `to_plain`, or validate JSON. Raises `TypeError` if it does not match."""
         if type(data) is self._scalar:
             return data
-        import msgspec
-
+        if exact_part(data) is None:
+            return decode(data, self._decoded_hint)
         try:
-            return msgspec.convert(data, self._hint, str_keys=True, dec_hook=decode_custom)
-        except msgspec.ValidationError as error:
-            raise TypeError(str(error)) from None
+            value = self._restore(data)
+            if self._is_plain:
+                self._encode(value)
+            return conformed(value, self._hint)
+        except TypeError:  # the sender has another hint, or another version of a class
+            return decode(plain_part(data), self._decoded_hint)
+        except LookupError as error:
+            value = decode(plain_part(data), self._decoded_hint)
+            if not same(encode(value), plain_part(data)):
+                raise TypeError(str(error)) from None
+            return value
+
+    def _restore(self, data: Plain) -> object:
+        packed = cast("bytes", exact_part(data))
+        return self._exact.restore(packed, lambda: decode(copied(plain_part(data)), self._decoded_hint))
 
 
 def as_plain(value: object, what: str = "the value") -> Plain:
@@ -121,49 +151,13 @@ def as_plain(value: object, what: str = "the value") -> Plain:
 
     Raises `TypeError`, which calls it `what`.
     """
-    try:
+    with suppress(TypeError):
         check(value)
-    except TypeError:
-        import msgspec
-
-        try:
-            data = msgspec.to_builtins(value, builtin_types=(bytes,), str_keys=True, enc_hook=_encode_custom)
-            check(data)
-            value = _with_sorted_sets(value, data)
-        except (TypeError, RecursionError) as error:
-            raise TypeError(f"{what} must be plain data or a typed value, such as a dataclass: {error}") from None
-    return copied(cast("Plain", value))
-
-
-def _with_sorted_sets(value: Any, data: Any) -> Any:  # noqa: ANN401  # a value, and its plain form
-    """Sort the lists that were sets: their order differs between processes, and equal calls must look equal."""
-    if _is_model(type(value)):
-        value = _encode_custom(value)
-    if isinstance(data, dict):
-        parts = value.values() if isinstance(value, dict) else [getattr(value, name, None) for name in data]
-        return {name: _with_sorted_sets(part, data[name]) for name, part in zip(data, parts, strict=False)}
-    if isinstance(value, list | tuple | set | frozenset):
-        items = [*map(_with_sorted_sets, value, data)]
-        return sorted(items, key=repack) if isinstance(value, set | frozenset) else items
-    return data
-
-
-def decode_custom(kind: Any, data: Any) -> Any:  # noqa: ANN401  # for msgspec's `dec_hook`
-    """Return an instance of a class that msgspec does not know."""
-    if _is_model(kind):
-        return data if isinstance(data, kind) else kind.model_validate(data)
-    if _is_path(kind) and isinstance(data, str | PurePath):
-        return kind(data)
-    raise TypeError(f"expected {kind.__name__}, got {type(data).__name__}")
-
-
-def schema_of_custom(kind: Any) -> dict[str, Any]:  # noqa: ANN401  # for msgspec's `schema_hook`
-    """Return the JSON schema of a class that msgspec does not know. Raises `NotImplementedError` if it has none."""
-    if _is_model(kind):
-        return cast("dict[str, Any]", kind.model_json_schema())
-    if _is_path(kind):
-        return {"type": "string", "format": "path"}
-    raise NotImplementedError
+        return copied(cast("Plain", value))
+    try:
+        return encode(value)
+    except TypeError as error:
+        raise TypeError(f"{what} must be plain data or a typed value, such as a dataclass: {error}") from None
 
 
 def add_enum_types(schema: Any) -> None:  # noqa: ANN401  # JSON
@@ -179,27 +173,10 @@ def add_enum_types(schema: Any) -> None:  # noqa: ANN401  # JSON
             add_enum_types(part)
 
 
-def _encode_custom(value: Any) -> object:  # noqa: ANN401  # for msgspec's `enc_hook`
-    if _is_model(type(value)):
-        return value.model_dump(by_alias=True, round_trip=True)
-    if isinstance(value, PurePath):
-        return str(value)
-    raise TypeError(f"{type(value).__module__}.{type(value).__qualname__} cannot be stored")
-
-
-def _is_model(kind: object) -> bool:
-    """Return whether this is a model class of pydantic, which need not be installed."""
-    return isinstance(kind, type) and hasattr(kind, "model_validate") and hasattr(kind, "model_dump")
-
-
-def _is_path(kind: object) -> bool:
-    return isinstance(kind, type) and issubclass(kind, PurePath)
-
-
 def _why_unusable(part: Any) -> str | None:  # noqa: ANN401  # a type of `msgspec.inspect`
     """Return why values that have this type somewhere cannot be stored, or None if they can."""
     kind = getattr(part, "cls", None)
-    if type(part).__name__ == "CustomType" and not (_is_model(kind) or _is_path(kind)):
+    if type(part).__name__ == "CustomType" and not can_decode(kind):
         return f"{getattr(kind, '__qualname__', kind)} cannot be stored"
     if isinstance(kind, type) and attrs.has(kind):
         hidden = next((field.name for field in attrs.fields(kind) if field.name.startswith("_")), None)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, cast
 
-from converge.core._tool_schema import is_for_pydantic, with_integers
-from converge.core._typed_values import ValueType, add_enum_types, schema_of_custom
+from converge.core._exact_form import plain_part
+from converge.core._plain_form import is_for_pydantic, schema_of_custom
+from converge.core._tool_schema import with_integers
+from converge.core._typed_values import ValueType, add_enum_types
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -49,7 +51,7 @@ def value_validator(kind: object) -> Callable[[Plain], Plain]:
             value = value_type.from_plain(data)
         except TypeError:  # some models write 3.0 for an integer
             value = value_type.from_plain(cast("Plain", with_integers(data)))
-        return value_type.to_plain(value)
+        return cast("Plain", plain_part(value_type.to_plain(value)))
 
     return validate
 

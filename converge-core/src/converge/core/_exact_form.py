@@ -1,0 +1,316 @@
+"""The exact form of a value: its classes and their state, for values that their plain form would change.
+
+It is stored beside the plain form, as msgpack under the key `$exact`. Restoring it imports no user module and calls no
+validator or `__post_init__`. Only data classes can be restored, and only those that the process has loaded.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import OrderedDict, defaultdict, deque
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta, timezone, tzinfo
+from enum import Enum
+from importlib import import_module
+from types import MemberDescriptorType
+from typing import TYPE_CHECKING, Any
+
+from converge.core.plain import MAX_INT, repack, unpack_own
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from converge.core.plain import Plain
+
+__all__ = ["POSITIONAL", "ExactForm", "Node", "exact_part", "is_numpy_scalar", "plain_inputs", "plain_part", "with_exact"]
+
+Node = Any
+"""None, an int, a float, a str or bytes; or a list that starts with a tag. Equal nodes mean equal values and types."""
+
+POSITIONAL = "$positional"
+"""The input that says how many arguments of a wrapped function were given by position."""
+
+_EXACT, _VALUE = "$exact", "$value"
+_BASES: dict[str, Any] = {
+    kind.__name__: kind
+    for kind in (str, int, float, bytes, bytearray, OrderedDict, dict, list, tuple, set, frozenset, deque)
+}
+_TEXT_MODULES = ("decimal", "uuid", "pathlib", "ipaddress", "fractions")  # `cls(str(value))` restores their values
+_DATA_MARKS = ("__dataclass_fields__", "__attrs_attrs__", "__struct_fields__", "__pydantic_fields_set__")
+_CACHES = ("_attrs_cached_hash", "__orig_class__")
+_SCRIPTS = {"__main__", "__mp_main__"}
+
+
+def with_exact(data: Plain, node: Node) -> Plain:
+    """Return the plain form `data` with an exact form. A dict keeps its keys, for those who read it as it is stored."""
+    if not isinstance(data, dict) or _EXACT in data or _VALUE in data:
+        data = {_VALUE: data}
+    return data | {_EXACT: repack(node)}
+
+
+def exact_part(data: object) -> bytes | None:
+    """Return the packed exact form of a stored value, if it has one."""
+    return packed if type(data) is dict and type(packed := data.get(_EXACT)) is bytes else None
+
+
+def plain_part(data: Any) -> Any:  # noqa: ANN401  # plain data
+    """Return a stored value without its exact form."""
+    if exact_part(data) is None:
+        return data
+    return data[_VALUE] if _VALUE in data else {key: item for key, item in data.items() if key != _EXACT}
+
+
+def plain_inputs(inputs: dict[str, Plain]) -> dict[str, Plain]:
+    """Return the stored arguments of a call as people read them, and as a journal identifies the call."""
+    return {name: plain_part(data) for name, data in inputs.items() if name != POSITIONAL}
+
+
+def is_numpy_scalar(kind: type) -> bool:
+    """Return whether this is a scalar class of numpy, which need not be installed."""
+    return issubclass(kind, getattr(sys.modules.get("numpy"), "generic", ()))
+
+
+class ExactForm:
+    """Turns values into nodes and back. It looks for a class among `classes` first."""
+
+    def __init__(self, classes: Iterable[type] = ()) -> None:
+        self._classes = {_name_of(kind): kind for kind in classes}
+
+    def node(self, value: Any, others: list[tuple[Node, object]] | None = None) -> Node:  # noqa: ANN401  # any value
+        """Describe `value`. Its parts that are not data, such as a lock, are only named, and are added to `others`."""
+        kind = type(value)
+        if value is None or kind in (str, bytes) or (kind is int and abs(value) <= MAX_INT):
+            return value
+        if kind is float:
+            return value if value == value else ["nan"]
+        if kind is bool:  # True equals 1
+            return ["bool", value]
+        if kind in (datetime, date, time, timedelta):
+            return _time_node(value)
+        if _BASES.get(kind.__name__) is kind:
+            return self._content(value, kind, others)
+        return self._object_node(value, others)
+
+    def _object_node(self, value: Any, others: list[tuple[Node, object]] | None) -> Node:  # noqa: ANN401  # as above
+        kind = type(value)
+        name = _name_of(kind)
+        self._classes[name] = kind
+        if isinstance(value, Enum):
+            return ["call", name, self.node(value.value, others)]
+        if is_numpy_scalar(kind):
+            return ["call", name, self.node(value.item(), others)]
+        if _is_text(kind):
+            return ["call", name, str(value)]
+        if isinstance(value, type) and value.__module__ == "builtins" and value.__name__ in _BASES:
+            return ["class", value.__name__]  # the factory of a defaultdict
+        base = _base_of(kind)
+        if base is None and not _is_record(kind):
+            text = repr(value)
+            node = ["other", name, None if " at 0x" in text else text]
+            if others is not None:
+                others.append((node, value))
+            return node
+        state = {key: self.node(part, others) for key, part in sorted(_state_of(value).items())}
+        return ["object", name, base and self._content(value, base, others), _fields_of(kind), state]
+
+    def _content(self, value: Any, base: Any, others: list[tuple[Node, object]] | None) -> Node:  # noqa: ANN401  # as above
+        content: Any
+        if base is int:
+            content = hex(int.__index__(value))
+        elif base in (str, float, bytes, bytearray):
+            content = str.__str__(value) if base is str else self.node((float if base is float else bytes)(value))
+        elif issubclass(base, dict):
+            content = [[self.node(key, others), self.node(item, others)] for key, item in base.items(value)]
+        else:
+            content = [self.node(item, others) for item in base.__iter__(value)]
+        if base in (set, frozenset):
+            content.sort(key=repack)
+        return [base.__name__, content, value.maxlen] if base is deque else [base.__name__, content]
+
+    def restore(self, packed: bytes, validated: Callable[[], object]) -> Any:  # noqa: ANN401  # as above
+        """Return the value of a packed node. Its parts that are not data are taken from `validated()`.
+
+        Raises `LookupError` for a class that is not loaded, and `TypeError` if the node does not fit the classes.
+        """
+        others: list[tuple[Node, object]] = []
+
+        def other(node: Node) -> object:
+            if not others:
+                self.node(validated(), others)
+            for index, (each, _) in enumerate(others):
+                if each == node:
+                    return others.pop(index)[1]
+            raise TypeError(f"{node[1].replace(':', '.')} cannot be stored")
+
+        try:
+            return self._value(unpack_own(packed), other)
+        except (ValueError, AttributeError, IndexError, KeyError) as error:
+            raise TypeError(f"it cannot be restored: {error}") from None
+
+    def _value(self, node: Node, other: Callable[[Node], object]) -> Any:  # noqa: ANN401  # as above
+        if type(node) is not list:
+            return node
+        match node:
+            case ["nan"]:
+                return float("nan")
+            case ["bool", value]:
+                return value
+            case ["class", name]:
+                return _BASES[name]
+            case ["other", *_]:
+                return other(node)
+            case ["call", name, argument]:
+                return self._called(name, self._value(argument, other))
+            case ["object", name, content, fields, state]:
+                parts = {key: self._value(part, other) for key, part in state.items()}
+                return self._object(name, content and self._value(content, other), fields, parts)
+            case ["datetime" | "date" | "time" | "timedelta", *_]:
+                return _time_value(*node)
+        return self._from_content(other, *node)
+
+    def _from_content(self, other: Callable[[Node], object], tag: str, content: Any, *maxlen: int) -> object:  # noqa: ANN401  # a node
+        base = _BASES[tag]
+        if base is int:
+            return int(content, 16)
+        if base in (str, float, bytes, bytearray):
+            return base(self._value(content, other))
+        if issubclass(base, dict):
+            return base((self._value(key, other), self._value(item, other)) for key, item in content)
+        return base([self._value(item, other) for item in content], *maxlen)
+
+    def _called(self, name: str, argument: object) -> object:
+        if name.startswith("numpy:") and "numpy" not in sys.modules:
+            return argument
+        kind = self._class(name)
+        if not (issubclass(kind, Enum) or is_numpy_scalar(kind) or _is_text(kind)):
+            raise TypeError(f"{name} is not a data class")
+        return kind(argument)
+
+    def _object(self, name: str, content: Any, fields: list[str], state: dict[str, object]) -> object:  # noqa: ANN401  # a builtin
+        try:
+            kind = self._class(name)
+        except LookupError:
+            if content is None:
+                raise
+            return content  # an equal str, dict or list
+        base = _base_of(kind)
+        if base is not (None if content is None else type(content)) or not (base or _is_record(kind)):
+            raise TypeError(f"{name} is not a data class")
+        if fields != _fields_of(kind):
+            raise TypeError(f"the fields of {name} have changed")
+        if hasattr(kind, "__struct_fields__"):
+            return _struct(kind, state)
+        value: Any = object.__new__(kind) if base is None else base.__new__(kind, content)
+        if base is not None and base.__hash__ is None:  # a mutable one is filled by its `__init__`
+            base.__init__(value, content, *([content.maxlen] if base is deque else []))
+        slots = _slots_of(kind)
+        for key, part in state.items():
+            if key in slots:
+                slots[key].__set__(value, part)
+            else:
+                vars(value)[key] = part
+        if hasattr(kind, "__pydantic_fields_set__"):  # pydantic writes fields in the order of `__dict__`
+            vars(value).update({key: vars(value).pop(key) for key in fields if key in vars(value)})
+        return value
+
+    def _class(self, name: str) -> Any:  # noqa: ANN401  # a class
+        if name not in self._classes:
+            self._classes[name] = _find_class(*name.split(":", 1))
+        return self._classes[name]
+
+
+def _name_of(kind: type) -> str:
+    module = "pathlib" if kind.__module__.startswith("pathlib.") else kind.__module__  # 3.13 has a private submodule
+    return f"{module}:{kind.__qualname__}"
+
+
+def _find_class(module: str, qualname: str) -> type:
+    found: object = import_module(module) if module in _TEXT_MODULES else sys.modules.get(module)
+    for part in qualname.split("."):
+        found = getattr(found, "__dict__", {}).get(part)
+    if isinstance(found, type):
+        return found
+    # It is local, generic or in a script, whose module has another name in a worker.
+    named = [kind for kind in _subclasses(object, set()) if kind.__qualname__ == qualname]
+    matches = [kind for kind in named if kind.__module__ == module]
+    matches = matches or [kind for kind in named if _SCRIPTS & {module, kind.__module__}]
+    if not matches:
+        raise LookupError(f"the class {module}.{qualname} is not loaded in this process; import it there")
+    return matches[-1]
+
+
+def _subclasses(kind: type, seen: set[int]) -> Iterator[type]:
+    for each in type.__subclasses__(kind):
+        if id(each) not in seen:
+            seen.add(id(each))
+            yield each
+            yield from _subclasses(each, seen)
+
+
+def _is_text(kind: type) -> bool:
+    modules = {each.__module__.partition(".")[0] for each in kind.__mro__}
+    is_url = any(each.__name__ in ("_BaseUrl", "_BaseMultiHostUrl", "Url", "MultiHostUrl") for each in kind.__mro__)
+    return not modules.isdisjoint(_TEXT_MODULES) or (is_url and not modules.isdisjoint(("pydantic", "pydantic_core")))
+
+
+def _is_record(kind: type) -> bool:
+    return any(hasattr(kind, mark) for mark in _DATA_MARKS)
+
+
+def _base_of(kind: type) -> Any:  # noqa: ANN401  # a builtin class, or None
+    return next((base for base in _BASES.values() if issubclass(kind, base)), None)
+
+
+def _fields_of(kind: Any) -> list[str]:  # noqa: ANN401  # a class
+    for mark in ("__dataclass_fields__", "__struct_fields__", "model_fields", "_fields"):
+        if hasattr(kind, mark):
+            return [*getattr(kind, mark)]
+    return [field.name for field in getattr(kind, "__attrs_attrs__", ())]
+
+
+def _slots_of(kind: type) -> dict[str, Any]:
+    owners = [each for each in kind.__mro__ if "__slots__" in vars(each) or each is defaultdict]
+    return {key: slot for each in owners for key, slot in vars(each).items() if type(slot) is MemberDescriptorType}
+
+
+def _state_of(value: object) -> dict[str, object]:
+    state = {**getattr(value, "__dict__", {})}
+    for key, slot in _slots_of(type(value)).items():
+        with suppress(AttributeError):  # it is not set
+            state[key] = slot.__get__(value)
+    if isinstance(value, defaultdict) and value.default_factory not in _BASES.values():
+        state["default_factory"] = None  # a function cannot be stored
+    return {key: part for key, part in state.items() if key not in _CACHES}
+
+
+def _struct(kind: Any, state: dict[str, object]) -> object:  # noqa: ANN401  # a class of msgspec
+    """Return a Struct. It cannot be made without its `__post_init__`, so its fields are set again."""
+    from msgspec.structs import force_setattr
+
+    value = kind(**{key: state[key] for key in kind.__struct_fields__})
+    for key, part in state.items():
+        (force_setattr if key in kind.__struct_fields__ else setattr)(value, key, part)
+    return value
+
+
+def _time_node(value: date | time | timedelta) -> Node:
+    if isinstance(value, timedelta):
+        return ["timedelta", [value.days, value.seconds, value.microseconds]]
+    if not isinstance(value, datetime | time):
+        return ["date", value.isoformat()]
+    offset = value.utcoffset()
+    zone = getattr(value.tzinfo, "key", None) or (None if offset is None else offset.total_seconds())
+    return [type(value).__name__, value.replace(tzinfo=None).isoformat(), value.fold, zone]
+
+
+def _time_value(tag: str, content: Any, fold: int = 0, zone: str | float | None = None) -> object:  # noqa: ANN401  # a node
+    if tag in ("timedelta", "date"):
+        return timedelta(*content) if tag == "timedelta" else date.fromisoformat(content)
+    info: tzinfo | None = None
+    if isinstance(zone, str):
+        from zoneinfo import ZoneInfo
+
+        info = ZoneInfo(zone)
+    elif zone is not None:
+        info = timezone(timedelta(seconds=zone))
+    return (datetime if tag == "datetime" else time).fromisoformat(content).replace(tzinfo=info, fold=fold)

@@ -1,0 +1,258 @@
+"""The plain form of a typed value: what people, JSON clients and models read and write. Reading it validates it.
+
+msgspec does the work, and is imported when it is first needed. It knows scalars, bytes, datetimes, enums, UUIDs,
+decimals, dataclasses, attrs classes, Structs, TypedDicts and containers of them. This module adds paths, subclasses of
+builtins, numpy scalars and ambiguous unions, and leaves the types of pydantic to it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import typing
+from collections import deque
+from functools import partial
+from pathlib import PurePath
+from types import UnionType
+from typing import TYPE_CHECKING, Any, cast
+
+from converge.core._exact_form import is_numpy_scalar
+from converge.core.plain import check, copied, repack
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.core.plain import Plain
+
+__all__ = [
+    "can_decode",
+    "decode",
+    "decode_custom",
+    "encode",
+    "for_msgspec",
+    "is_for_pydantic",
+    "is_pydantic",
+    "schema_of_custom",
+    "without_subclasses",
+]
+
+_SCALARS: dict[type, Callable[[Any], object]] = {
+    str: str.__str__,
+    int: int.__index__,
+    float: float.__float__,
+    bytes: bytes,
+}
+
+
+def encode(value: object) -> Plain:
+    """Return the plain form of `value`. Raises `TypeError` if it has none."""
+    import msgspec
+
+    try:
+        data = msgspec.to_builtins(value, builtin_types=(bytes,), str_keys=True, enc_hook=_encode_custom)
+    except (ValueError, RecursionError) as error:
+        raise TypeError(str(error)) from None
+    check(data)
+    return copied(_with_sorted_sets(value, data))
+
+
+def decode(data: object, hint: Any, *, is_json: bool = True) -> Any:  # noqa: ANN401  # what the hint says
+    """Validate plain data against a hint from `for_msgspec`, or raise `TypeError`. In JSON, bytes may be base64."""
+    import msgspec
+
+    native = None if is_json else (bytes,)
+    try:
+        return msgspec.convert(data, hint, builtin_types=native, str_keys=True, dec_hook=decode_custom)
+    except msgspec.ValidationError as error:
+        raise TypeError(str(error)) from None
+
+
+def without_subclasses(value: Any) -> Any:  # noqa: ANN401  # any value
+    """Return `value` with builtins for their subclasses and for numpy scalars, and with text for numbers as keys."""
+    if isinstance(value, dict):
+        keys = (str(key) if isinstance(key, int | float | None) else key for key in map(without_subclasses, value))
+        return dict(zip(keys, map(without_subclasses, value.values()), strict=True))
+    if isinstance(value, list | tuple):
+        return [*map(without_subclasses, value)]
+    if is_numpy_scalar(type(value)):
+        return value.item()
+    base = None if type(value) is bool else _scalar_base(type(value))
+    return value if base is None else _SCALARS[base](value)
+
+
+def _scalar_base(kind: type) -> type | None:
+    return next((base for base in _SCALARS if issubclass(kind, base)), None)
+
+
+def _encode_custom(value: Any) -> object:  # noqa: ANN401  # for msgspec's `enc_hook`
+    kind = type(value)
+    if _is_model(kind):
+        return value.model_dump(by_alias=True, round_trip=True, warnings=False)
+    if isinstance(value, PurePath):
+        return str(value)
+    if isinstance(value, deque):
+        return [*value]
+    if _scalar_base(kind) or (is_numpy_scalar(kind) and type(value.item()) is not kind):
+        return without_subclasses(value)
+    if hasattr(value, "get_secret_value"):
+        raise TypeError(f"a {kind.__name__} would be stored unencrypted; pass the name of the secret instead")
+    if kind.__module__.partition(".")[0] in ("pydantic", "pydantic_core", "ipaddress", "fractions"):
+        return str(value)  # a URL or an address, as pydantic writes it in JSON
+    advice = "; return a list, or call emit() for each item" if kind.__name__.endswith("generator") else ""
+    raise TypeError(f"{kind.__module__}.{kind.__qualname__} cannot be stored{advice}")
+
+
+def _with_sorted_sets(value: Any, data: Any) -> Any:  # noqa: ANN401  # a value, and its plain form
+    """Sort the lists that were sets: their order differs between processes, and equal calls must look equal."""
+    if not isinstance(data, dict | list | tuple):
+        return data
+    if _is_model(type(value)):
+        value = _encode_custom(value)
+    if isinstance(data, dict):
+        parts = value.values() if isinstance(value, dict) else [getattr(value, name, None) for name in data]
+        return {name: _with_sorted_sets(part, data[name]) for name, part in zip(data, parts, strict=False)}
+    if isinstance(value, list | tuple | set | frozenset):
+        items = [*map(_with_sorted_sets, value, data)]
+        return sorted(items, key=repack) if isinstance(value, set | frozenset) else items
+    return data
+
+
+class _Delegated(type):
+    """The class of stand-ins for hints that msgspec cannot decode. Their `read` does."""
+
+    read: Callable[[Any], object]
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        return True
+
+
+def for_msgspec(hint: Any) -> Any:  # noqa: ANN401  # a hint
+    """Return `hint` with stand-ins for ambiguous unions and pydantic dataclasses. Raises `TypeError` if unsupported."""
+    import msgspec
+
+    origin, args = typing.get_origin(hint), typing.get_args(hint)
+    if hint is object:
+        return Any
+    if dataclasses.is_dataclass(hint) and hasattr(hint, "__pydantic_validator__"):
+        return _delegated(partial(_validate, hint.__pydantic_validator__))
+    try:
+        msgspec.inspect.type_info(hint)
+        if origin in (None, typing.Annotated, typing.Literal) or not is_for_pydantic(hint, set()):
+            return hint
+    except TypeError:
+        if is_for_pydantic(hint, set()):
+            return _delegated(partial(_validate, _adapter(hint)))
+        if origin in (typing.Union, UnionType):
+            return _delegated(partial(_best_of, [*map(for_msgspec, args)]))
+        if origin is None:
+            raise
+    if origin is typing.Annotated:
+        return for_msgspec(args[0])
+    parts = tuple(each if each is ... else for_msgspec(each) for each in args)
+    if parts == args:
+        return hint
+    return (typing.Union if origin is UnionType else origin)[parts]
+
+
+def _delegated(read: Callable[[Any], object]) -> type:
+    return _Delegated("Delegated", (), {"read": staticmethod(read)})
+
+
+def _best_of(hints: list[Any], data: object) -> object:
+    """Decode `data` as the first of `hints` that keeps all of it, or else as the first that accepts it."""
+    values, errors = [], []
+    for hint in hints:
+        try:
+            values.append(decode(data, hint))
+        except TypeError as error:
+            errors.append(str(error))
+    if not values:
+        raise TypeError("; or ".join(errors))
+    return next((value for value in values if encode(value) == data), values[0])
+
+
+def _adapter(hint: object) -> Any:  # noqa: ANN401  # pydantic is optional
+    from pydantic import TypeAdapter  # the hint was made with it
+
+    return TypeAdapter(hint)
+
+
+def _validate(validator: Any, data: object) -> object:  # noqa: ANN401  # as above
+    try:
+        return validator.validate_python(data)
+    except ValueError as error:
+        import msgspec
+
+        if "_type" in str(error) or "is_instance_of" in str(error):  # a strict field takes a date as text only in JSON
+            with contextlib.suppress(ValueError):
+                return validator.validate_json(msgspec.json.encode(data))
+        raise
+
+
+def can_decode(hint: Any) -> bool:  # noqa: ANN401  # as above
+    """Return whether `decode_custom` can make instances of a class that msgspec does not know."""
+    kind = typing.get_origin(hint) or hint
+    if isinstance(kind, _Delegated) or hasattr(kind, "__get_pydantic_core_schema__") or _is_model(kind):
+        return True
+    return isinstance(kind, type) and (issubclass(kind, (*_SCALARS, PurePath, dict, list, deque)) or is_numpy_scalar(kind))
+
+
+def decode_custom(hint: Any, data: Any) -> Any:  # noqa: ANN401  # for msgspec's `dec_hook`
+    """Return an instance of a class that msgspec does not know."""
+    kind, args = typing.get_origin(hint) or hint, typing.get_args(hint)
+    if isinstance(kind, _Delegated):
+        return kind.read(data)
+    if type(data) is kind or (_is_model(kind) and isinstance(data, kind)):
+        return data
+    if _is_model(kind):
+        kind.model_rebuild(raise_errors=False)  # if it refers to a class that is defined later
+        return _validate(kind.__pydantic_validator__, data)
+    if hasattr(kind, "__get_pydantic_core_schema__"):
+        return _validate(_adapter(hint), data)
+    if _is_path(kind) and isinstance(data, str | PurePath):
+        return kind(data)
+    if issubclass(kind, dict):
+        items = decode(data, cast("Any", dict)[(*args, Any, Any)[:2]])
+        return kind(None, items) if hasattr(kind, "default_factory") else kind(items)
+    if issubclass(kind, list | deque):
+        return kind(decode(data, cast("Any", list)[(*args, Any)[0]]))
+    if base := type(kind().item()) if is_numpy_scalar(kind) else _scalar_base(kind):
+        return kind(decode(data, base))
+    raise TypeError(f"expected {kind.__name__}, got {type(data).__name__}")
+
+
+def schema_of_custom(kind: Any) -> dict[str, Any]:  # noqa: ANN401  # for msgspec's `schema_hook`
+    """Return the JSON schema of a class that msgspec does not know. Raises `NotImplementedError` if it has none."""
+    if _is_model(kind):
+        return cast("dict[str, Any]", kind.model_json_schema())
+    if _is_path(kind):
+        return {"type": "string", "format": "path"}
+    raise NotImplementedError
+
+
+def is_pydantic(value: object) -> bool:
+    """Return whether `value` is a `Field` of pydantic or one of the bounds that it reads. It need not be installed."""
+    return type(value).__module__.partition(".")[0] in ("pydantic", "annotated_types")
+
+
+def is_for_pydantic(hint: Any, seen: set[Any]) -> bool:  # noqa: ANN401  # a hint
+    """Return whether `hint` has parts, perhaps in the fields of a class, that only pydantic understands."""
+    if any(map(is_pydantic, getattr(hint, "__metadata__", ()))):
+        return True
+    if hasattr(hint, "__get_pydantic_core_schema__") or hasattr(hint, "__pydantic_validator__"):
+        return True
+    parts: tuple[Any, ...] = typing.get_args(hint)
+    if isinstance(hint, type) and (dataclasses.is_dataclass(hint) or typing.is_typeddict(hint)) and hint not in seen:
+        seen.add(hint)
+        with contextlib.suppress(NameError):  # msgspec reports it
+            parts = tuple(typing.get_type_hints(hint, include_extras=True).values())
+    return any(is_for_pydantic(part, seen) for part in parts)
+
+
+def _is_model(kind: object) -> bool:
+    """Return whether this is a model class of pydantic, which need not be installed."""
+    return isinstance(kind, type) and hasattr(kind, "model_validate") and hasattr(kind, "model_dump")
+
+
+def _is_path(kind: object) -> bool:
+    return isinstance(kind, type) and issubclass(kind, PurePath)
