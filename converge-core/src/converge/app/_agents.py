@@ -20,6 +20,7 @@ from converge.app._typed_function import AppFunction
 from converge.app._worker import BackgroundAgent, Worker
 from converge.application._registry import Registered
 from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC
+from converge.core._exact_form import plain_inputs, plain_part
 from converge.core._task_text import call_text
 from converge.core._tool_schema import with_integers
 from converge.core._typed_values import ValueType, as_plain
@@ -80,7 +81,7 @@ class AgentFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         self._client.check_can_await(f"{self.name}.ask")
         inputs = self.typed.to_inputs(args, kwargs)
         if (replay := current_replay.get()) is not None:
-            call = replay.identify("step", self.name, inputs, self._key)
+            call = replay.identify("step", self.name, plain_inputs(inputs), self._key)
             return self._restored(partial(current_journal()._step, call, partial(self._ask, inputs), None, self._error))
         if self._key is not None:
             raise TypeError(f"{self.name}: a question has a key only in a task with durable=True")
@@ -220,7 +221,7 @@ class AppAgent(Registered):
         return self._untyped().ask(objective, **inputs)
 
     def _untyped(self) -> TypedAgent[Any]:
-        return TypedAgent(self, None, lambda result: result)
+        return TypedAgent(self, None, plain_part)
 
     def agent(self, identity: Identity) -> Agent:
         """Create the agent with this identity, and its name as a capability."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypedDict
 
 from attrs import evolve
 
+from converge.core._exact_form import plain_inputs
 from converge.core.plain import Plain, check_text
 from converge.core.text import did_you_mean
 
@@ -64,7 +65,7 @@ def with_options(task: Task, options: CallOptions, row: int | None = None) -> Ta
 
 def request_of(task: Task) -> Plain:
     """Return what makes two calls of a function or an agent the same."""
-    return [task.objective, task.inputs, task.constraints.get("session")]
+    return [task.objective, plain_inputs(task.inputs), task.constraints.get("session")]
 
 
 def seconds_of(duration: object, what: str) -> float:

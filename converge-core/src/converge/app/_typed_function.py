@@ -5,14 +5,16 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Iterable
+from contextlib import suppress
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast
 
+from converge.app._callables import Callee
 from converge.app._endings import GiveUp
 from converge.application._registry import Registered
+from converge.core._exact_form import POSITIONAL
 from converge.core._shapes import shape_of
-from converge.core._typed_values import ValueType, check_parameters, hints_of
-from converge.core.plain import copied
+from converge.core._typed_values import ValueType
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -23,46 +25,96 @@ __all__ = ["AppFunction", "TypedFunction"]
 
 P = ParamSpec("P")
 C_co = TypeVar("C_co", covariant=True)
+_UNNAMED = "$args"  # the input with the positional arguments that only a wrapper understands
+
+
+class _Slot:
+    """The type of a parameter or of the result. A hint with a name that is not defined yet is resolved on first use."""
+
+    def __init__(self, callee: Callee, name: str) -> None:
+        self._callee, self._name = callee, name
+        self._parameter = callee.signature.parameters.get(name)
+        with suppress(NameError):
+            self.type = self._resolved()
+
+    @functools.cached_property
+    def type(self) -> ValueType:
+        try:
+            return self._resolved()
+        except NameError:  # as one imported under TYPE_CHECKING
+            return _any_class()
+
+    def _resolved(self) -> ValueType:
+        callee, hint = self._callee, self._callee.hint(self._name)
+        kinds = {each.kind for each in callee.signature.parameters.values()}
+        if hint is Any and kinds == {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD}:
+            return _any_class()  # a wrapper without functools.wraps hides the hints
+        if self._parameter is not None and self._parameter.kind is self._parameter.VAR_POSITIONAL:
+            hint = list[hint]  # type: ignore[valid-type]  # a hint at run time
+        try:
+            return ValueType(hint)
+        except TypeError as error:
+            if callee.is_wrapped:  # the wrapper may supply or replace this value
+                return _any_class()
+            what = "the result" if self._parameter is None else f"the parameter {self._name!r}"
+            raise TypeError(f"{callee.function.__qualname__}: the type of {what} cannot be stored: {error}") from None
+
+    def to_plain(self, value: object) -> Plain:
+        return self.type.to_plain(value)
+
+
+def _any_class() -> ValueType:
+    return ValueType(Any, any_class=True)
 
 
 class TypedFunction:
     """Turns the arguments and the results of `function` into plain data and back, by its type hints.
 
     A value without a hint has to be plain data already. `TypeError` for a function with a hint that cannot be stored.
+    Inputs are named after the parameters: `*args` is a list, and the items of `**kwargs` have their own names.
     """
 
     def __init__(self, function: Callable[..., Any]) -> None:
-        if not inspect.isroutine(function):
-            raise TypeError(f"expected a function, not {function!r:.80}")
-        check_parameters(function, hinted=False)
-        self.function, self.name = function, function.__qualname__
-        self.is_async = inspect.iscoroutinefunction(inspect.unwrap(function))  # a plain wrapper returns its coroutine
-        self._signature, hints = inspect.signature(function), hints_of(function)
-        self._parameters = {
-            name: self._type(hints.get(name, Any), f"the parameter {name!r}") for name in self._signature.parameters
-        }
+        self._callee = callee = Callee(function)
+        self.function, self.name, self.is_async = callee.function, callee.function.__qualname__, callee.is_async
+        self._signature = callee.signature
         parameters = self._signature.parameters.values()
-        self._positional = [each.name for each in parameters if each.kind is not each.KEYWORD_ONLY]
-        self._required = {each.name for each in parameters if each.default is each.empty}
-        self._result = self._type(hints.get("return", Any), "the result")
-
-    def _type(self, hint: Any, what: str) -> ValueType:  # noqa: ANN401  # a hint is not a class
-        try:
-            return ValueType(hint)
-        except TypeError as error:
-            raise TypeError(f"{self.name}: the type of {what} cannot be stored: {error}") from None
+        self._rest = next((each.name for each in parameters if each.kind is each.VAR_POSITIONAL), None)
+        self._keywords = next((_Slot(callee, each.name) for each in parameters if each.kind is each.VAR_KEYWORD), None)
+        self._parameters = {each.name: _Slot(callee, each.name) for each in parameters if each.kind < each.VAR_KEYWORD}
+        self._positional = [each.name for each in parameters if each.kind < each.VAR_POSITIONAL]
+        self._positional_only = [each.name for each in parameters if each.kind is each.POSITIONAL_ONLY]
+        self._required = {each.name for each in parameters if each.default is each.empty} & self._parameters.keys()
+        self._required.discard(self._rest or "")
+        self._is_by_name = not (self._rest or self._positional_only or callee.is_wrapped)
+        self._result = _Slot(callee, "return")
 
     def to_inputs(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> dict[str, Plain]:
         """Convert arguments to plain data, by name. Raises `TypeError` naming an invalid argument."""
         arguments = dict(zip(self._positional, args, strict=False))
         if kwargs:
             arguments |= {name: kwargs[name] for name in self._parameters if name in kwargs}
-        if len(arguments) != len(args) + len(kwargs) or not arguments.keys() >= self._required:
+        if self._is_by_name and len(arguments) == len(args) + len(kwargs) and arguments.keys() >= self._required:
+            return self._stored(arguments, self._parameters)
+        try:
             self._check_binding(args, kwargs, TypeError)
+        except TypeError:
+            if self._callee.is_signature_certain:
+                raise
+            return self._stored({_UNNAMED: [*args], **kwargs}, {})
+        for name in kwargs.keys() & {self._rest, *self._positional_only, POSITIONAL, _UNNAMED}:
+            raise TypeError(f"{self.name}(): the keyword argument {name!r} cannot be stored, as its name is taken")
+        if self._rest is not None and len(args) > len(self._positional):
+            arguments[self._rest] = [*args[len(self._positional) :]]
+        slots = {name: self._parameters.get(name, self._keywords) for name in (*arguments, *kwargs)}
+        inputs = self._stored(arguments | {**kwargs}, slots)
+        return inputs | {POSITIONAL: len(args)} if args and self._callee.is_wrapped else inputs
+
+    def _stored(self, arguments: Mapping[str, object], slots: Mapping[str, _Slot | None]) -> dict[str, Plain]:
         inputs: dict[str, Plain] = {}
         for name, value in arguments.items():
             try:
-                inputs[name] = copied(self._parameters[name].to_plain(value))  # it may be written later
+                inputs[name] = (slots.get(name) or _any_class()).to_plain(value)
             except TypeError as error:
                 raise TypeError(f"{self.name}(): the argument {name!r} cannot be stored: {error}") from None
         return inputs
@@ -74,12 +126,14 @@ class TypedFunction:
         if not columns or any(isinstance(each, str | bytes) or not isinstance(each, Iterable) for each in columns):
             raise TypeError(f"{where} got ({', '.join(type(each).__name__ for each in columns)}); {usage}")
         try:
-            self._signature.bind(*columns, **shared)
+            if self._callee.is_signature_certain:
+                self._signature.bind(*columns, **shared)
         except TypeError as error:
             raise TypeError(f"{where}: {error}; {usage}") from None
         for index, args in enumerate(zip_longest(*columns, fillvalue=missing)):
-            for name, value in zip(self._positional, args, strict=False):
+            for at, value in enumerate(args):
                 if value is missing:
+                    name = self._positional[at] if at < len(self._positional) else at
                     raise ValueError(f"{where}: the iterable for {name!r} has no item {index}, but another one has")
             try:
                 yield self.to_inputs(args, shared)
@@ -87,26 +141,53 @@ class TypedFunction:
                 raise TypeError(f"item {index}: {error}; no task was submitted") from None
 
     def describe(self) -> Plain:
-        """Return the shape of each parameter and whether it is required, for those who cannot import the function."""
-        return {name: [shape_of(kind.info), name in self._required] for name, kind in self._parameters.items()}
+        """Return the shape of each parameter and whether it is required, for those who cannot import the function.
+
+        Returns None if it takes any name.
+        """
+        if self._keywords is not None:
+            return None
+        required = self._required if self._callee.is_signature_certain else ()
+        return {name: [shape_of(slot.type.info), name in required] for name, slot in self._parameters.items()}
 
     def call(self, inputs: Mapping[str, Plain]) -> Any:  # noqa: ANN401  # what the function returns
-        """Call the function with `inputs`. For a coroutine function, this returns a coroutine.
+        """Call the function with `inputs`. If `is_async`, this returns an awaitable.
 
         Invalid inputs raise `GiveUp`, because a retry would not help.
         """
         arguments: dict[str, Any] = {}
         for name, data in inputs.items():
-            if name not in self._parameters:
-                takes = ", ".join(self._parameters) or "none"
-                raise GiveUp(f"{self.name}() has no parameter {name!r}; its parameters are {takes}")
             try:
-                arguments[name] = self._parameters[name].from_plain(data)
+                arguments[name] = self._type_of(name, inputs).from_plain(data)
             except TypeError as error:
                 raise GiveUp(f"{self.name}(): the argument {name!r} does not fit: {error}") from None
-        if not arguments.keys() >= self._required:
-            self._check_binding((), arguments, GiveUp)
-        return self.function(**arguments)
+        args = [] if self._is_by_name else self._take_positional(arguments)
+        if not inputs.keys() >= self._required and self._callee.is_signature_certain:
+            self._check_binding(tuple(args), arguments, GiveUp)
+        return self._callee.call(args, arguments)
+
+    def _type_of(self, name: str, inputs: Mapping[str, Plain]) -> ValueType:
+        if _UNNAMED in inputs and not self._callee.is_signature_certain:
+            return _any_class()
+        if name == POSITIONAL:
+            return ValueType(int)
+        if (slot := self._parameters.get(name, self._keywords)) is None:
+            takes = ", ".join(self._parameters) or "none"
+            raise GiveUp(f"{self.name}() has no parameter {name!r}; its parameters are {takes}")
+        return slot.type
+
+    def _take_positional(self, arguments: dict[str, Any]) -> list[Any]:
+        """Remove and return those that were given by position, or have to be."""
+        if _UNNAMED in arguments and not self._callee.is_signature_certain:
+            return cast("list[Any]", arguments.pop(_UNNAMED))
+        rest = arguments.pop(self._rest, []) if self._rest else []
+        count = max(arguments.pop(POSITIONAL, 0), len(self._positional if rest else self._positional_only))
+        args = []
+        for name in self._positional[:count]:
+            if name in self._required and name not in arguments:
+                raise GiveUp(f"{self.name}(): missing a required argument: {name!r}")
+            args.append(arguments.pop(name, self._signature.parameters[name].default))
+        return [*args, *rest]
 
     def _check_binding(self, args: tuple[object, ...], kwargs: Mapping[str, object], kind: type[Exception]) -> None:
         """Raise Python's own explanation. Binding is too slow for the calls that are valid."""
@@ -120,11 +201,19 @@ class TypedFunction:
         try:
             return self._result.to_plain(value)
         except TypeError as error:
+            if self._callee.is_wrapped:  # the hint is that of the function inside
+                with suppress(TypeError):
+                    return _any_class().to_plain(value)
             raise GiveUp(f"the result of {self.name}() cannot be stored: {error}") from None
 
     def from_result(self, data: Plain) -> Any:  # noqa: ANN401  # what the function returned
         """Restore a value from `to_result`. Raises `TypeError` if it does not match the local return type."""
-        return self._result.from_plain(data)
+        try:
+            return self._result.type.from_plain(data)
+        except TypeError:
+            if not self._callee.is_wrapped:
+                raise
+            return _any_class().from_plain(data)
 
 
 class AppFunction(Registered, Generic[P, C_co]):
@@ -133,8 +222,9 @@ class AppFunction(Registered, Generic[P, C_co]):
     __qualname__: str
 
     def __init__(self, function: Callable[P, C_co]) -> None:
-        functools.update_wrapper(self, function)
-        self.typed, self.name = TypedFunction(function), function.__name__
+        typed = TypedFunction(function)
+        functools.update_wrapper(self, typed.function)
+        self.typed, self.name = typed, typed.function.__name__
         self._function = function
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> C_co:

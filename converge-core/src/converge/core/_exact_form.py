@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from converge.core.plain import MAX_INT, repack, unpack_own
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from converge.core.plain import Plain
 
@@ -60,7 +60,7 @@ def plain_part(data: Any) -> Any:  # noqa: ANN401  # plain data
     return data[_VALUE] if _VALUE in data else {key: item for key, item in data.items() if key != _EXACT}
 
 
-def plain_inputs(inputs: dict[str, Plain]) -> dict[str, Plain]:
+def plain_inputs(inputs: Mapping[str, Plain]) -> dict[str, Plain]:
     """Return the stored arguments of a call as people read them, and as a journal identifies the call."""
     return {name: plain_part(data) for name, data in inputs.items() if name != POSITIONAL}
 

@@ -8,6 +8,7 @@ from functools import cache
 from reprlib import Repr
 from typing import TYPE_CHECKING
 
+from converge.core._exact_form import plain_inputs
 from converge.core.text import shorten_ids
 
 if TYPE_CHECKING:
@@ -48,6 +49,7 @@ def call_text(objective: Plain, inputs: Mapping[str, Plain], required_capabiliti
         name = ", ".join(required_capabilities)
     else:
         name = objective if isinstance(objective, str) else _short.repr(objective)
+    inputs = plain_inputs(inputs)
     if inputs or objective in required_capabilities:
         name = f"{_clipped(name)}({', '.join(f'{key}={_short.repr(value)}' for key, value in inputs.items())})"
     return _clipped(name)

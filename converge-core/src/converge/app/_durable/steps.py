@@ -13,6 +13,7 @@ from converge.app._attempt import current_attempt, current_replay
 from converge.app._durable.journal import current_journal
 from converge.app._endings import GiveUp
 from converge.app._typed_function import TypedFunction
+from converge.core._exact_form import plain_inputs
 from converge.core._user_code import call_in_thread
 from converge.core.decisions import InvokeTool
 from converge.core.plain import check_text
@@ -38,9 +39,10 @@ class Step(Generic[P, R_co]):
     """
 
     def __init__(self, function: Callable[P, Any], *, approval: bool, hooks: TaskHooks | None = None) -> None:
-        functools.update_wrapper(self, function)
-        self.name = function.__name__
-        self._typed, self._approval = TypedFunction(function), approval
+        typed = TypedFunction(function)
+        functools.update_wrapper(self, typed.function)
+        self.name = typed.function.__name__
+        self._typed, self._approval = typed, approval
         self._hooks = hooks
         self._key: str | None = None
         self._warned: set[str] = set()
@@ -58,7 +60,7 @@ class Step(Generic[P, R_co]):
         if current_replay.get() is None:
             return self._restored(functools.partial(self._run_unrecorded, inputs))
         run = functools.partial(self._run, inputs)
-        return self._restored(current_journal()._identified(self.name, inputs, run, self._key, self._approval))
+        return self._restored(current_journal()._identified(self.name, plain_inputs(inputs), run, self._key, self._approval))
 
     async def _restored(self, stored: Callable[[], Awaitable[Plain]]) -> R_co:
         result = await stored()
@@ -93,7 +95,7 @@ class Step(Generic[P, R_co]):
         if outer.tool not in self._warned:
             self._warned.add(outer.tool)
             _log.warning("the step %s is not recorded, because %s is not a durable task", self.name, outer.tool)
-        with calling(evolve(outer, tool=self.name, once_key=outer._next_key(self.name, self._key or inputs))):
+        with calling(evolve(outer, tool=self.name, once_key=outer._next_key(self.name, self._key or plain_inputs(inputs)))):
             return await self._run(inputs)
 
     def __repr__(self) -> str:

@@ -11,6 +11,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 from urllib.parse import parse_qsl, urlencode
 
+from converge.core._exact_form import plain_part
 from converge.core._lineage import digest
 from converge.core._store.task_layout import LIMITED
 
@@ -54,7 +55,9 @@ def queues_of(function: str) -> str:
 def queue_for(function: str, limits: Limits, inputs: Mapping[str, Plain], before: str | None = None) -> str:
     """Return the queue of a call. It keeps the values of `before`, so two versions of a function can agree on one."""
     values = {
-        each["per"]: digest(inputs.get(each["per"], each.get("default")))[:16] for each in limits if "per" in each
+        each["per"]: digest(plain_part(inputs.get(each["per"], each.get("default"))))[:16]
+        for each in limits
+        if "per" in each
     }
     return queues_of(function) + urlencode(sorted((values | values_of(before or "")).items()))
 
