@@ -115,7 +115,7 @@ def _signature_of(function: Callable[..., Any], layers: list[Any]) -> tuple[insp
     try:
         return inspect.signature(function), not any(inspect.isfunction(each) for each in layers[:-1])
     except ValueError:  # as for some builtins
-        return inspect.signature(lambda *args, **kwargs: None), True  # noqa: ARG005  # only its parameters are used
+        return inspect.signature(lambda *args, **kwargs: None), True  # only its parameters are used
 
 
 def _locals_around(function: object) -> dict[str, Any]:

@@ -127,7 +127,7 @@ class Handle(Generic[R_co]):
     def _value_of(self, task: Task) -> R_co:
         if task.state is not TaskState.COMPLETED:
             raise TaskFailed(task.id, task.state, task.error or f"the task was {task.state.value}")
-        return self._convert(task.result)
+        return self._convert(task._stored_result())
 
     def __repr__(self) -> str:
         return f"<Handle of task {self.id}: {self._task.objective!r:.80}>"

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from converge.app._attempt import current_attempt, replay_id
 from converge.app._background import has_green_threads, running_loop
-from converge.core._typed_values import as_plain
+from converge.core._typed_values import ValueType, as_plain
 from converge.core._user_code import call_in_thread
 from converge.core.task import Task, TaskState
 from converge.runtime._emitting import NO_TASK, StreamWriter, current_writer, to_runtime
@@ -101,14 +101,16 @@ def send(
     ready: Callable[[], Awaitable[object]],
 ) -> Awaitable[None]:
     """Send an event after `ready`: now or, in an event loop, when the result is awaited."""
-    from converge.coordination._events import check_event, send_event  # as above
+    from converge.coordination._events import check_event, store_event  # as above
 
     plain = as_plain(value, f"the event {name!r}")
     check_event(name, plain, key)
     key = key or replay_id("send", [task_id, name, plain])
+    with suppress(TypeError):  # only the receiver's hint can restore what is not data, such as a lock
+        plain = ValueType(object, any_class=True).to_plain(value)
 
     def write() -> None:
-        send_event(client._tasks_here(), task_id, name, plain, key=key)
+        store_event(client._tasks_here(), task_id, name, plain, key)
 
     async def send_when_ready() -> None:
         await ready()

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import inspect
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from converge.app._callables import Callee
 from converge.app._worker import current_agent
 from converge.application._registry import Registered
 from converge.core._typed_values import ValueType
@@ -40,11 +40,13 @@ class AppTopic(Generic[_E]):
 
         If it raises, it gets the event again. After five failures the event is a dead letter.
         """
+        callee = Callee(function)
         try:
-            inspect.signature(function).bind(None)
+            if callee.is_signature_certain:
+                callee.signature.bind(None)
         except TypeError as error:
-            raise TypeError(f"{function.__name__} must take one argument, the event: {error}") from None
-        self._register(_Subscription(self, function))
+            raise TypeError(f"{callee.function.__name__} must take one argument, the event: {error}") from None
+        self._register(_Subscription(self, callee))
         return function
 
     async def publish(self, event: _E, /) -> None:
@@ -59,19 +61,19 @@ class AppTopic(Generic[_E]):
 class _Subscription(Registered):
     _keeps_identity = True  # a second copy would handle each event again
 
-    def __init__(self, topic: AppTopic[Any], function: Callable[[Any], object]) -> None:
-        self.name, self.__module__ = function.__name__, function.__module__
-        self._topic, self._function = topic, function
+    def __init__(self, topic: AppTopic[Any], callee: Callee) -> None:
+        self.name, self.__module__ = callee.function.__name__, callee.function.__module__
+        self._topic, self._callee = topic, callee
 
     def agent(self, identity: Identity) -> Agent:
-        return _Subscriber(identity, self._topic, self._function)
+        return _Subscriber(identity, self._topic, self._callee)
 
 
 class _Subscriber(Agent):
-    def __init__(self, identity: Identity, topic: AppTopic[Any], function: Callable[[Any], object]) -> None:
+    def __init__(self, identity: Identity, topic: AppTopic[Any], callee: Callee) -> None:
         super().__init__(identity)
         self.topics = [topic._topic]
-        self._type, self._function = topic._type, function
+        self._type, self._callee = topic._type, callee
         self._handled: set[tuple[str, str]] = set()  # of batches that failed later, which the runtime shows again
 
     async def decide(self, messages: list[Message], tasks: list[Task]) -> list[Decision]:
@@ -81,10 +83,10 @@ class _Subscriber(Agent):
             if is_event and (message.sender, message.id) not in self._handled:
                 event = self._type.from_plain(message.payload["event"])
                 with continuing(message.traceparent):
-                    if inspect.iscoroutinefunction(inspect.unwrap(self._function)):
-                        await call_user_code(self._function, event)
+                    if self._callee.is_async:
+                        await call_user_code(self._callee.call, [event], {})
                     else:
-                        await call_in_thread(f"converge-{self.name}", self._function, event)
+                        await call_in_thread(f"converge-{self.name}", self._callee.call, [event], {})
                 self._handled.add((message.sender, message.id))
         self._handled -= {(message.sender, message.id) for message in messages}
         return []

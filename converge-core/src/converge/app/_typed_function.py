@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast
 from converge.app._callables import Callee
 from converge.app._endings import GiveUp
 from converge.application._registry import Registered
-from converge.core._exact_form import POSITIONAL
+from converge.core._exact_form import POSITIONAL, UNNAMED
 from converge.core._shapes import shape_of
 from converge.core._typed_values import ValueType
 
@@ -25,7 +25,6 @@ __all__ = ["AppFunction", "TypedFunction"]
 
 P = ParamSpec("P")
 C_co = TypeVar("C_co", covariant=True)
-_UNNAMED = "$args"  # the input with the positional arguments that only a wrapper understands
 
 
 class _Slot:
@@ -91,18 +90,24 @@ class TypedFunction:
 
     def to_inputs(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> dict[str, Plain]:
         """Convert arguments to plain data, by name. Raises `TypeError` naming an invalid argument."""
+        try:
+            return self._by_parameter(args, kwargs)
+        except TypeError:
+            if self._callee.is_wrapped:  # the wrapper may add, remove or convert arguments
+                if self._callee.is_signature_certain:
+                    self._check_binding(args, kwargs, TypeError)
+                with suppress(TypeError):
+                    return self._stored({**kwargs, UNNAMED: [*args]}, {})
+            raise
+
+    def _by_parameter(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> dict[str, Plain]:
         arguments = dict(zip(self._positional, args, strict=False))
         if kwargs:
             arguments |= {name: kwargs[name] for name in self._parameters if name in kwargs}
         if self._is_by_name and len(arguments) == len(args) + len(kwargs) and arguments.keys() >= self._required:
             return self._stored(arguments, self._parameters)
-        try:
-            self._check_binding(args, kwargs, TypeError)
-        except TypeError:
-            if self._callee.is_signature_certain:
-                raise
-            return self._stored({_UNNAMED: [*args], **kwargs}, {})
-        for name in kwargs.keys() & {self._rest, *self._positional_only, POSITIONAL, _UNNAMED}:
+        self._check_binding(args, kwargs, TypeError)
+        for name in kwargs.keys() & {self._rest, *self._positional_only, POSITIONAL, UNNAMED}:
             raise TypeError(f"{self.name}(): the keyword argument {name!r} cannot be stored, as its name is taken")
         if self._rest is not None and len(args) > len(self._positional):
             arguments[self._rest] = [*args[len(self._positional) :]]
@@ -167,7 +172,7 @@ class TypedFunction:
         return self._callee.call(args, arguments)
 
     def _type_of(self, name: str, inputs: Mapping[str, Plain]) -> ValueType:
-        if _UNNAMED in inputs and not self._callee.is_signature_certain:
+        if UNNAMED in inputs and self._callee.is_wrapped:
             return _any_class()
         if name == POSITIONAL:
             return ValueType(int)
@@ -178,8 +183,8 @@ class TypedFunction:
 
     def _take_positional(self, arguments: dict[str, Any]) -> list[Any]:
         """Remove and return those that were given by position, or have to be."""
-        if _UNNAMED in arguments and not self._callee.is_signature_certain:
-            return cast("list[Any]", arguments.pop(_UNNAMED))
+        if UNNAMED in arguments and self._callee.is_wrapped:
+            return cast("list[Any]", arguments.pop(UNNAMED))
         rest = arguments.pop(self._rest, []) if self._rest else []
         count = max(arguments.pop(POSITIONAL, 0), len(self._positional if rest else self._positional_only))
         args = []

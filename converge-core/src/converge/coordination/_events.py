@@ -12,6 +12,7 @@ from uuid import uuid4
 
 from converge.coordination._streams import checked_size, first_number
 from converge.coordination.errors import InvalidTransition, TaskConflict
+from converge.core._exact_form import refuse_exact
 from converge.core._lineage import digest, journal_id
 from converge.core._store import task_layout as layout
 from converge.core._store.updates import resolve
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.store import Store, VersionedStore
 
-__all__ = ["check_event", "read_event", "send_event"]
+__all__ = ["check_event", "read_event", "send_event", "store_event"]
 
 MAX_EVENTS: Final = 10_000
 MAX_NAME_LENGTH: Final = 200
@@ -41,6 +42,12 @@ def send_event(tasks: TaskManager, task_id: str, name: str, value: Plain, *, key
     Raises `UnknownTask`, `InvalidTransition` if the task has ended, `TaskConflict` if the key was used for another
     value, `TypeError` unless `value` is plain data, and `ValueError` beyond 256 KiB or 10,000 events of one name.
     """
+    refuse_exact({name: value})
+    store_event(tasks, task_id, name, value, key)
+
+
+def store_event(tasks: TaskManager, task_id: str, name: str, value: Plain, key: str | None) -> None:
+    """Like `send_event` for a value that may have an exact form."""
     check_event(name, value, key)
     record, _ = tasks._tasks.read_existing(tasks._latest_copy(task_id))
     store, prefix = tasks._tasks.store, layout.owned(layout.EVENTS, journal_id(record.id, record.constraints))

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import typing
-from collections.abc import Collection, Mapping, Set
+from collections.abc import Collection, Mapping
+from collections.abc import Set as AbstractSet
 from functools import lru_cache
 from types import UnionType
 from typing import Any
@@ -21,6 +22,8 @@ def conformed(value: Any, hint: Any, where: str = "$") -> Any:  # noqa: ANN401  
 
     Raises `TypeError` if it cannot be converted without loss.
     """
+    if type(value) is hint and hint in (str, int, float, bool):
+        return value
     hint = _unwrapped(hint, value)
     kind, args = typing.get_origin(hint) or hint, typing.get_args(hint)
     if kind in (Any, object) or isinstance(kind, typing.TypeVar):
@@ -46,7 +49,7 @@ def _unwrapped(hint: Any, value: object) -> Any:  # noqa: ANN401  # as above
         if any(type(each).__module__ == "msgspec" for each in hint.__metadata__):  # its bounds
             decode(encode(value), for_msgspec(hint))
         return _unwrapped(hint.__origin__, value)
-    if typing.get_origin(hint) is typing.Final:
+    if typing.get_origin(hint) in (typing.Final, typing.Required, typing.NotRequired):
         return _unwrapped(typing.get_args(hint)[0], value)
     inner = getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None)  # a NewType, a `type` statement
     return hint if inner is None else _unwrapped(inner, value)
@@ -54,11 +57,14 @@ def _unwrapped(hint: Any, value: object) -> Any:  # noqa: ANN401  # as above
 
 def _conformed_to_one(value: object, hints: tuple[Any, ...], where: str) -> object:
     converted, errors = [], []
-    for hint in hints:
+    for hint in sorted(hints, key=lambda each: (typing.get_origin(each) or each) is not type(value)):
         try:
             converted.append(conformed(value, hint, where))
         except TypeError as error:
             errors.append(error)
+        else:
+            if converted[-1] is value:
+                return value
     if not converted:
         raise errors[0]
     return next((each for each in converted if type(each) is type(value)), converted[0])
@@ -86,7 +92,7 @@ def _conformed_items(value: Any, kind: Any, args: tuple[Any, ...], where: str) -
     if isinstance(value, kind) and all(new is old for new, old in zip(items, value, strict=True)):
         return value
     if kind.__module__ == "collections.abc":
-        kind = set if issubclass(kind, Set) else list
+        kind = set if issubclass(kind, AbstractSet) else list
     return kind(items)
 
 
@@ -111,5 +117,5 @@ def _field_hints(kind: Any) -> dict[str, Any]:  # noqa: ANN401  # a class
     names = getattr(kind, "__struct_fields__", None) or getattr(kind, "_fields", ())
     if dataclasses.is_dataclass(kind) or hasattr(kind, "__attrs_attrs__"):
         names = [each.name for each in getattr(kind, "__attrs_attrs__", None) or dataclasses.fields(kind)]
-    hints = typing.get_type_hints(kind) if names or typing.is_typeddict(kind) else {}
+    hints = typing.get_type_hints(kind, include_extras=True) if names or typing.is_typeddict(kind) else {}
     return {name: hint for name, hint in hints.items() if not names or name in names}

@@ -11,6 +11,7 @@ from collections import OrderedDict, defaultdict, deque
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from enum import Enum
+from functools import lru_cache
 from importlib import import_module
 from types import MemberDescriptorType
 from typing import TYPE_CHECKING, Any
@@ -22,13 +23,26 @@ if TYPE_CHECKING:
 
     from converge.core.plain import Plain
 
-__all__ = ["POSITIONAL", "ExactForm", "Node", "exact_part", "is_numpy_scalar", "plain_inputs", "plain_part", "with_exact"]
+__all__ = [
+    "POSITIONAL",
+    "UNNAMED",
+    "ExactForm",
+    "Node",
+    "exact_part",
+    "is_numpy_scalar",
+    "plain_inputs",
+    "plain_part",
+    "refuse_exact",
+    "with_exact",
+]
 
 Node = Any
 """None, an int, a float, a str or bytes; or a list that starts with a tag. Equal nodes mean equal values and types."""
 
 POSITIONAL = "$positional"
 """The input that says how many arguments of a wrapped function were given by position."""
+UNNAMED = "$args"
+"""The input with the positional arguments of a call that only a function's wrapper understands."""
 
 _EXACT, _VALUE = "$exact", "$value"
 _BASES: dict[str, Any] = {
@@ -63,6 +77,13 @@ def plain_part(data: Any) -> Any:  # noqa: ANN401  # plain data
 def plain_inputs(inputs: Mapping[str, Plain]) -> dict[str, Plain]:
     """Return the stored arguments of a call as people read them, and as a journal identifies the call."""
     return {name: plain_part(data) for name, data in inputs.items() if name != POSITIONAL}
+
+
+def refuse_exact(values: Mapping[str, object]) -> None:
+    """Raise `ValueError` if one of these values from outside has an exact form, which would skip its validation."""
+    for name, data in values.items():
+        if exact_part(data) is not None or name == UNNAMED:
+            raise ValueError(f"{name!r:.60}: {UNNAMED!r}, and {_EXACT!r} with bytes, are reserved; use another key")
 
 
 def is_numpy_scalar(kind: type) -> bool:
@@ -219,6 +240,7 @@ class ExactForm:
         return self._classes[name]
 
 
+@lru_cache
 def _name_of(kind: type) -> str:
     module = "pathlib" if kind.__module__.startswith("pathlib.") else kind.__module__  # 3.13 has a private submodule
     return f"{module}:{kind.__qualname__}"
@@ -247,20 +269,24 @@ def _subclasses(kind: type, seen: set[int]) -> Iterator[type]:
             yield from _subclasses(each, seen)
 
 
+@lru_cache
 def _is_text(kind: type) -> bool:
     modules = {each.__module__.partition(".")[0] for each in kind.__mro__}
     is_url = any(each.__name__ in ("_BaseUrl", "_BaseMultiHostUrl", "Url", "MultiHostUrl") for each in kind.__mro__)
     return not modules.isdisjoint(_TEXT_MODULES) or (is_url and not modules.isdisjoint(("pydantic", "pydantic_core")))
 
 
+@lru_cache
 def _is_record(kind: type) -> bool:
     return any(hasattr(kind, mark) for mark in _DATA_MARKS)
 
 
+@lru_cache
 def _base_of(kind: type) -> Any:  # noqa: ANN401  # a builtin class, or None
     return next((base for base in _BASES.values() if issubclass(kind, base)), None)
 
 
+@lru_cache
 def _fields_of(kind: Any) -> list[str]:  # noqa: ANN401  # a class
     for mark in ("__dataclass_fields__", "__struct_fields__", "model_fields", "_fields"):
         if hasattr(kind, mark):
@@ -268,6 +294,7 @@ def _fields_of(kind: Any) -> list[str]:  # noqa: ANN401  # a class
     return [field.name for field in getattr(kind, "__attrs_attrs__", ())]
 
 
+@lru_cache
 def _slots_of(kind: type) -> dict[str, Any]:
     owners = [each for each in kind.__mro__ if "__slots__" in vars(each) or each is defaultdict]
     return {key: slot for each in owners for key, slot in vars(each).items() if type(slot) is MemberDescriptorType}

@@ -11,7 +11,7 @@ import contextlib
 import dataclasses
 import typing
 from collections import deque
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import PurePath
 from types import UnionType
 from typing import TYPE_CHECKING, Any, cast
@@ -134,7 +134,7 @@ def for_msgspec(hint: Any) -> Any:  # noqa: ANN401  # a hint
     if hint is object:
         return Any
     if dataclasses.is_dataclass(hint) and hasattr(hint, "__pydantic_validator__"):
-        return _delegated(partial(_validate, hint.__pydantic_validator__))
+        return _delegated(partial(_validate_dataclass, hint.__pydantic_validator__))
     try:
         msgspec.inspect.type_info(hint)
         if origin in (None, typing.Annotated, typing.Literal) or not is_for_pydantic(hint, set()):
@@ -177,6 +177,9 @@ def _adapter(hint: object) -> Any:  # noqa: ANN401  # pydantic is optional
     return TypeAdapter(hint)
 
 
+_class_adapter = lru_cache(_adapter)
+
+
 def _validate(validator: Any, data: object) -> object:  # noqa: ANN401  # as above
     try:
         return validator.validate_python(data)
@@ -189,12 +192,21 @@ def _validate(validator: Any, data: object) -> object:  # noqa: ANN401  # as abo
         raise
 
 
+def _validate_dataclass(validator: Any, data: object) -> object:  # noqa: ANN401  # as above
+    try:
+        return validator.validate_python(data, by_name=True)  # its plain form has no aliases
+    except (ValueError, TypeError):  # `by_name` needs pydantic 2.11
+        return _validate(validator, data)
+
+
 def can_decode(hint: Any) -> bool:  # noqa: ANN401  # as above
     """Return whether `decode_custom` can make instances of a class that msgspec does not know."""
     kind = typing.get_origin(hint) or hint
     if isinstance(kind, _Delegated) or hasattr(kind, "__get_pydantic_core_schema__") or _is_model(kind):
         return True
-    return isinstance(kind, type) and (issubclass(kind, (*_SCALARS, PurePath, dict, list, deque)) or is_numpy_scalar(kind))
+    return isinstance(kind, type) and (
+        issubclass(kind, (*_SCALARS, PurePath, dict, list, deque)) or is_numpy_scalar(kind)
+    )
 
 
 def decode_custom(hint: Any, data: Any) -> Any:  # noqa: ANN401  # for msgspec's `dec_hook`
@@ -208,7 +220,7 @@ def decode_custom(hint: Any, data: Any) -> Any:  # noqa: ANN401  # for msgspec's
         kind.model_rebuild(raise_errors=False)  # if it refers to a class that is defined later
         return _validate(kind.__pydantic_validator__, data)
     if hasattr(kind, "__get_pydantic_core_schema__"):
-        return _validate(_adapter(hint), data)
+        return _validate(_class_adapter(hint), data)
     if _is_path(kind) and isinstance(data, str | PurePath):
         return kind(data)
     if issubclass(kind, dict):

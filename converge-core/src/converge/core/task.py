@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, cast
 from attrs import define, field
 
 from converge.core._budgets import budgets_of, check_budget, inherit_budgets
+from converge.core._exact_form import plain_part
 from converge.core._lineage import parent_of
 from converge.core.capability import Capability
 from converge.core.plain import Plain
@@ -58,8 +59,13 @@ def _names(capabilities: Iterable[Capability | str]) -> list[str]:
     return sorted(names) if isinstance(capabilities, set | frozenset) else names
 
 
+class _WithExactResult:
+    __slots__ = ("_exact_result",)  # not a field: only a handle reads it, to restore the types of a function's result
+    _exact_result: Plain
+
+
 @define(weakref_slot=True)
-class Task:
+class Task(_WithExactResult):
     """A unit of work. Mutable: the manager that took it mirrors the stored record into the submitted object.
 
     `objective`, `inputs`, `outputs`, `constraints` and `result` are plain data. `outputs` can be a JSON schema of the
@@ -110,6 +116,16 @@ class Task:
             raise ValueError(f"the idempotency key {self.idempotency_key!r} gives the id {derived}, not {given!r}")
         if given is None:
             self.id = derived or _random_id()
+        if type(self.result) is dict:
+            self._take_result(self.result)
+
+    def _take_result(self, stored: Plain) -> None:
+        plain = plain_part(stored)
+        object.__setattr__(self, "result", plain)
+        self._exact_result = None if plain is stored else stored
+
+    def _stored_result(self) -> Plain:
+        return getattr(self, "_exact_result", None) or self.result
 
     @property
     def parent_id(self) -> str | None:

@@ -9,6 +9,7 @@ from attrs import evolve
 
 from converge.coordination._journal import read_calls
 from converge.coordination._protocols.approval_record import ApprovalRecord
+from converge.core._exact_form import plain_part
 from converge.core._lineage import journal_id
 from converge.core._task_text import call_text
 from converge.core.errors import ForeignRecord
@@ -36,7 +37,7 @@ def describe_steps(store: Store, task: TaskRecord, limit: int) -> dict[str, Any]
     statuses = [_status(each, task, asking) for each in calls]
     ranked = sorted(range(len(calls)), key=lambda at: (statuses[at] == "done", "ended_at" in calls[at], -at))
     items = [
-        {"number": at + 1, "status": statuses[at], **{name: calls[at].get(name) for name in _FIELDS}}
+        {"number": at + 1, "status": statuses[at], **{name: plain_part(calls[at].get(name)) for name in _FIELDS}}
         for at in sorted(ranked[:limit])
     ]
     return {"counts": dict(Counter(statuses)), "items": items, "omitted": len(calls) - len(items), "error": None}

@@ -6,6 +6,7 @@ from typing import IO, TYPE_CHECKING, Any, Final, cast
 
 from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS, TaskRecord, pack_request
 from converge.coordination._tasks.terms import FUNCTION_CONSTRAINTS, function_constraints
+from converge.core._exact_form import refuse_exact
 from converge.core._task_text import current_user
 from converge.core.plain import unpack_own
 from converge.core.task import Task
@@ -55,6 +56,7 @@ class TaskSubmitter:
         Raises `TypeError` or `ValueError` for an invalid argument, and `TaskConflict` if the id or key belongs to a
         different task.
         """
+        refuse_exact(inputs)
         task = Task(
             cast("str", task_id),  # None generates an id
             name,
@@ -115,6 +117,7 @@ class TaskSubmitter:
         checker = RowChecker(self._published(name).get(PARAMETERS), cell_types)
         with TemporaryFile() as file:
             for row in rows:
+                refuse_exact(row)
                 packed = pack_request({"inputs": checker.inputs_of(row)})
                 file.write(len(packed).to_bytes(_LENGTH_BYTES) + packed)
             file.seek(0)

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from attrs import frozen
 
+from converge.core._exact_form import plain_inputs
 from converge.core._task_text import call_text
 from converge.core.plain import copied
 from converge.inspection._history import readable_events
@@ -108,7 +109,7 @@ class TaskSummary:
     @property
     def inputs(self) -> dict[str, Plain]:
         """A copy of its inputs."""
-        return {name: copied(value) for name, value in self._request().inputs.items()}
+        return {name: copied(value) for name, value in plain_inputs(self._request().inputs).items()}
 
     @property
     def title(self) -> str:
@@ -125,4 +126,6 @@ class TaskSummary:
 
     def to_task(self) -> Task:
         """Return a copy of the whole task, with its constraints and its result or error."""
-        return self._whole().to_task()
+        task = self._whole().to_task()
+        task.inputs = plain_inputs(task.inputs)
+        return task

@@ -60,7 +60,9 @@ class Step(Generic[P, R_co]):
         if current_replay.get() is None:
             return self._restored(functools.partial(self._run_unrecorded, inputs))
         run = functools.partial(self._run, inputs)
-        return self._restored(current_journal()._identified(self.name, plain_inputs(inputs), run, self._key, self._approval))
+        return self._restored(
+            current_journal()._identified(self.name, plain_inputs(inputs), run, self._key, self._approval)
+        )
 
     async def _restored(self, stored: Callable[[], Awaitable[Plain]]) -> R_co:
         result = await stored()
@@ -95,7 +97,9 @@ class Step(Generic[P, R_co]):
         if outer.tool not in self._warned:
             self._warned.add(outer.tool)
             _log.warning("the step %s is not recorded, because %s is not a durable task", self.name, outer.tool)
-        with calling(evolve(outer, tool=self.name, once_key=outer._next_key(self.name, self._key or plain_inputs(inputs)))):
+        with calling(
+            evolve(outer, tool=self.name, once_key=outer._next_key(self.name, self._key or plain_inputs(inputs)))
+        ):
             return await self._run(inputs)
 
     def __repr__(self) -> str:

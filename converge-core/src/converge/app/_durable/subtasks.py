@@ -112,7 +112,7 @@ class Subtask(Handle[R_co]):
             ended = (await writer.on_store(writer.tasks._ended_tasks, [entry["task"]])).get(entry["task"])
             if ended is None:
                 raise replay.fail(GiveUp(f"its subtask {entry['task']} was deleted; use `converge retry --fresh`"))
-            result = ended.result
+            result = ended._stored_result()
         return self._convert(result)
 
     async def _outcome(self) -> Entry:
@@ -128,12 +128,13 @@ class Subtask(Handle[R_co]):
                 await asyncio.Future()  # until its worker notices
         if ended.state is not TaskState.COMPLETED:
             return {"error": ended.error or f"the task was {ended.state.value}", "state": ended.state.value}
+        result = ended._stored_result()
         try:
-            check(ended.result, depth=DEPTH_IN_PAGE)
+            check(result, depth=DEPTH_IN_PAGE)
         except TypeError:
             return {}
-        is_copied = self._is_shared or len(repack(ended.result)) <= _MAX_COPIED_BYTES
-        return {"result": ended.result} if is_copied else {}
+        is_copied = self._is_shared or len(repack(result)) <= _MAX_COPIED_BYTES
+        return {"result": result} if is_copied else {}
 
     def _error_of(self, entry: Entry) -> Exception:
         self._task.state = TaskState(entry["state"])

@@ -25,6 +25,7 @@ from attrs import field, fields, frozen
 from converge.coordination._tasks.limits import LIMITS, check_limits, queue_for
 from converge.coordination.errors import ClaimLost, InvalidTransition
 from converge.core._budgets import INHERITED, budgets_of, check_budget
+from converge.core._exact_form import plain_inputs
 from converge.core._lineage import LINEAGE, check_lineage, once_key_of
 from converge.core._store.lanes import LANE
 from converge.core._task_text import call_text, shorten_ids
@@ -273,7 +274,8 @@ class TaskRecord:
         """
         if "once_key" in self.constraints and self.constraints["once_key"] == other.constraints.get("once_key"):
             is_same_session = self.constraints.get("session") == other.constraints.get("session")
-            return is_same_session and same(self.objective, other.objective) and same(self.inputs, other.inputs)
+            is_same_call = same(plain_inputs(self.inputs), plain_inputs(other.inputs))
+            return is_same_session and same(self.objective, other.objective) and is_same_call
         adopted = {*(self.adopted or ())} - other.constraints.keys()
         ignored = dict.fromkeys((INHERITED, LIMITS, *LINEAGE, *adopted))
         return same(self.constraints | ignored, other.constraints | ignored) and all(
@@ -284,7 +286,7 @@ class TaskRecord:
         """Copy the fields that change over a task's life, and where it came from, into `task`."""
         _set(task, "state", _STATE_NAMED[self.state])
         _set(task, "assigned_to", self.assigned_to)
-        _set(task, "result", copied(self.result))
+        task._take_result(copied(self.result))
         _set(task, "claimed_at", self.claimed_at)
         _set(task, "attempt", self.attempt)
         _set(task, "error", self.error)
