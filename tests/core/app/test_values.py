@@ -112,7 +112,9 @@ def test_a_value_of_a_related_type_is_converted_to_its_hint(hint, sent, arrives)
         (int, True, "Expected `int`, got `bool`"),
         (int, 2**64, "does not fit in 64 bits"),
         (values.Payment, values.Payment("1"), r"Expected `int`, got `str` - at `\$.cents`"),
-        (values.Fee, values.Refund(1, "late"), "Expected `Fee`, got `Refund`"),
+        (values.Fee, values.Refund(1, "late"), "Fee has no field 'reason'"),
+        (values.Fee, {"cents": 1, "cent": 2}, "Fee has no field 'cent'"),
+        (values.Login, values.Login(password="changed"), "it would arrive as Login"),
         (values.Box[Any], values.Box[Any](item=pydantic.SecretStr("a")), "would be stored unencrypted"),
     ],
 )

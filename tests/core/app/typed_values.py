@@ -60,7 +60,7 @@ class Fee:
 @dataclasses.dataclass
 class Doubled:
     number: int
-    loose: Any = None
+    loose: object = None
     log: list[str] = dataclasses.field(init=False, default_factory=list)
 
     def __post_init__(self):
@@ -126,6 +126,10 @@ class Strict(BaseModel, strict=True, extra="forbid"):
 class Locked(BaseModel):
     name: str = ""
     _lock: Any = pydantic.PrivateAttr(default_factory=threading.Lock)
+
+
+class Login(BaseModel):
+    password: pydantic.SecretStr = Field(default=pydantic.SecretStr("default"), exclude=True)
 
 
 class Box(BaseModel, Generic[T]):

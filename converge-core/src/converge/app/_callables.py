@@ -10,7 +10,7 @@ import sys
 import typing
 from contextlib import suppress
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from converge.core._user_code import call_in_thread
 
@@ -27,7 +27,7 @@ class Callee:
     """A function, method, partial or callable object. Raises `TypeError` for anything else, and for a generator."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
-        if not callable(function) or isinstance(function, type):
+        if isinstance(function, type) or not callable(cast("object", function)):
             raise TypeError(f"expected a function, not {function!r:.80}")
         layers = [*_layers(function)]
         self._inner = layers[-1]

@@ -119,7 +119,8 @@ class TypedFunction:
         inputs: dict[str, Plain] = {}
         for name, value in arguments.items():
             try:
-                inputs[name] = (slots.get(name) or _any_class()).to_plain(value)
+                slot = slots.get(name)
+                inputs[name] = (_any_class() if slot is None else slot.type).to_plain(value)
             except TypeError as error:
                 raise TypeError(f"{self.name}(): the argument {name!r} cannot be stored: {error}") from None
         return inputs

@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 from collections.abc import Set as AbstractSet
 from functools import lru_cache
 from types import UnionType
-from typing import Any
+from typing import Any, cast
 
 from converge.core._exact_form import is_numpy_scalar
 from converge.core._plain_form import decode, encode, for_msgspec
@@ -57,7 +57,7 @@ def _unwrapped(hint: Any, value: object) -> Any:  # noqa: ANN401  # as above
 
 def _conformed_to_one(value: object, hints: tuple[Any, ...], where: str) -> object:
     converted, errors = [], []
-    for hint in sorted(hints, key=lambda each: (typing.get_origin(each) or each) is not type(value)):
+    for hint in sorted(hints, key=lambda each: type(value) not in (each, typing.get_origin(each))):
         try:
             converted.append(conformed(value, hint, where))
         except TypeError as error:
@@ -97,6 +97,8 @@ def _conformed_items(value: Any, kind: Any, args: tuple[Any, ...], where: str) -
 
 
 def _converted(value: object, hint: Any, where: str) -> object:  # noqa: ANN401  # as above
+    import msgspec
+
     data = encode(value)
     try:
         converted = decode(data, for_msgspec(hint), is_json=False)
@@ -104,6 +106,10 @@ def _converted(value: object, hint: Any, where: str) -> object:  # noqa: ANN401 
         raise TypeError(f"{error} - at `{where}`" if where != "$" else str(error)) from None
     if is_numpy_scalar(type(value)) or (type(value) is int and type(converted) is float and converted != value):
         return value
+    if isinstance(data, dict) and not hasattr(converted, "__pydantic_validator__"):  # it has its own rule for these
+        known = {each.encode_name for each in getattr(msgspec.inspect.type_info(type(converted)), "fields", ())}
+        for name in data.keys() - known - {*cast("Any", encode(converted))}:
+            raise TypeError(f"{type(converted).__name__} has no field {name!r} - at `{where}`")
     if not isinstance(value, dict | list | tuple | str | int | float) and not same(encode(converted), data):
         raise TypeError(f"Expected `{type(converted).__name__}`, got `{type(value).__name__}` - at `{where}`")
     return converted

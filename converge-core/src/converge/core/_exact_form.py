@@ -112,8 +112,16 @@ class ExactForm:
             return self._content(value, kind, others)
         return self._object_node(value, others)
 
+    def is_same(self, sent: object, arrived: object) -> bool:
+        """Return whether two values are equal and have the same types throughout."""
+        ones: list[tuple[Node, object]] = []
+        others: list[tuple[Node, object]] = []
+        if self.node(sent, ones) != self.node(arrived, others):
+            return False
+        return all(_is_equal(one, other) for (_, one), (_, other) in zip(ones, others, strict=True))
+
     def _object_node(self, value: Any, others: list[tuple[Node, object]] | None) -> Node:  # noqa: ANN401  # as above
-        kind = type(value)
+        kind: Any = type(value)
         name = _name_of(kind)
         self._classes[name] = kind
         if isinstance(value, Enum):
@@ -222,8 +230,8 @@ class ExactForm:
         if hasattr(kind, "__struct_fields__"):
             return _struct(kind, state)
         value: Any = object.__new__(kind) if base is None else base.__new__(kind, content)
-        if base is not None and base.__hash__ is None:  # a mutable one is filled by its `__init__`
-            base.__init__(value, content, *([content.maxlen] if base is deque else []))
+        if isinstance(content, dict | list | set | deque | bytearray):  # a mutable one is filled by its `__init__`
+            base.__init__(value, content, *([content.maxlen] if isinstance(content, deque) else []))
         slots = _slots_of(kind)
         for key, part in state.items():
             if key in slots:
@@ -246,6 +254,13 @@ def _name_of(kind: type) -> str:
     return f"{module}:{kind.__qualname__}"
 
 
+def _is_equal(one: Any, other: object) -> bool:  # noqa: ANN401  # objects that are not data
+    if one is other or type(one).__eq__ is object.__eq__:  # as for locks, of which a copy has a new one
+        return True
+    equal = one == other
+    return bool(equal.all() if hasattr(equal, "all") else equal)  # arrays are compared by item
+
+
 def _find_class(module: str, qualname: str) -> type:
     found: object = import_module(module) if module in _TEXT_MODULES else sys.modules.get(module)
     for part in qualname.split("."):
@@ -262,7 +277,8 @@ def _find_class(module: str, qualname: str) -> type:
 
 
 def _subclasses(kind: type, seen: set[int]) -> Iterator[type]:
-    for each in type.__subclasses__(kind):
+    direct: list[type] = type.__subclasses__(kind)
+    for each in direct:
         if id(each) not in seen:
             seen.add(id(each))
             yield each
@@ -302,7 +318,8 @@ def _slots_of(kind: type) -> dict[str, Any]:
 
 def _state_of(value: object) -> dict[str, object]:
     state = {**getattr(value, "__dict__", {})}
-    for key, slot in _slots_of(type(value)).items():
+    kind: Any = type(value)
+    for key, slot in _slots_of(kind).items():
         with suppress(AttributeError):  # it is not set
             state[key] = slot.__get__(value)
     if isinstance(value, defaultdict) and value.default_factory not in _BASES.values():

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import re
 import typing
 from collections import deque
 from functools import lru_cache, partial
@@ -88,8 +89,10 @@ def _encode_custom(value: Any) -> object:  # noqa: ANN401  # for msgspec's `enc_
     kind = type(value)
     if _is_model(kind):
         return value.model_dump(by_alias=True, round_trip=True, warnings=False)
-    if isinstance(value, PurePath):
+    if isinstance(value, PurePath | complex):
         return str(value)
+    if isinstance(value, re.Pattern):
+        return value.pattern
     if isinstance(value, deque):
         return [*value]
     if _scalar_base(kind) or (is_numpy_scalar(kind) and type(value.item()) is not kind):
@@ -171,7 +174,7 @@ def _best_of(hints: list[Any], data: object) -> object:
     return next((value for value in values if encode(value) == data), values[0])
 
 
-def _adapter(hint: object) -> Any:  # noqa: ANN401  # pydantic is optional
+def _adapter(hint: Any) -> Any:  # noqa: ANN401  # pydantic is optional
     from pydantic import TypeAdapter  # the hint was made with it
 
     return TypeAdapter(hint)
@@ -202,7 +205,12 @@ def _validate_dataclass(validator: Any, data: object) -> object:  # noqa: ANN401
 def can_decode(hint: Any) -> bool:  # noqa: ANN401  # as above
     """Return whether `decode_custom` can make instances of a class that msgspec does not know."""
     kind = typing.get_origin(hint) or hint
-    if isinstance(kind, _Delegated) or hasattr(kind, "__get_pydantic_core_schema__") or _is_model(kind):
+    if (
+        kind is object
+        or isinstance(kind, _Delegated)
+        or hasattr(kind, "__get_pydantic_core_schema__")
+        or _is_model(kind)
+    ):
         return True
     return isinstance(kind, type) and (
         issubclass(kind, (*_SCALARS, PurePath, dict, list, deque)) or is_numpy_scalar(kind)
@@ -214,7 +222,7 @@ def decode_custom(hint: Any, data: Any) -> Any:  # noqa: ANN401  # for msgspec's
     kind, args = typing.get_origin(hint) or hint, typing.get_args(hint)
     if isinstance(kind, _Delegated):
         return kind.read(data)
-    if type(data) is kind or (_is_model(kind) and isinstance(data, kind)):
+    if kind in (type(data), object) or (_is_model(kind) and isinstance(data, kind)):
         return data
     if _is_model(kind):
         kind.model_rebuild(raise_errors=False)  # if it refers to a class that is defined later

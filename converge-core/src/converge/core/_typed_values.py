@@ -82,11 +82,13 @@ class ValueType:
             check(value)
             return cast("Plain", value)
         if self._is_plain:
-            with suppress(TypeError):
+            try:
                 check(value)
                 data = copied(value)
                 if decode(data, self._decoded_hint, is_json=False) == value and exact_part(data) is None:
                     return data
+            except TypeError:  # explained or solved below; `suppress` would cost a tenth of this path
+                pass
         try:
             return self._checked(value, self._encode(value))
         except RecursionError:
@@ -104,21 +106,21 @@ class ValueType:
 
     def _checked(self, value: object, data: Plain) -> Plain:
         """Return `data`, with the exact form of `value` if that is needed to restore it."""
-        node, arrives = self._exact.node(value), object()
-        with suppress(Exception):  # a validator may reject its own output, in any way
-            arrives = self._exact.node(decode(copied(data), self._decoded_hint))
-        if exact_part(data) is not None:
-            arrives = object()
-        if arrives != node and (converted := conformed(value, self._hint)) is not value:
-            node = self._exact.node(converted)
-        if arrives == node:
+        arrives = object()
+        if exact_part(data) is None:
+            with suppress(Exception):  # a validator may reject its own output, in any way
+                arrives = decode(copied(data), self._decoded_hint)
+        if self._exact.is_same(value, arrives):
             return data
-        stored = with_exact(data, node)
+        sent, value = value, conformed(value, self._hint)
+        if value is not sent and self._exact.is_same(value, arrives):
+            return data
+        stored = with_exact(data, self._exact.node(value))
         try:
             restored = self._restore(stored)
         except LookupError as error:
             raise TypeError(str(error)) from None
-        if self._exact.node(restored) != node:
+        if not self._exact.is_same(value, restored):
             raise TypeError(f"it would arrive as {restored!r:.200}")
         return stored
 

@@ -61,7 +61,6 @@ def _names(capabilities: Iterable[Capability | str]) -> list[str]:
 
 class _WithExactResult:
     __slots__ = ("_exact_result",)  # not a field: only a handle reads it, to restore the types of a function's result
-    _exact_result: Plain
 
 
 @define(weakref_slot=True)
@@ -122,7 +121,7 @@ class Task(_WithExactResult):
     def _take_result(self, stored: Plain) -> None:
         plain = plain_part(stored)
         object.__setattr__(self, "result", plain)
-        self._exact_result = None if plain is stored else stored
+        object.__setattr__(self, "_exact_result", None if plain is stored else stored)
 
     def _stored_result(self) -> Plain:
         return getattr(self, "_exact_result", None) or self.result

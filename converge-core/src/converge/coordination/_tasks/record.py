@@ -272,14 +272,17 @@ class TaskRecord:
 
         Nor do the options of a function's call, which a deploy may change.
         """
+        if not same(plain_inputs(self.inputs), plain_inputs(other.inputs)):
+            return False
         if "once_key" in self.constraints and self.constraints["once_key"] == other.constraints.get("once_key"):
             is_same_session = self.constraints.get("session") == other.constraints.get("session")
-            is_same_call = same(plain_inputs(self.inputs), plain_inputs(other.inputs))
-            return is_same_session and same(self.objective, other.objective) and is_same_call
+            return is_same_session and same(self.objective, other.objective)
         adopted = {*(self.adopted or ())} - other.constraints.keys()
         ignored = dict.fromkeys((INHERITED, LIMITS, *LINEAGE, *adopted))
         return same(self.constraints | ignored, other.constraints | ignored) and all(
-            same(getattr(self, name), getattr(other, name)) for name in _IMMUTABLE if name != "constraints"
+            same(getattr(self, name), getattr(other, name))
+            for name in _IMMUTABLE
+            if name not in ("constraints", "inputs")
         )
 
     def mirror_into(self, task: Task) -> None:
