@@ -14,7 +14,7 @@ from enum import Enum
 from functools import lru_cache
 from importlib import import_module
 from types import MemberDescriptorType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from converge.core.plain import MAX_INT, repack, unpack_own
 
@@ -231,7 +231,7 @@ class ExactForm:
             return _struct(kind, state)
         value: Any = object.__new__(kind) if base is None else base.__new__(kind, content)
         if isinstance(content, dict | list | set | deque | bytearray):  # a mutable one is filled by its `__init__`
-            base.__init__(value, content, *([content.maxlen] if isinstance(content, deque) else []))
+            cast("Any", base).__init__(value, content, *([content.maxlen] if isinstance(content, deque) else []))
         slots = _slots_of(kind)
         for key, part in state.items():
             if key in slots:
@@ -255,7 +255,7 @@ def _name_of(kind: type) -> str:
 
 
 def _is_equal(one: Any, other: object) -> bool:  # noqa: ANN401  # objects that are not data
-    if one is other or type(one).__eq__ is object.__eq__:  # as for locks, of which a copy has a new one
+    if one is other or cast("object", type(one).__eq__) is object.__eq__:  # as for locks, of which a copy has a new one
         return True
     equal = one == other
     return bool(equal.all() if hasattr(equal, "all") else equal)  # arrays are compared by item
