@@ -82,7 +82,7 @@ def init(folder: Path) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     for name, text in _FILES.items():
         (folder / name).write_text(text, "utf-8")
-    with (folder / ".gitignore").open("a+", encoding="utf-8-sig", errors="replace") as file:
+    with (folder / ".gitignore").open("a+", encoding="utf-8", errors="replace") as file:
         file.seek(0)
         present = file.read().splitlines()
         file.write("\n" if present else "")
