@@ -138,14 +138,14 @@ def json_object(texts: tuple[str, ...], command: str) -> dict[str, Plain]:
     if len(texts) > 1:
         raise click.UsageError(f"These are {len(texts)} inputs; {example}")
     rows = "\nFor a task for each row, add --format jsonl or --format csv." if command.startswith("submit ") else ""
-    value = json_value(texts[0] if texts else "{}", "The inputs are", example, lines_hint=rows, as_object=True)
+    value = json_value(texts[0] if texts else "{}", "inputs", example, lines_hint=rows, as_object=True)
     if not isinstance(value, dict):
         raise click.UsageError(f"The inputs are {printable(json.dumps(to_json(value))[:40])}; {example}")
     return value
 
 
-def json_value(text: str, subject: str, hint: str, *, lines_hint: str = "", as_object: bool = False) -> Plain:
-    """Parse JSON from an argument, `@FILE` or `-`. A syntax error begins with `subject` and ends with the hints."""
+def json_value(text: str, what: str, hint: str, *, lines_hint: str = "", as_object: bool = False) -> Plain:
+    """Parse JSON from an argument, `@FILE` or `-`. Errors name it as `what`, and end with the hints."""
     try:
         if text == "-":
             text = read_text(standard_input(), name="standard input", limit=_MAX_CHARACTERS)
@@ -153,10 +153,10 @@ def json_value(text: str, subject: str, hint: str, *, lines_hint: str = "", as_o
             text = read_text(text[1:], limit=_MAX_CHARACTERS)
         return parse_json(text.removeprefix("\ufeff"), as_object=as_object)
     except OSError as error:
-        raise click.UsageError(f"Cannot read {error.filename or 'standard input'}: {error.strerror}") from None
+        raise click.UsageError(f"Cannot read the {what} from {error.filename or text}: {error.strerror}") from None
     except json.JSONDecodeError as error:
         is_rows = "\n" in text.strip() and (error.pos == 0 or error.msg == "Extra data")
         hint += lines_hint if is_rows else ""
-        raise click.UsageError(f"{subject} not JSON ({error}); {hint}") from None
+        raise click.UsageError(f"The {what} {'are' if as_object else 'is'} not JSON ({error}); {hint}") from None
     except ValueError as error:
         fail(str(error), 2)

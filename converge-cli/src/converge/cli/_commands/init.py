@@ -47,7 +47,7 @@ async def add(a: int, b: int) -> int:
 @app.task(retries=1, timeout=60)
 def count(path: str) -> int:
     """Count the words in a file. A plain function runs in a process of its own, so it may block."""
-    return len(Path(path).read_text("utf-8").split())
+    return len(Path(path).read_text().split())
 
 
 @app.task

@@ -184,7 +184,7 @@ def event(task_id: str, name: str, value: str, key: str | None, store: str | Non
     VALUE is JSON, such as true or '"some text"', or @FILE, or - for standard input. The default is null. The exit code
     is 1 when the task has already ended.
     """
-    given = json_value(value, "The value is", """write true, 5 or '"some text"'.""")
+    given = json_value(value, "value", """write true, 5 or '"some text"'.""")
     with _manager(store) as manager:
         task_id = full_id(manager, task_id)
         try:
