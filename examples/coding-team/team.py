@@ -10,7 +10,6 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ import click
 
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
+from converge.core.text import parse_toml, read_text
 from converge.extensions.storage.sqlite import SQLiteStore
 
 CONFIG = """\
@@ -80,14 +80,14 @@ def add(folder: Path, file: Path) -> None:
     if not (folder / "converge.toml").exists():
         raise click.ClickException(f"no team found in {folder}; create one with init")
     try:
-        text = file.read_text()
-        entries = map(entry_of, json.loads(text)) if file.suffix == ".json" else tomllib.loads(text)["tasks"]
+        text = read_text(file)
+        entries = map(entry_of, json.loads(text)) if file.suffix == ".json" else parse_toml(text)["tasks"]
         tasks = [task_of(**entry) for entry in entries]
         with SQLiteStore(folder / "team.db") as store:
             manager = TaskManager(store)
             known = {task.id for task in manager.get_tasks(task.id for task in tasks)}
             added = manager.submit_many(task for task in tasks if task.id not in known)
-    except (AttributeError, KeyError, TypeError, ValueError) as error:
+    except (AttributeError, KeyError, RecursionError, TypeError, ValueError) as error:
         raise click.ClickException(f"{file}: {error!r}; tasks.toml and issues.json show the formats") from error
     print(f"added {len(added)} of {len(tasks)} tasks")
 
