@@ -30,7 +30,7 @@ class ProcessState:
             self._folder = os.getcwd()  # noqa: PTH109  # chdir is faster with text
         self._umask = os.umask(0o077)
         os.umask(self._umask)
-        self._limits = [*map(resource.getrlimit, _LIMITS)]
+        self._limits = [(kind, resource.getrlimit(kind)) for kind in _LIMITS]
         self._blocked = _signal.pthread_sigmask(signal.SIG_BLOCK, ())
         self._handlers = [*map(_signal.getsignal, _SIGNALS)]
         self._streams = sys.stdout, sys.stderr
@@ -46,8 +46,8 @@ class ProcessState:
         os.umask(self._umask)
         if self._folder is not None:
             os.chdir(self._folder)
-        if [*map(resource.getrlimit, _LIMITS)] != self._limits:
-            for kind, limit in zip(_LIMITS, self._limits, strict=True):
+        for kind, limit in self._limits:
+            if resource.getrlimit(kind) != limit:
                 resource.setrlimit(kind, limit)
         sys.stdout, sys.stderr = self._streams
         for stream in self._streams:
