@@ -88,6 +88,32 @@ def test_both_kinds_of_span_nest_in_each_other(jobs):
         unregister_span_exporter(exporter)
 
 
+BATCHING = """
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
+from converge.app import App
+app, provider = App("memory"), TracerProvider()
+exporter = ConsoleSpanExporter(out=open("spans", "a"), formatter=lambda span: f"{span.name} ")
+provider.add_span_processor(BatchSpanProcessor(exporter))
+trace.set_tracer_provider(provider)
+tracer = trace.get_tracer("jobs")
+@app.task
+def job() -> None:
+    tracer.start_span("inner").end()
+if __name__ == "__main__":
+    with tracer.start_as_current_span("outer"):
+        app.run(job.submit())
+"""
+
+
+@pytest.mark.soak
+def test_a_task_process_exports_its_last_batch_when_it_ends(tmp_path):
+    (tmp_path / "jobs.py").write_text(BATCHING)
+    subprocess.run([sys.executable, "jobs.py"], cwd=tmp_path, check=True)
+    assert (tmp_path / "spans").read_text() == "inner outer "
+
+
 def test_a_program_that_does_not_import_opentelemetry_never_loads_it():
     program = """
 import sys

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import sys
+from functools import cache
 from typing import Any
 
 __all__ = ["attach", "current", "detach", "ids_of"]
@@ -26,6 +28,7 @@ def attach(trace_id: str = "0", span_id: str = "0", *, sampled: bool = False, is
     """Make this span, or else none, the parent of new ones. Return the token for `detach`."""
     if (api := _api()) is None:
         return None
+    _flush_at_end(os.getpid())
     ids = api.SpanContext(int(trace_id, 16), int(span_id, 16), is_remote, api.TraceFlags(sampled))
     token: object = sys.modules["opentelemetry.context"].attach(api.set_span_in_context(api.NonRecordingSpan(ids)))
     return token
@@ -35,6 +38,19 @@ def detach(token: object | None) -> None:
     """Undo an `attach`."""
     if token is not None:
         sys.modules["opentelemetry.context"].detach(token)
+
+
+@cache
+def _flush_at_end(_process: int) -> None:
+    """The SDK exports its last batch in `atexit`. Task processes skip that, and run these finalizers instead."""
+    from multiprocessing.util import Finalize  # only needed with OpenTelemetry
+
+    Finalize(None, _flush, exitpriority=0)
+
+
+def _flush() -> None:
+    if (force_flush := getattr(_api().get_tracer_provider(), "force_flush", None)) is not None:
+        force_flush()
 
 
 def _api() -> Any:  # noqa: ANN401  # a module that may not be installed
