@@ -100,6 +100,7 @@ def test_fastapi_answers_whatever_its_tasks_do(tmp_path, monkeypatch):
         assert client.post("/total?a=-1&b=1").status_code == 504
 
 
+@pytest.mark.soak
 def test_a_flask_task_has_the_application_context(programs):
     write(programs.folder, {"blog.py": FILES["blog.py"]})
     programs.environ["CONVERGE_STORE"] = "sqlite:tasks.db"
