@@ -26,6 +26,37 @@ def test_parent_and_child_have_their_own_postgres_connections(tmp_path, postgres
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("store_name", ["file:tasks"])
+@pytest.mark.parametrize("store_name", ["file:tasks", "sqlite:tasks.db"])
 def test_a_store_object_is_opened_again(tmp_path, store_name):
     check(tmp_path, store_name, "object")
+
+
+OUTLIVING = """
+import os, threading
+from converge.app import App
+app = App("sqlite:tasks.db")
+@app.task
+def job() -> None: ...
+stop = threading.Event()
+def submit():
+    while not stop.is_set():
+        job.submit()
+job.submit()
+(busy := threading.Thread(target=submit)).start()
+has_written, parent_lives = os.pipe(), os.pipe()
+if os.fork():
+    os.close(has_written[1])
+    stop.set(), busy.join(), os.read(has_written[0], 1)
+    app.tasks.store.close()
+else:
+    job.submit()
+    os.close(has_written[1]), os.close(parent_lives[1]), os.read(parent_lives[0], 1)
+    last = job.submit()
+    print(App("sqlite:tasks.db").tasks.get_task(last.id) is not None)
+"""
+
+
+def test_a_child_forked_during_a_write_keeps_using_sqlite_after_its_parent_has_closed_it(tmp_path):
+    command = [sys.executable, "-W", "ignore:This process", "-c", OUTLIVING]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100)
+    assert (done.stdout, done.stderr) == ("True\n", "")

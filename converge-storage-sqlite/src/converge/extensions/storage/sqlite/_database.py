@@ -7,6 +7,7 @@ import threading
 import time
 import weakref
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, TypeVar
 
@@ -30,6 +31,7 @@ __all__ = ["Database"]
 _T = TypeVar("_T")
 _TOKEN_BYTES = 16
 _CHECK_INTERVAL_SEC = 0.1
+_FORK_WAIT_SEC = 5.0
 
 
 class Database:
@@ -46,6 +48,7 @@ class Database:
         self._process = os.getpid()
         self._closed = False
         self._write_lock, self._read_lock, self._newest_lock = threading.Lock(), threading.Lock(), threading.Lock()
+        self._paused: dict[int, list[threading.Lock]] = {}  # the locks that each forking thread holds
         self._token = os.urandom(_TOKEN_BYTES)
         self._interrupted = False  # whether a write did not finish, for example because of a KeyboardInterrupt
         self._check_at = 0.0  # when all files are checked next, in monotonic seconds
@@ -206,6 +209,27 @@ class Database:
                 connection.close()
             self._lock_file.close()
 
+    def _pause(self) -> None:
+        """Before a fork: let running operations finish, so that the child can close the connections."""
+        if not self._closed and os.getpid() == self._process:
+            locks = self._write_lock, self._read_lock, self._newest_lock
+            self._paused[threading.get_ident()] = [lock for lock in locks if lock.acquire(timeout=_FORK_WAIT_SEC)]
+
+    def _resume(self) -> None:
+        for lock in self._paused.pop(threading.get_ident(), ()):
+            lock.release()
+
+    def _drop_in_child(self) -> None:
+        # A copy of the descriptor would keep the lock of a parent that dies while it writes.
+        self._lock_file.close()
+        # SQLite notes its file locks per process, and a child does not inherit the locks. While these connections are
+        # open, new ones would take none, and the parent could delete the log under them.
+        connections = self._newest, self._reader, self._writer.connection
+        if len(self._paused.pop(threading.get_ident(), ())) == len(connections) and not self._closed:
+            for connection in connections:
+                connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+                connection.close()
+
     def _upgrade(self) -> None:
         self._transact(lambda writer: upgrade(writer.connection, self.path), single=False)
         self._is_upgraded = True
@@ -271,11 +295,14 @@ class Database:
 _databases: weakref.WeakSet[Database] = weakref.WeakSet()
 
 
-def _drop_inherited_lock_files() -> None:
-    # A child that keeps its copy of the descriptor would keep the lock of a parent that dies while it writes.
+def _for_each(call: Callable[[Database], None]) -> None:
     for database in list(_databases):
-        database._lock_file.close()
+        call(database)
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_drop_inherited_lock_files)
+    os.register_at_fork(
+        before=partial(_for_each, Database._pause),
+        after_in_parent=partial(_for_each, Database._resume),
+        after_in_child=partial(_for_each, Database._drop_in_child),
+    )

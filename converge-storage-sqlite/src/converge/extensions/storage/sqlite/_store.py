@@ -3,8 +3,10 @@
 
 from __future__ import annotations
 
+import copy
+import os
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import TYPE_CHECKING, ClassVar, Literal, Self
 
 from attrs import field, frozen, validators
 
@@ -71,6 +73,16 @@ class SQLiteStore(VersionedStore):
         if str(path) in ("", ":memory:"):
             raise ValueError(f"{str(path)!r} is not a file path; use MemoryStore for a store without one")
         self._database = Database(Path(path), durability, self.remembered_writes)
+        self._durability, self._process = durability, os.getpid()
+
+    def _reopened(self) -> Self:
+        """Return this store or, after a fork, a copy with its own connections and locks."""
+        if self._process == os.getpid():
+            return self
+        other = copy.copy(self)
+        other._database = Database(self._database._real, self._durability, self.remembered_writes)
+        other._process = os.getpid()
+        return other
 
     def __repr__(self) -> str:
         return f"SQLiteStore({str(self._database.path)!r})"
