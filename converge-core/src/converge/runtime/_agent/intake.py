@@ -59,7 +59,7 @@ class Intake:
         self._reporter = reporter
         self._on_store = on_store
         self._trial_lock = trial_lock
-        self._unfinished: list[Message] = []  # shown, and still handled by jobs of the agent
+        self._unfinished: dict[asyncio.Future[Any], Message] = {}  # shown, and still handled by jobs of the agent
         self.crashes = CrashRecord(agent.id, dead_letters._store, on_store)
         self.backlog = Backlog(inbox, is_suspect=self.crashes.is_suspect if transport.redelivers else None)
         self.streak = FailureStreak()  # of `receive_waiting`
@@ -138,10 +138,10 @@ class Intake:
 
     async def handled(self, messages: list[Message]) -> None:
         """Settle the `messages` that `decide` was shown; one that is left to a job, when that has ended."""
-        if self._unfinished or self._jobs:
-            jobs, shown = self._jobs, (*self._unfinished, *messages)
-            self._unfinished = [message for message in shown if message in jobs]
-            messages = [message for message in shown if message not in jobs]
+        if (jobs := self._jobs) or self._unfinished:
+            ended = [job for job, message in self._unfinished.items() if job.done() and message not in jobs]
+            self._unfinished.update((jobs[message], message) for message in messages if message in jobs)
+            messages = [*map(self._unfinished.pop, ended), *(message for message in messages if message not in jobs)]
         if self._dead_letters.in_use:
             await self._forget_dead_letters(messages)
         await self.acknowledge(messages)
