@@ -99,7 +99,8 @@ def _encloses(hook: Hook) -> bool:
 def _is_loaded_again(old: Hook, new: Hook) -> bool:
     """Return whether these are one definition in a script that Python has also imported as a module."""
     old, new = inspect.unwrap(old), inspect.unwrap(new)
-    return old.__code__ == new.__code__ and (old.__module__ == "__main__") != (new.__module__ == "__main__")
+    is_one_in_script = (old.__module__ == "__main__") != (new.__module__ == "__main__")
+    return is_one_in_script and bool(old.__code__ == new.__code__)
 
 
 @contextmanager

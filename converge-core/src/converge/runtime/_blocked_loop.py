@@ -17,8 +17,6 @@ from converge.core._user_code import _is_own, describe
 from converge.core.tools import _current
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from converge.coordination.task_manager import TaskManager
     from converge.core.tools import ToolCall
     from converge.runtime._agent.slots import Slots
@@ -53,7 +51,7 @@ class BlockedLoopWatch:
     pause. After `MAX_CHECKS` that task fails, and the others are released without a charge.
     """
 
-    def __init__(self, tasks: TaskManager, workers: Mapping[str, Slots]) -> None:
+    def __init__(self, tasks: TaskManager, workers: dict[str, Slots]) -> None:
         self._tasks, self._workers = tasks, workers
         self._loop, self._loop_thread = asyncio.get_running_loop(), threading.get_ident()
         self._closed = threading.Event()
