@@ -57,6 +57,16 @@ async def test_plain_functions_that_wait_for_each_other_need_no_free_process():
         await sharing.wait_otherwise.submit()
 
 
+def test_a_function_in_a_thread_lends_its_slot_too():
+    app = App("memory")
+
+    @app.task(isolation="thread", concurrency=1)
+    def countdown(depth: int) -> int:
+        return countdown.submit(depth - 1).result(20) + 1 if depth else 0
+
+    assert app.run(countdown.submit(3)) == 3
+
+
 @pytest.mark.parametrize(("count", "shares"), [(5, [2, 2, 1]), (1, [1, 1, 1])])
 def test_the_processes_of_a_run_divide_the_count(count, shares):
     nodes = [Node() for _ in shares]

@@ -34,8 +34,6 @@ class Attempt:
     stream: _Stream | None = None
     _awaited: list[Task] | None = None
     _tying: asyncio.Task[None] | None = None
-    _waits: dict[str, asyncio.Task[None]] | None = None
-    _has_ended = False
 
     def __init__(self, task: Task, context: AgentContext) -> None:
         self.task, self.context = task, context
@@ -46,22 +44,6 @@ class Attempt:
             self._awaited = []
             self._tying = asyncio.create_task(self._tie(self._awaited))
         self._awaited.append(subtask)
-
-    def note_wait(self, task_id: str, is_waiting: bool) -> None:
-        """Note that a thread or a process of this attempt begins or ends a wait. Call it in the context of the job."""
-        from converge.app._blocking_waits import follow  # it imports this module
-
-        waits = self._waits = self._waits or {}
-        if not is_waiting and task_id in waits:
-            waits.pop(task_id).cancel()
-        elif is_waiting and task_id not in waits and not self._has_ended:
-            waits[task_id] = asyncio.create_task(follow(self, task_id))
-
-    def end_waits(self) -> None:
-        """End what `note_wait` has begun."""
-        self._has_ended = True
-        while self._waits:
-            self._waits.popitem()[1].cancel()
 
     async def _tie(self, awaited: list[Task]) -> None:
         await asyncio.sleep(SHORT_WAIT_SEC)

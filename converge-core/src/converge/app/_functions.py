@@ -45,7 +45,6 @@ from converge.core.capability import Capability
 from converge.core.plain import check_text
 from converge.core.task import Task
 from converge.core.tools import ToolCall, calling, current_call
-from converge.runtime._emitting import on_wait
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -371,8 +370,6 @@ class FunctionWorker(Worker):
     async def _call_function(self, task: Task) -> Plain:
         function, hooks = self._function, self._hooks
         if self._reference is not None:
-            if (attempt := current_attempt.get()) is not None:
-                on_wait.set(attempt.note_wait)
             try:
                 return await call_in_process(self._reference, task.inputs, current_call(), self.context, hooks)
             except NotImportable as error:

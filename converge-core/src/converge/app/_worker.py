@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 import math
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -17,11 +18,13 @@ from converge.core._budgets import budgets_of
 from converge.core._lineage import once_key_of
 from converge.core._user_code import call_in_thread, call_user_code, cancel_all
 from converge.core.agent import Agent
+from converge.core.clock import backoff
 from converge.core.decisions import ClaimTask, Decision, FailTask, ReleaseTask, ReportTask
-from converge.core.task import TaskState
+from converge.core.task import Task, TaskState
 from converge.core.tools import ToolCall, calling
 from converge.observability.tracing import continuing, get_current_traceparent, is_tracing, trace
 from converge.runtime._agent.slots import CLEANUP_SEC, Slots
+from converge.runtime._emitting import on_wait
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Container, Coroutine, Hashable, Iterable, Iterator, Sequence
@@ -31,7 +34,6 @@ if TYPE_CHECKING:
     from converge.core.identity import Identity
     from converge.core.message import Message
     from converge.core.plain import Plain
-    from converge.core.task import Task
     from converge.runtime._agent.process_share import ProcessShare
     from converge.runtime.context import AgentContext
 
@@ -48,6 +50,8 @@ current_agent: ContextVar[Agent | None] = ContextVar("converge_current_agent", d
 _current_job: ContextVar[asyncio.Task[Any] | None] = ContextVar("converge_current_job", default=None)
 
 _AWAITED_SEC = 0.25  # how often a worker with waiting jobs looks for awaited tasks
+_FIRST_READ_SEC, _MAX_READ_SEC = 0.1, 1.0  # between reads of a task that a plain function waits for
+_log = logging.getLogger(__name__)
 
 
 class BackgroundAgent(Agent):
@@ -194,6 +198,7 @@ class Worker(BackgroundAgent):
     async def _do(self, task: Task) -> Decision:
         self._enter_job()
         current_attempt.set(attempt := Attempt(task, self.context))
+        on_wait.set((waits := _BlockingWaits(attempt.context)).note)
         try:
             if "session" in task.constraints:
                 await self._take_turn(task)
@@ -201,7 +206,7 @@ class Worker(BackgroundAgent):
                 try:
                     result: Any = await self._work_on(attempt)
                 finally:
-                    attempt.end_waits()
+                    waits.close()
                     if attempt.stream is not None:
                         await attempt.stream.flush()
         except Parked as parked:
@@ -254,6 +259,42 @@ class Worker(BackgroundAgent):
             budgets=budgets_of(task.id, task.constraints),
             once_key=once_key_of(task.id, task.constraints),
         )
+
+
+class _BlockingWaits:
+    """Marks a job as `awaiting` the tasks that its threads or its process wait for. Use it in the job's context."""
+
+    def __init__(self, context: AgentContext) -> None:
+        self._context, self._is_closed = context, False
+        self._following: dict[str, asyncio.Task[None]] = {}
+
+    def note(self, task_id: str, is_waiting: bool) -> None:
+        if not is_waiting and task_id in self._following:
+            self._following.pop(task_id).cancel()
+        elif is_waiting and task_id not in self._following and not self._is_closed:
+            self._following[task_id] = asyncio.create_task(self._follow(task_id))
+
+    def close(self) -> None:
+        self._is_closed = True
+        while self._following:
+            self._following.popitem()[1].cancel()
+
+    async def _follow(self, task_id: str) -> None:
+        tasks, reads = self._context.tasks, 0
+        task = Task(task_id, state=TaskState.ASSIGNED)  # until it is read
+        with awaiting(task):
+            while tasks is not None and not task.state.is_final:
+                if reads:
+                    await asyncio.sleep(backoff(reads, _MAX_READ_SEC, first=_FIRST_READ_SEC))
+                reads += 1
+                try:
+                    found = await self._context.node.caller(tasks)(tasks.get_task, task_id) or task
+                except Exception as error:  # noqa: BLE001  # the store may be down; retry
+                    _log.debug("cannot read the awaited task %s: %s", task_id, error)
+                    continue
+                task.state, task.required_capabilities = found.state, found.required_capabilities
+                if task.state is TaskState.PENDING:
+                    self._context.wake()
 
 
 @contextmanager

@@ -36,7 +36,7 @@ to_runtime: ContextVar[Callable[[Plain], None] | None] = ContextVar("converge_to
 WAIT_NOTICE = b"\0converge: waiting"
 """Begins an item that is not stored: `[WAIT_NOTICE, task id, whether the process waits for it]` goes to `on_wait`."""
 
-on_wait: ContextVar[Callable[..., None] | None] = ContextVar("converge_on_wait", default=None)
+on_wait: ContextVar[Callable[..., None]] = ContextVar("converge_on_wait", default=lambda *_: None)
 
 _BATCH_SEC = 0.05
 _BATCH_ITEMS = 1_000
@@ -71,8 +71,7 @@ class StreamWriter:
         from converge.coordination._streams import Item, checked_size  # as above
 
         if isinstance(value, list) and value[:1] == [WAIT_NOTICE]:
-            if (listener := on_wait.get()) is not None:
-                listener(*value[1:])
+            on_wait.get()(*value[1:])
             return
         if self._error is not None:
             raise self._error.with_traceback(None)
