@@ -33,7 +33,8 @@ def conformed(value: Any, hint: Any, where: str = "$") -> Any:  # noqa: ANN401  
     if typing.is_typeddict(kind):
         if isinstance(value, dict) and kind.__required_keys__ <= value.keys():
             hints = _field_hints(kind)
-            return {key: conformed(item, hints.get(key, Any), f"{where}.{key}") for key, item in value.items()}
+            items = {key: conformed(item, hints.get(key, Any), f"{where}.{key}") for key, item in value.items()}
+            return value if all(items[key] is item for key, item in value.items()) else items
     elif _is_container(kind, value) and args:
         return _conformed_items(value, kind, args, where)
     elif isinstance(kind, type) and isinstance(value, kind) and not (kind is int and type(value) is bool):

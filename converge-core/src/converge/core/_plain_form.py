@@ -144,7 +144,8 @@ def for_msgspec(hint: Any) -> Any:  # noqa: ANN401  # a hint
             return hint
     except TypeError:
         if is_for_pydantic(hint, set()):
-            return _delegated(partial(_validate, _adapter(hint)))
+            with contextlib.suppress(TypeError, RuntimeError):  # it has other parts, which pydantic does not know
+                return _delegated(partial(_validate, _adapter(hint)))
         if origin in (typing.Union, UnionType):
             return _delegated(partial(_best_of, [*map(for_msgspec, args)]))
         if origin is None:
