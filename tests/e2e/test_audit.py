@@ -119,7 +119,7 @@ def test_a_second_run_at_the_same_time_is_refused(audit: Audit) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.soak)])
 def test_an_interrupted_run_stops_cleanly_and_goes_on_later(audit: Audit, number: signal.Signals) -> None:
-    process = audit.start()
+    process = audit.start("--set", "run.grace_sec=0")  # the lead would use it up, waiting for the other tasks
     audit.wait_until_in_the_middle(random.Random(1))
     children = children_of(process.pid)
     os.killpg(process.pid, number)
