@@ -147,6 +147,8 @@ def test_the_deepest_input_and_event_that_are_accepted_come_back(converge, tasks
         waiting = relay.submit()
         with pytest.raises(TypeError, match="nested deeper"):
             await waiting.send("e", nested(61))
+        with pytest.raises(TypeError, match="nested deeper"):
+            echo.submit(nested(62))
         await waiting.send("e", nested(60))
         return await echo.submit(nested(61)), await waiting
 

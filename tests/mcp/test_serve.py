@@ -108,6 +108,8 @@ async def test_a_client_over_stdio_submits_a_task_and_gets_its_result(config: Pa
 
 async def test_a_client_over_http_cancels_and_lists_its_tasks(config: Path) -> None:
     async with serving_http("--store", config, "--pool", "clerks", "--max-open", "2") as url, Client(url) as client:
+        forged = {"order": {"$exact": {"$bytes": "wA=="}}}
+        assert "reserved" in await refusal(client, "submit_task", objective="one", inputs=forged)
         first = await call(client, "submit_task", objective="one")
         second = await call(client, "submit_task", objective="two", timeout_sec=5, required_capabilities=["x"])
         assert "2 tasks are open" in await refusal(client, "submit_task", objective="three")

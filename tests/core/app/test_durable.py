@@ -264,7 +264,7 @@ async def test_waiting_tasks_hold_no_worker_and_wake_on_time(app):
 
 
 @virtual
-async def test_a_replay_holds_no_auction_or_vote_again(app):
+async def test_a_replay_repeats_no_auction_vote_or_event(app):
     asked = []
 
     class Fickle(Member):
@@ -278,16 +278,22 @@ async def test_a_replay_holds_no_auction_or_vote_again(app):
 
     board = app.pool("board", governance="democratic")
     board.add(app.add("ann", Fickle))
+    news = app.topic("news", str)
+
+    @news.subscribe
+    async def reader(text: str) -> None:
+        asked.append(text)
 
     @app.task(durable=True)
     async def job() -> list:
         sale, choice = await board.auction("GPU"), await board.vote("Sell?", ["yes", "no"])
+        await news.publish("sold")
         await sleep("parked", 60)
         return [sale.winner, sale.price, choice]
 
     async with app.workers():
         assert await job.submit() == ["ann", 1, "yes"]
-    assert asked == ["GPU", "Sell?"]
+    assert asked == ["GPU", "Sell?", "sold"]
 
 
 @virtual

@@ -208,8 +208,12 @@ class Client:
             task.submitted_by = sender
 
     def _submit_in_background(self, tasks: Sequence[Task]) -> None:
-        from converge.coordination.task_manager import SubmitMove  # as above
+        from converge.coordination._tasks.record import pack_request  # as above
+        from converge.coordination.task_manager import SubmitMove
 
+        for task in tasks:
+            if any(isinstance(each, dict | list) for each in task.inputs.values()):
+                pack_request({"inputs": task.inputs})  # raises now for what is too deep for a record
         loop, traceparent = running_loop(), get_current_traceparent()
         writes = [Write(task, SubmitMove(task, traceparent), loop, is_submission=True) for task in tasks]
         self._writes.add(writes, self._route())

@@ -11,8 +11,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 from uuid import uuid4
 
-from converge.app._attempt import current_replay
-from converge.app._durable.journal import current_journal
+from converge.app._durable.journal import recorded
 from converge.app._handle import AnswerFailed
 from converge.application._registry import Program, Registered
 from converge.core._user_code import backoff
@@ -21,7 +20,7 @@ from converge.core.plain import check
 from converge.network.errors import Undeliverable
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Sequence
+    from collections.abc import Callable, Collection, Sequence
 
     from converge.app._client import Client
     from converge.core.plain import Plain
@@ -72,7 +71,7 @@ class AppPool:
         """
         check(item, "item")
         hold = partial(self._auction, item, reverse, second_price, reserve_price, timeout)
-        sale: Any = await _recorded(f"auction in {self.name}", [item, reverse, second_price, reserve_price], hold)
+        sale: Any = await recorded(f"auction in {self.name}", [item, reverse, second_price, reserve_price], hold)
         return None if sale is None else Sale(*sale)
 
     async def _auction(
@@ -117,7 +116,7 @@ class AppPool:
         governance, `BallotError` for one without members, and `AnswerFailed` if the governance plugin fails.
         """
         hold = partial(self._vote, question, options, timeout)
-        return cast("_O | None", await _recorded(f"vote in {self.name}", [question, [*options]], hold))
+        return cast("_O | None", await recorded(f"vote in {self.name}", [question, [*options]], hold))
 
     async def _vote(self, question: Plain, options: Sequence[_O], timeout: float) -> Plain:
         from converge.coordination.ballots import PoolBallots  # as above
@@ -171,11 +170,6 @@ async def _request(context: AgentContext, member: str, call: dict[str, Plain]) -
             await asyncio.sleep(backoff(failures, _MAX_PAUSE_SEC))
         else:
             return True
-
-
-def _recorded(name: str, arguments: Plain, hold: Callable[[], Awaitable[Plain]]) -> Awaitable[Plain]:
-    """Make `hold` a step in a durable task, whose replay must not see another winner."""
-    return hold() if current_replay.get() is None else current_journal().step(name, {"about": arguments}, hold)
 
 
 def _deadline(timeout: float) -> float:

@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from converge.app._callables import Callee
+from converge.app._durable.journal import recorded
 from converge.app._worker import current_agent
 from converge.application._registry import Registered
+from converge.core._exact_form import plain_part
 from converge.core._typed_values import ValueType
 from converge.core._user_code import call_in_thread, call_user_code
 from converge.core.agent import Agent
@@ -55,7 +57,11 @@ class AppTopic(Generic[_E]):
             payload = {"event": self._type.to_plain(event)}
         except TypeError as error:
             raise TypeError(f"topic {self.name!r} cannot carry this event: {error}") from None
-        await self._client.require_agent().context.network.send(Message(topics=[self._topic], payload=payload))
+
+        async def send() -> None:
+            await self._client.require_agent().context.network.send(Message(topics=[self._topic], payload=payload))
+
+        await recorded(f"publish to {self.name}", plain_part(payload["event"]), send)
 
 
 class _Subscription(Registered):

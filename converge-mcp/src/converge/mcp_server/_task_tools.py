@@ -270,7 +270,12 @@ def _checked_wait(wait_sec: float) -> float:
 
 def _plain_inputs(inputs: dict[str, Any]) -> dict[str, Any]:
     plain = from_json(inputs)
-    return plain if isinstance(plain, dict) else inputs  # the inputs as a whole are never bytes
+    if not isinstance(plain, dict):
+        return inputs  # the inputs as a whole are never bytes
+    for name, value in plain.items():  # a function would take these without validating them
+        if name == "$args" or (isinstance(value, dict) and isinstance(value.get("$exact"), bytes)):
+            raise TaskRefused(f"{name!r:.60}: '$args', and '$exact' with bytes, are reserved; use another key")
+    return plain
 
 
 def _shown(task: Task) -> dict[str, Any]:

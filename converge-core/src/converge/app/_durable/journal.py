@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from converge.coordination._journal import Entry
     from converge.core.decisions import Decision
 
-__all__ = ["Journal", "current_journal", "receive", "sleep"]
+__all__ = ["Journal", "current_journal", "receive", "recorded", "sleep"]
 
 MAX_RESULT_BYTES = 8 * 2**20
 DEPTH_IN_PAGE = 4
@@ -199,6 +199,11 @@ def current_journal() -> Journal:
     if not isinstance(replay.journal, Journal):
         replay.journal = Journal(replay)
     return replay.journal
+
+
+def recorded(name: str, about: Plain, effect: Callable[[], Awaitable[Plain]]) -> Awaitable[Plain]:
+    """Make `effect` a step in the body of a durable task, whose replay must not repeat it. Elsewhere just call it."""
+    return effect() if current_replay.get() is None else current_journal().step(name, {"about": about}, effect)
 
 
 def sleep(name: str, duration: float | timedelta) -> Coroutine[Any, Any, object]:
