@@ -47,6 +47,17 @@ _Plugin = str | dict[str, Any]
 _STOP_TIMEOUT_SEC = 20.0
 
 
+_FRAMEWORKS = {"pydantic_ai": "pydantic-ai", "langgraph": "langgraph"}  # the plugin for each package
+
+
+class _PydanticAIAgent(Protocol):
+    def run_sync(self, *args: Any, **kwargs: Any) -> object: ...
+
+
+class _Graph(Protocol):
+    def get_graph(self, *args: Any, **kwargs: Any) -> object: ...
+
+
 class _TaskDecorator(Protocol):
     @overload
     def __call__(
@@ -238,14 +249,19 @@ class App(Program):
     def add(
         self, name: str, kind: Callable[Concatenate[Identity, P], Agent], /, *args: P.args, **kwargs: P.kwargs
     ) -> AppAgent: ...
+    @overload
+    def add(self, name: str, kind: _PydanticAIAgent | _Graph, /, **options: object) -> AppAgent: ...
 
     def add(self, name: str, kind: Any, /, *args: Any, **kwargs: Any) -> AppAgent:
         """Add an agent. It gets the capability `name`, which routes tasks to it.
 
         A class, such as a `Worker`, is called with an identity and these arguments. The name of an agent plugin takes
         the keys of an `[[agents]]` entry: `app.add("support", "llm", provider="anthropic", tools=["search"])`. These
-        are checked when the workers start; `tools` may also hold tool objects.
+        are checked when the workers start; `tools` may also hold tool objects. A Pydantic AI agent or a compiled
+        LangGraph graph is short for its plugin with `agent=`.
         """
+        if (plugin := _plugin_for(kind)) is not None:
+            kind, kwargs = plugin, {"agent": kind, **kwargs}
         if isinstance(kind, str):
             if args:
                 raise TypeError(f"the options of the plugin {kind!r} have names: app.add({name!r}, {kind!r}, key=…)")
@@ -378,6 +394,11 @@ async def _ended(wanted: Awaitable[R]) -> tuple[R] | SystemExit | KeyboardInterr
 
 def _function_of(source: Registered) -> object:
     return getattr(source, "_function", source)
+
+
+def _plugin_for(agent: object) -> str | None:
+    packages = (kind.__module__.partition(".")[0] for kind in type(agent).__mro__)
+    return next((_FRAMEWORKS[package] for package in packages if package in _FRAMEWORKS), None)
 
 
 def _given(**options: object) -> dict[str, object]:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from converge.application._builder import RuntimeBuilder
+    from converge.application._importing import import_object
     from converge.application._keys import reserve_identity
     from converge.application._launch import RunCallbacks, run
     from converge.application._project import find_config
@@ -17,6 +18,7 @@ __all__ = [
     "RunCallbacks",
     "RuntimeBuilder",
     "find_config",
+    "import_object",
     "named_store",
     "reserve_identity",
     "run",
@@ -27,6 +29,7 @@ _HOMES = {
     "RunCallbacks": "_launch",
     "RuntimeBuilder": "_builder",
     "find_config": "_project",
+    "import_object": "_importing",
     "named_store": "_store_names",
     "reserve_identity": "_keys",
     "run": "_launch",

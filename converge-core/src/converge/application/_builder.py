@@ -10,6 +10,7 @@ from converge.application._plugins import ConfiguredPlugins, ToolSources
 from converge.application._program_config import ProgramAgent
 from converge.application._removed_schedules import retire_removed_schedules
 from converge.application._threads import in_thread
+from converge.application._tool_rules import refuse_tool_rules
 from converge.application.config import AgentConfig, Config
 from converge.coordination.approvals import Approvals
 from converge.coordination.bidding import StoredAuctions
@@ -94,6 +95,8 @@ class RuntimeBuilder:
 
     def _runtime(self, member: Member, agent: Agent, **options: Any) -> AgentRuntime:
         plugins, store = self._plugins, self._store
+        if agent.runs_own_tools:
+            refuse_tool_rules(agent, member.config, self._config)
         approval_policy = plugins.approval_policy(member.config, is_needed=bool(agent.needs_approval))
         options.setdefault("claim_ttl_interval_sec", self._config.run.release_interval_sec)
         if isinstance(member.config, ProgramAgent):

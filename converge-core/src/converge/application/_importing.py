@@ -18,7 +18,7 @@ from converge.runtime.errors import ConfigError, MissingMainGuard
 if TYPE_CHECKING:
     from types import ModuleType
 
-__all__ = ["import_from", "import_programs", "registered_in"]
+__all__ = ["import_from", "import_object", "import_programs", "registered_in"]
 
 
 def import_from(folder: Path, name: str, where: str) -> ModuleType:
@@ -34,6 +34,20 @@ def import_from(folder: Path, name: str, where: str) -> ModuleType:
         raise ConfigError(where, f"there is no module {name!r} in {os.path.relpath(folder)} or installed") from None
     except Exception as error:
         raise ConfigError(where, f"importing {name!r} failed: {describe_import(error)}") from error
+
+
+def import_object(reference: str, folder: Path) -> object:
+    """Return the user's object that a plugin's option names as `module:name`, from `folder` or an installed package.
+
+    `folder` is the `config_folder` of `from_options`. Raises `ConfigError`.
+    """
+    module_name, _, name = reference.partition(":")
+    if not module_name or not name:
+        raise ConfigError(repr(reference), 'write module:name, such as "support:agent"')
+    module = import_from(folder.absolute(), module_name, reference)
+    if not hasattr(module, name):
+        raise ConfigError(reference, f"{module_name} has no {name!r}.{did_you_mean(name, vars(module))}")
+    return getattr(module, name)
 
 
 def import_programs(target: str) -> tuple[ModuleType, list[Program]]:

@@ -70,6 +70,9 @@ class Agent:
     needs_approval: Sequence[str] = ()
     """Decisions that always need a person's approval, in the format of `[approvals] needed_for`. Set on the class."""
 
+    runs_own_tools: bool = False
+    """Whether it calls tools that its executor never sees. A configuration with rules for its tools is then refused."""
+
     _step_names: Sequence[str] = ()  # approval rules may name them like tools
     _capabilities_of_class: tuple[Capability, ...] = ()
 
