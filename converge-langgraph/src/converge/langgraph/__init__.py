@@ -1,0 +1,1 @@
+"""LangGraph graphs as workers of Converge, with a checkpointer on its stores."""

@@ -1,0 +1,1 @@
+"""Pydantic AI agents as workers of Converge, and its models as a provider."""
