@@ -70,7 +70,7 @@ class Shortens(Sound):
 
 class ReturnsAnObject(Sound):
     def run(self, params: dict[str, Any]) -> Any:
-        return {super().run(params)["text"]}
+        return iter(super().run(params)["text"])
 
 
 class TakesAnything(Sound):

@@ -57,6 +57,7 @@ class RunConfig:
     decisions. `only` names the `[[agents]]` entries that run on this host; without it, all do.
     With `dashboard`, which is true or `HOST:PORT`, `converge run` also serves the dashboard. A stop gives running
     tasks `grace_sec` seconds to finish; by default 5 after a signal, and none when a program leaves its block.
+    `task_processes` is a table for the processes of plain functions.
     """
 
     processes: int = field(default=1, validator=[validators.ge(1), validators.le(256)])
