@@ -1,0 +1,280 @@
+"""The agent plugin `a2a`: a worker that hands its tasks to a remote agent."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import ipaddress
+import json
+import logging
+import math
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
+from urllib.parse import urlsplit
+
+from attrs import asdict, field, frozen, validators
+
+from converge.app import GiveUp, Retry, Worker, current_journal, emit, receive
+from converge.core.errors import OutcomeUnknown, StoreUnavailable, VersionConflict
+from converge.core.task import TaskState
+from converge.core.tools import current_call
+from converge.network.discovery import DiscoveryQuery
+from converge.plugins import Secret
+
+if TYPE_CHECKING:
+    from converge.a2a._remote import Remote
+    from converge.coordination.task_manager import TaskManager
+    from converge.core.identity import Identity
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+
+SWEEP_SEC = 1.0
+_PREFIX: Final = "a2a-sent:"  # and the id of our task: a `Sent`. A journal is out of reach once its task is cancelled.
+_log = logging.getLogger(__name__)
+
+
+class RemoteTaskFailed(RuntimeError):
+    """The remote task has failed; a retry starts a new one."""
+
+
+def _as_secret(token: Secret | str | None) -> Secret | None:
+    return Secret(token) if isinstance(token, str) else token
+
+
+@frozen(kw_only=True)
+class A2AOptions:
+    """A remote agent, whose card is at `url` + `/.well-known/agent-card.json`.
+
+    `token` is sent as a bearer token. It works on `concurrency` tasks at a time, not counting those that wait without a
+    worker. `timeout_sec` and `max_reply_bytes` bound each request. Set `deduplicates` if the server ignores a message
+    whose id it has seen, and `ignore_budgets` to accept tasks that have a budget, which cannot be enforced there.
+    """
+
+    url: str
+    token: Secret | None = field(default=None, converter=_as_secret)
+    concurrency: int = field(default=1, validator=[validators.instance_of(int), validators.ge(1)])
+    timeout_sec: float = field(default=120.0, validator=[validators.gt(0), validators.lt(math.inf)])
+    max_reply_bytes: int = field(default=4 * 2**20, validator=validators.gt(0))
+    deduplicates: bool = False
+    ignore_budgets: bool = False
+
+    def __attrs_post_init__(self) -> None:
+        url = urlsplit(self.url)
+        if "@" in url.netloc or url.query or url.fragment:
+            raise ValueError("url cannot have a user, a password, a query or a fragment; use the option token")
+        if url.scheme not in ("http", "https") or not url.hostname or url.port == 0:
+            raise ValueError(f"url must start with http:// or https:// and a host, not {self.url!r}")
+        if self.token is None:
+            return
+        if url.scheme == "http" and not self._is_local:
+            raise ValueError(f"the token would go to {url.hostname} in clear text; use an https:// url")
+        if not (token := self.token.reveal()) or not all("!" <= each <= "~" for each in token):
+            raise ValueError("the token is empty, or has a space, a line break or a character that is not ASCII")
+
+    @property
+    def _is_local(self) -> bool:
+        host = urlsplit(self.url).hostname or ""
+        with suppress(ValueError):
+            return ipaddress.ip_address(host).is_loopback
+        return host == "localhost"
+
+
+class A2AAgent(Worker):
+    """Hands each task to a remote A2A agent, at most once. The keywords are those of `A2AOptions`.
+
+    When the remote task asks for input, the task waits for the event `input`. When the task ends first, as by being
+    cancelled, the remote one is cancelled. Stopping this agent leaves it running.
+    """
+
+    converge_options: ClassVar[type[A2AOptions]] = A2AOptions
+    durable = True
+    runs_own_tools = True
+    _remote: Remote
+    _sweeper: asyncio.Task[None] | None = None
+
+    @classmethod
+    def from_options(cls, options: A2AOptions, *, identity: Identity) -> Self:
+        """The agent of a config file."""
+        return cls(identity, **asdict(options, recurse=False))
+
+    def __init__(self, identity: Identity, **options: Any) -> None:
+        super().__init__(identity)
+        self.options = A2AOptions(**options)
+        self.concurrency = self.options.concurrency
+        self.capabilities.add(_capability(self.options.url))
+
+    async def on_start(self) -> None:
+        """Prepare the client. The remote agent need not be up."""
+        await asyncio.to_thread(importlib.import_module, "converge.a2a._turn")  # the SDK is slow to import
+        from converge.a2a._remote import Remote
+
+        self._remote = await asyncio.to_thread(Remote, self.options)  # it reads the CA certificates
+        self._sweeper = asyncio.create_task(self._sweep_forever())
+
+    async def on_stop(self) -> None:
+        """Stop following the remote tasks, which go on."""
+        await super().on_stop()
+        if self._sweeper is not None:
+            self._sweeper.cancel()
+            await asyncio.wait([self._sweeper])
+            with suppress(Exception):  # the next start sweeps again
+                await asyncio.wait_for(self._sweep(), 2)
+            await self._remote.close()
+
+    async def work(self, task: Task) -> Plain:
+        """Send the objective and the inputs, and return the reply or the artifacts."""
+        if current_call().budgets and not self.options.ignore_budgets:
+            raise GiveUp(
+                f"{self.name} cannot enforce the budget of this task on the remote agent at {self.options.url}; "
+                "remove the budget, or set the option ignore_budgets"
+            )
+        journal, first = current_journal(), [task.objective, *([task.inputs] if task.inputs else [])]
+        session = await journal.load_session() or {"a2a_context": ""}
+        if not isinstance(session, dict) or "a2a_context" not in session:
+            raise GiveUp(f"another kind of agent began this session, and {self.name} cannot go on; use a new session")
+        values, before, failures = first, {"context_id": session["a2a_context"]}, 0
+        for turn in count():
+            body = partial(self._run_turn, task, turn, values, before)
+            outcome: Any = await journal.step("a2a", {}, body, key=str(turn))
+            if "result" in outcome:
+                break
+            if "question" in outcome:
+                await emit({"type": "input_required", "question": outcome["question"]})
+                values, before = [await self._answer(task)], outcome
+                continue
+            if outcome["by"] == task.id:  # else this is its copy, from `converge retry`
+                failures += 1
+                if outcome["is_final"]:
+                    raise GiveUp(outcome["error"])
+                retries: Any = task.constraints.get("max_retries") or 0
+                if outcome["attempt"] == task.attempt or failures > retries:
+                    raise RemoteTaskFailed(outcome["error"])
+            values, before = first, {"context_id": session["a2a_context"]}
+        await journal.save_session({"a2a_context": outcome["context_id"]})
+        return _parsed(outcome["result"], task.outputs)
+
+    @property
+    def _tasks(self) -> TaskManager:
+        assert self.context.tasks is not None  # a worker has one
+        return self.context.tasks
+
+    async def _answer(self, task: Task) -> Plain:
+        holding = asyncio.create_task(self._hold(task))
+        try:
+            answer: Plain = await receive("input")
+            return answer
+        finally:
+            holding.cancel()
+
+    async def _hold(self, task: Task) -> None:
+        """Keep `task` on this worker, as any branch that is busy does, while another kind of agent could claim it."""
+        while await self._has_rivals(task):  # noqa: ASYNC110  # nothing signals that an agent has left
+            await asyncio.sleep(30)
+
+    async def _run_turn(self, task: Task, turn: int, values: list[Plain], before: dict[str, Any]) -> Plain:
+        try:
+            outcome = await self._resume_turn(task, turn, values, before)
+        except (StoreUnavailable, OutcomeUnknown, VersionConflict) as error:
+            raise Retry from error
+        return outcome | {"by": task.id, "attempt": task.attempt}
+
+    async def _resume_turn(self, task: Task, turn: int, values: list[Plain], before: dict[str, Any]) -> dict[str, Any]:
+        from converge.a2a._turn import Sent, Turn, is_known, request_for
+
+        store, key = self._tasks.store, _PREFIX + task.id
+        stored: Any
+        stored, version = await self.context.run(store.get_versioned, key) or ({"turn": -1}, 0)
+
+        def write(record: dict[str, Plain]) -> None:
+            nonlocal version
+            now = self._tasks.get_task(task.id)
+            if now is None or now.state is not TaskState.ASSIGNED or now.attempt != task.attempt:
+                raise Retry  # this attempt is over, and must send nothing
+            version = store.compare_and_set(key, record, version)
+
+        sent = Sent(**stored)
+        if sent.turn != turn:
+            sent = Sent(turn=turn, task_id=before.get("task_id", ""), url=sent.url, shown=sent.shown)
+            sent.context_id = before["context_id"] or sent.message_id
+        if sent.url not in ("", self.options.url) and (sent.task_id or sent.stage == "sending"):
+            if not await is_known(self._remote, sent):
+                _log.warning("task %s was sent to %s, and waits for an agent with that url", task.id, sent.url)
+                raise Retry
+            sent.url = self.options.url
+        is_taken_over, sent.agent = sent.agent not in ("", self.name), self.name
+        save = partial(self.context.run, write)
+        if is_taken_over:
+            await save(asdict(sent))
+        try:
+            request = request_for(values, task.outputs)
+        except ValueError as error:
+            return {"error": f"cannot send this to {self.options.url}: {error}", "is_final": True}
+        running = Turn(self._remote, self.options, sent, save, before.get("asked"))
+        return await running.run(request, partial(self._may_park, task))
+
+    async def _may_park(self, task: Task) -> bool:
+        """Return whether `task` can wait without a worker: its timeout would start over, or another agent do it too."""
+        return "timeout_sec" not in task.constraints and not await self._has_rivals(task)
+
+    async def _has_rivals(self, task: Task) -> bool:
+        peers = await self.context.discover(DiscoveryQuery(capabilities=task.required_capabilities))
+        own = _capability(self.options.url)
+        others = {peer.id for peer in peers if all(each.name != own for each in peer.capabilities)}
+        if others and task.pool_id is not None and self.context.pools is not None:
+            pool = await self.context.run(self.context.pools.get_pool, task.pool_id)
+            others &= set() if pool is None else pool.agents
+        return bool(others)
+
+    async def _sweep_forever(self) -> None:
+        pause = SWEEP_SEC
+        while True:
+            try:
+                await self._sweep()
+                pause = SWEEP_SEC
+            except Exception as error:  # noqa: BLE001  # the store or the server is down
+                pause = min(2 * pause, 60)
+                _log.warning("%s cannot cancel remote tasks now, and tries again: %s", self.name, error)
+            await asyncio.sleep(pause)
+
+    async def _sweep(self) -> None:
+        """Delete the records of the tasks that have ended, and cancel the remote tasks that they leave behind."""
+        from converge.a2a._remote import Refused
+        from converge.a2a._turn import Sent, cancel
+
+        for key, record, is_done in await self.context.run(self._ended):
+            try:
+                if not is_done and not await cancel(self._remote, Sent(**record)):
+                    continue
+            except Refused as error:
+                what = f"task {record['task_id']}" if record["task_id"] else f"context {record['context_id']}"
+                _log.warning("%s cannot cancel %s at %s, which may go on: %s", self.name, what, record["url"], error)
+            await self.context.run(self._tasks.store.delete, key)
+
+    def _ended(self) -> list[tuple[str, dict[str, Any], bool]]:
+        """Return the key and record of each ended task of this agent, and whether it has the remote task's result."""
+        tasks, ended = self._tasks, []
+        ids = {key.removeprefix(_PREFIX) for key in tasks.store.list(_PREFIX)}
+        for task_id in ids - tasks.open_among(ids) if ids else ():
+            task, record = tasks.get_task(task_id), tasks.store.get(_PREFIX + task_id)
+            if isinstance(record, dict) and record["agent"] == self.name and (task is None or task.state.is_final):
+                is_done = task is not None and task.state is TaskState.COMPLETED and task.assigned_to == self.id
+                ended.append((_PREFIX + task_id, record, is_done))
+        return ended
+
+
+def _capability(url: str) -> str:
+    """Return the name by which the agents for one URL know each other."""
+    return f"a2a:{url}"
+
+
+def _parsed(result: Plain, schema: Plain) -> Plain:
+    """Return a text as JSON, if the caller wants something else than a string."""
+    if isinstance(result, str) and isinstance(schema, dict) and schema:
+        choices: Any = schema.get("anyOf", [schema])
+        if all(each.get("type") != "string" for each in choices):
+            with suppress(ValueError, RecursionError):
+                parsed: Plain = json.loads(result)
+                return parsed
+    return result

@@ -1,0 +1,241 @@
+"""One turn with a remote agent: send a message at most once, and follow its task until that ends or asks."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import time
+import uuid
+from typing import TYPE_CHECKING, Any, Final
+
+from a2a.types import Message, Role, SendMessageRequest, Task, TaskState
+from attrs import Factory, asdict, define
+from google.protobuf.json_format import MessageToJson
+
+from converge.a2a._parts import from_parts, to_parts
+from converge.a2a._remote import BadReply, NoReply, Refused, Remote
+from converge.app import Retry, emit
+from converge.core.plain import to_json
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable
+
+    from a2a.types import Part
+
+    from converge.a2a._agent import A2AOptions
+    from converge.core.plain import Plain
+
+__all__ = ["Sent", "Turn", "cancel", "is_known", "request_for"]
+
+HOLD_SEC = 5.0  # a task that ends this soon is not worth parking
+LOOK_SEC = 10.0  # after a lost reply, for the server to list the task
+DOWN_SEC = 0.5  # at least, between requests to a server that is down
+_PIECE_CHARS: Final = 32_768
+_FAILURES: Final = {
+    TaskState.TASK_STATE_FAILED: "failed",
+    TaskState.TASK_STATE_REJECTED: "was rejected",
+    TaskState.TASK_STATE_CANCELED: "was cancelled",
+    TaskState.TASK_STATE_AUTH_REQUIRED: "needs authentication beyond the option token",
+}
+_log = logging.getLogger(__name__)
+
+
+@define(kw_only=True)
+class Sent:
+    """What is stored about the latest message of a task, from before it is sent until that task has ended."""
+
+    turn: int
+    agent: str = ""  # the name of the agent that follows the remote task, and cancels it
+    url: str = ""
+    message_id: str = Factory(lambda: str(uuid.uuid4()))
+    context_id: str = ""
+    task_id: str = ""  # of the remote task, once that is known
+    stage: str = "new"  # then "sending", and "refused" (safe to send again), "arrived" or "over"
+    sent_at: float = 0.0
+    look_until: float = 0.0  # until when the message may still take effect unseen
+    shown: dict[str, int] = Factory(dict)  # the characters of each message and artifact that are in the stream
+
+
+def request_for(values: Iterable[Plain], schema: Plain = None) -> SendMessageRequest:
+    """Return a message without ids. Raises `ValueError` for a value that A2A cannot carry."""
+    message = Message(role=Role.ROLE_USER, parts=[part for value in values for part in to_parts(value)])
+    if schema:
+        message.metadata["outputSchema"] = json.dumps(to_json(schema))
+    return SendMessageRequest(message=message)
+
+
+class Turn:
+    """Runs the turn of `sent`, and stores each change with `save`. `asked` identifies the question that it answers."""
+
+    def __init__(
+        self,
+        remote: Remote,
+        options: A2AOptions,
+        sent: Sent,
+        save: Callable[[dict[str, Plain]], Awaitable[None]],
+        asked: list[str] | None,
+    ) -> None:
+        self._remote, self._options, self._sent, self._asked = remote, options, sent, asked
+        self._save = lambda: save(asdict(sent))
+
+    async def run(self, request: SendMessageRequest, may_park: Callable[[], Awaitable[bool]]) -> dict[str, Any]:
+        """Return a dict with `result`, `question` or `error`. Raises `Retry` to wait without a worker."""
+        sent, has_warned = self._sent, False
+        while True:
+            try:
+                reply = await (self._remote.get(sent.task_id) if self._has_arrived else self._deliver(request))
+                if reply is not None and (outcome := await self._outcome(reply)) is not None:
+                    return outcome
+                pause, is_down = 0.0, False
+            except (Refused, ValueError) as error:
+                return {"error": f"{self._options.url}: {error}", "is_final": True}
+            except NoReply as error:
+                if not has_warned:
+                    _log.warning("%s is not available, so its task waits: %s", self._options.url, error)
+                if sent.stage in ("new", "refused") and not sent.task_id:  # another member of the pool may take it
+                    raise Retry(error.after) from error
+                pause, is_down, has_warned = max(error.after, DOWN_SEC), True, True
+            age = time.time() - sent.sent_at
+            pause = max(pause, min(age / 10, 30), 0.02)
+            if (age > HOLD_SEC or (is_down and pause > 1)) and await may_park():
+                raise Retry(pause)
+            await asyncio.sleep(pause)
+
+    @property
+    def _has_arrived(self) -> bool:
+        return self._sent.stage in ("arrived", "over") and bool(self._sent.task_id)
+
+    async def _deliver(self, request: SendMessageRequest) -> Task | Message | None:
+        """Send the message or, if it may have arrived, look for its task. None means that it is too early to tell."""
+        sent = self._sent
+        await self._remote.connect()
+        if sent.stage == "new" and self._asked is None:
+            return await self._send(request)
+        may_send = sent.stage in ("new", "refused") or self._options.deduplicates
+        try:
+            found, why = await self._look(), "the server shows no trace of it"  # a proxy may say 503 after the fact
+        except Refused as error:
+            if self._asked is not None:
+                raise
+            found, why, sent.look_until = None, f"the server does not list its tasks ({error})", 0.0
+        if found is not None:
+            return await self._arrived(found)
+        if may_send:
+            return await self._send(request)
+        if time.time() < sent.look_until:
+            return None
+        raise Refused(
+            f"cannot tell whether message {sent.message_id} in context {sent.context_id} arrived: its reply was lost, "
+            f"and {why}. It was not sent again, which could do the work twice; check there, then use `converge retry`"
+        )
+
+    async def _look(self) -> Task | None:
+        sent = self._sent
+        if self._asked is None:
+            return await self._remote.find(sent.context_id, sent.message_id)
+        task = await self._remote.get(sent.task_id)
+        has_it = any(each.message_id == sent.message_id for each in task.history)
+        return task if has_it or not self._is_still_asking(task) else None
+
+    async def _send(self, request: SendMessageRequest) -> Task | Message:
+        sent, message = self._sent, request.message
+        message.message_id, message.context_id, message.task_id = sent.message_id, sent.context_id, sent.task_id
+        sent.stage, sent.url, sent.sent_at = "sending", self._options.url, time.time()
+        sent.look_until = sent.sent_at + self._options.timeout_sec
+        await self._save()
+        try:
+            reply = await self._remote.send(request)
+        except (NoReply, Refused) as error:
+            may_have_arrived = type(error) in (NoReply, BadReply)
+            sent.stage = "sending" if may_have_arrived else "refused"
+            sent.look_until = time.time() + LOOK_SEC
+            await self._save()
+            raise
+        return await self._arrived(reply)
+
+    async def _arrived(self, reply: Task | Message) -> Task | Message:
+        sent = self._sent
+        sent.context_id = reply.context_id or sent.context_id
+        sent.stage, sent.task_id = ("arrived", reply.id) if isinstance(reply, Task) else ("over", sent.task_id)
+        await self._save()
+        return reply
+
+    def _is_still_asking(self, task: Task) -> bool:
+        """Return whether `task` shows the question that this turn answers. A server may drop its message first."""
+        if self._asked is None or task.status.state != TaskState.TASK_STATE_INPUT_REQUIRED:
+            return False
+        at, message_id = _question_id(task)
+        return message_id == self._asked[1] if message_id else at == self._asked[0]
+
+    async def _outcome(self, reply: Task | Message) -> dict[str, Any] | None:
+        sent = self._sent
+        ids = {"context_id": sent.context_id, "task_id": sent.task_id}
+        if isinstance(reply, Message):
+            await self._show({reply.message_id: reply.parts})
+            return ids | {"result": from_parts(reply.parts)}
+        state, status = reply.status.state, reply.status.message
+        said = {each.message_id: each.parts for each in (*reply.history, status) if each.role == Role.ROLE_AGENT}
+        await self._show(said | {f"artifact {each.artifact_id}": each.parts for each in reply.artifacts})
+        if state == TaskState.TASK_STATE_COMPLETED:
+            values = [from_parts(each.parts) for each in reply.artifacts]
+            last = [each.parts for each in reply.history[-1:] if each.role == Role.ROLE_AGENT]
+            values = values or [from_parts(status.parts or next(iter(last), ()))]
+            return ids | {"result": values if len(values) > 1 else values[0]}
+        if state in _FAILURES:
+            reason = f"task {reply.id} at {self._options.url} {_FAILURES[state]}: {_text(status.parts):.2000}"
+            return ids | {"error": reason.removesuffix(": "), "is_final": state != TaskState.TASK_STATE_FAILED}
+        is_old = self._is_still_asking(reply) and (any(_question_id(reply)) or time.time() < sent.look_until)
+        if state == TaskState.TASK_STATE_INPUT_REQUIRED and not is_old:
+            return ids | {"question": from_parts(status.parts), "asked": _question_id(reply)}
+        return None
+
+    async def _show(self, parts_by_id: dict[str, Any]) -> None:
+        """Add to the stream what is new. Each message and artifact is a `turn`."""
+        shown = self._sent.shown
+        before = {**shown}
+        for key, parts in parts_by_id.items():
+            if (text := _text(parts)) and key not in shown:
+                shown[key] = 0
+                await emit({"type": "turn", "turn": len(shown)})
+            for start in range(shown.get(key, 0), len(text), _PIECE_CHARS):
+                await emit({"type": "text", "text": text[start : start + _PIECE_CHARS]})
+                shown[key] = len(text)
+        if shown != before:
+            await self._save()
+
+
+async def is_known(remote: Remote, sent: Sent) -> bool:
+    """Return whether `remote` shows the task of `sent`, as after a change of its URL."""
+    try:
+        found = await (remote.get(sent.task_id) if sent.task_id else remote.find(sent.context_id, sent.message_id))
+    except (NoReply, Refused):
+        return False
+    return found is not None and found.context_id == sent.context_id
+
+
+async def cancel(remote: Remote, sent: Sent) -> bool:
+    """Cancel what `sent` has started. Returns False if that may yet turn up."""
+    task_id = sent.task_id
+    if not task_id and sent.stage == "sending":
+        if (found := await remote.find(sent.context_id, sent.message_id)) is None:
+            return time.time() > sent.look_until
+        task_id = found.id
+    if task_id:
+        await remote.cancel(task_id)
+    return True
+
+
+def _question_id(task: Task) -> list[str]:
+    status = task.status
+    return [status.timestamp.ToJsonString() if status.HasField("timestamp") else "", status.message.message_id]
+
+
+def _text(parts: Iterable[Part]) -> str:
+    """Return the text and data in `parts`, for people to read."""
+    return "".join(
+        MessageToJson(part.data, indent=None, sort_keys=True, ensure_ascii=False)
+        if part.HasField("data")
+        else part.text
+        for part in parts
+    )
