@@ -91,7 +91,8 @@ async def test_only_a_failed_remote_task_is_started_anew_by_retries(remote):
             ("requires_auth", 1, "needs authentication"),
         ]:
             remote.started.clear()
-            assert text in (await ended(store, task := submit(store, order, max_retries=1))).error
+            task = submit(store, order, max_retries=1)
+            assert text in (await ended(store, task)).error
             assert len({each.message_id for each in remote.started}) == len(remote.started) == starts
         await ended(store, TaskManager(store).requeue(task))
         assert len(remote.started) == 2

@@ -18,6 +18,7 @@ from attrs import asdict, field, frozen, validators
 
 from converge.app import GiveUp, Retry, Worker, current_journal, emit, receive
 from converge.core.errors import OutcomeUnknown, StoreUnavailable, VersionConflict
+from converge.core.store import versioned
 from converge.core.task import TaskState
 from converge.core.tools import current_call
 from converge.network.discovery import DiscoveryQuery
@@ -103,7 +104,7 @@ class A2AAgent(Worker):
         super().__init__(identity)
         self.options = A2AOptions(**options)
         self.concurrency = self.options.concurrency
-        self.capabilities.add(_capability(self.options.url))
+        self.capabilities = [*self.capabilities, _capability(self.options.url)]
 
     async def on_start(self) -> None:
         """Prepare the client. The remote agent need not be up."""
@@ -183,7 +184,7 @@ class A2AAgent(Worker):
     async def _resume_turn(self, task: Task, turn: int, values: list[Plain], before: dict[str, Any]) -> dict[str, Any]:
         from converge.a2a._turn import Sent, Turn, is_known, request_for
 
-        store, key = self._tasks.store, _PREFIX + task.id
+        store, key = versioned(self._tasks.store), _PREFIX + task.id
         stored: Any
         stored, version = await self.context.run(store.get_versioned, key) or ({"turn": -1}, 0)
 
@@ -193,6 +194,9 @@ class A2AAgent(Worker):
             if now is None or now.state is not TaskState.ASSIGNED or now.attempt != task.attempt:
                 raise Retry  # this attempt is over, and must send nothing
             version = store.compare_and_set(key, record, version)
+
+        async def save(record: dict[str, Plain]) -> None:
+            await self.context.run(write, record)
 
         sent = Sent(**stored)
         if sent.turn != turn:
@@ -204,7 +208,6 @@ class A2AAgent(Worker):
                 raise Retry
             sent.url = self.options.url
         is_taken_over, sent.agent = sent.agent not in ("", self.name), self.name
-        save = partial(self.context.run, write)
         if is_taken_over:
             await save(asdict(sent))
         try:

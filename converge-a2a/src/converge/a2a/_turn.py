@@ -77,7 +77,7 @@ class Turn:
         asked: list[str] | None,
     ) -> None:
         self._remote, self._options, self._sent, self._asked = remote, options, sent, asked
-        self._save = lambda: save(asdict(sent))
+        self._store = save
 
     async def run(self, request: SendMessageRequest, may_park: Callable[[], Awaitable[bool]]) -> dict[str, Any]:
         """Return a dict with `result`, `question` or `error`. Raises `Retry` to wait without a worker."""
@@ -101,6 +101,9 @@ class Turn:
             if (age > HOLD_SEC or (is_down and pause > 1)) and await may_park():
                 raise Retry(pause)
             await asyncio.sleep(pause)
+
+    async def _save(self) -> None:
+        await self._store(asdict(self._sent))
 
     @property
     def _has_arrived(self) -> bool:
