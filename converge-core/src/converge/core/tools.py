@@ -23,7 +23,7 @@ from typing import (
     runtime_checkable,
 )
 
-from attrs import Factory, field, frozen
+from attrs import Factory, evolve, field, frozen
 
 from converge.core._lineage import digest
 from converge.core._tool_schema import Documentation, ToolSchema, documentation_of, is_simple, schema_of
@@ -347,6 +347,7 @@ class ToolCall:
     budgets: dict[str, Plain] | None = field(default=None, eq=False, repr=False)
     once_key: str = field(default=Factory(lambda call: call.idempotency_key, takes_self=True), eq=False, repr=False)
     _made: dict[str, count[int]] = field(factory=dict, init=False, eq=False, repr=False)
+    _innermost: Callable[[], ToolCall] | None = field(default=None, init=False, eq=False, repr=False)
 
     def _next_key(self, name: str, arguments: Plain) -> str:
         """Return the `once_key` of the next call that this one makes. Thread-safe."""
@@ -365,12 +366,17 @@ def current_call() -> ToolCall:
     call = _current.get()
     if call is None:
         raise RuntimeError("there is no call: current_call() is for tools, while an agent's call runs them")
-    return call
+    return call if call._innermost is None else call._innermost()
 
 
 @contextmanager
-def calling(call: ToolCall) -> Iterator[None]:
-    """Let `current_call` return `call` within the block; for executors."""
+def calling(call: ToolCall, *, innermost: Callable[[], ToolCall] | None = None) -> Iterator[None]:
+    """Let `current_call` return `call` within the block; for executors.
+
+    A framework that makes calls of its own in the block gives `innermost`, which `current_call` then asks each time.
+    """
+    if innermost is not None:
+        object.__setattr__(call := evolve(call), "_innermost", innermost)
     token = _current.set(call)
     try:
         yield

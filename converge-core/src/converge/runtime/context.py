@@ -39,6 +39,9 @@ class AgentContext:
     keys that end in its id).
     """
 
+    is_draining = False
+    """Whether the runtime is about to stop: it lets running work end, and a durable task begins no more steps."""
+
     _gate: ApprovalGate | None = None
     _decisions: DecisionRunner | None = None
 

@@ -118,6 +118,8 @@ class HeldTasks:
         self._is_draining = True
         if isinstance(slots := getattr(self._agent, "_task_slots", None), Slots):
             slots.is_draining = True
+        if (context := getattr(self._agent, "_context", None)) is not None:
+            context.is_draining = True
 
     def is_working(self, *, is_in_turn: bool) -> bool:
         """Return whether a stop would interrupt work on a task."""
