@@ -1,0 +1,181 @@
+"""`StoreCheckpointer`: a thread is the records `langgraph:<digest of its id>:0`, `:1`, … which are only appended."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import threading
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any, Final
+
+from langgraph.checkpoint.base import BaseCheckpointSaver, get_checkpoint_id
+
+from converge.core.errors import ForeignRecord, VersionConflict
+from converge.core.store import versioned
+from converge.langgraph._thread import Record, Thread, config_at, writes_record
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+
+    from langchain_core.runnables import RunnableConfig
+    from langgraph.checkpoint.base import ChannelVersions, Checkpoint, CheckpointMetadata, CheckpointTuple
+    from langgraph.checkpoint.serde.base import SerializerProtocol
+
+    from converge.core.store import Store, VersionedStore
+
+__all__ = ["StoreCheckpointer"]
+
+_PREFIX: Final = "langgraph:"
+_CACHED_THREADS: Final = 128
+_MAX_RECORDS_READ: Final = 1_024
+
+
+class StoreCheckpointer(BaseCheckpointSaver[int]):
+    """A LangGraph checkpointer, sync and async, on any store. Threads and processes can share it.
+
+    A thread keeps its whole history until `delete_thread`; retention does not apply. `prune` and `delete_for_runs` are
+    not supported, because each checkpoint is stored as its difference from the one before. The caller closes `store`.
+    """
+
+    def __init__(self, store: Store, *, serde: SerializerProtocol | None = None) -> None:
+        super().__init__(serde=serde)
+        self._store = versioned(store)
+        self._log = lru_cache(_CACHED_THREADS)(partial(_Log, self._store))
+
+    def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        """Return the checkpoint that `config` names, or the latest of its thread and namespace."""
+        with (log := self._log_of(config)).lock:
+            return log.read().get(self.serde, config)
+
+    def list(
+        self,
+        config: RunnableConfig | None,
+        *,
+        filter: dict[str, Any] | None = None,
+        before: RunnableConfig | None = None,
+        limit: int | None = None,
+    ) -> Iterator[CheckpointTuple]:
+        """Yield the matching checkpoints, newest first. Without `config`, this reads all threads."""
+        wanted = {} if config is None else config["configurable"]
+        before_id = None if before is None else get_checkpoint_id(before)
+        found = []
+        for thread_id in self._thread_ids() if config is None else [str(wanted["thread_id"])]:
+            with (log := self._log(thread_id)).lock:
+                found += [
+                    (checkpoint_id, namespace, thread_id)
+                    for checkpoint_id, namespace, metadata in log.read().index(self.serde)
+                    if wanted.get("checkpoint_ns") in (None, namespace)
+                    and wanted.get("checkpoint_id") in (None, checkpoint_id)
+                    and (before_id is None or checkpoint_id < before_id)
+                    and all(metadata.get(name) == value for name, value in (filter or {}).items())
+                ]
+        for checkpoint_id, namespace, thread_id in sorted(found, reverse=True)[:limit]:
+            place = {"thread_id": thread_id, "checkpoint_ns": namespace, "checkpoint_id": checkpoint_id}
+            if (saved := self.get_tuple({"configurable": place})) is not None:
+                yield saved
+
+    def put(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        """Store a checkpoint, and return its config."""
+        self._log_of(config).append(lambda thread: thread.checkpoint_record(self.serde, config, checkpoint, metadata))
+        return config_at(config, checkpoint["id"])
+
+    def put_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        """Store what a node has written."""
+        self._log_of(config).append(lambda _: writes_record(self.serde, config, writes, task_id, task_path))
+
+    def delete_thread(self, thread_id: str) -> None:
+        """Delete all checkpoints and writes of a thread, on which no graph should be running."""
+        self._store.delete_many(self._store.list(self._log(str(thread_id)).prefix))
+
+    async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        """Like `get_tuple`."""
+        return await asyncio.to_thread(self.get_tuple, config)
+
+    async def alist(
+        self,
+        config: RunnableConfig | None,
+        *,
+        filter: dict[str, Any] | None = None,
+        before: RunnableConfig | None = None,
+        limit: int | None = None,
+    ) -> AsyncIterator[CheckpointTuple]:
+        """Like `list`."""
+        found = self.list(config, filter=filter, before=before, limit=limit)
+        while (saved := await asyncio.to_thread(lambda: next(found, None))) is not None:
+            yield saved
+
+    async def aput(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        """Like `put`."""
+        return await asyncio.to_thread(self.put, config, checkpoint, metadata, new_versions)
+
+    async def aput_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        """Like `put_writes`."""
+        await asyncio.to_thread(self.put_writes, config, writes, task_id, task_path)
+
+    async def adelete_thread(self, thread_id: str) -> None:
+        """Like `delete_thread`."""
+        await asyncio.to_thread(self.delete_thread, thread_id)
+
+    def _log_of(self, config: RunnableConfig) -> _Log:
+        return self._log(str(config["configurable"]["thread_id"]))
+
+    def _thread_ids(self) -> Sequence[str]:
+        firsts: dict[str, Any] = self._store.get_many(key for key in self._store.list(_PREFIX) if key.endswith(":0"))
+        return [record["thread"] for record, _ in firsts.values()]
+
+
+class _Log:
+    """What this process has read of one thread."""
+
+    def __init__(self, store: VersionedStore, thread_id: str) -> None:
+        self.lock = threading.Lock()
+        self.prefix = f"{_PREFIX}{hashlib.sha256(thread_id.encode()).hexdigest()[:32]}:"
+        self._store, self._id = store, thread_id
+        self._thread, self._count = Thread(), 0
+        self._version = 0  # of the last record, which tells whether the thread has been deleted since
+
+    def read(self) -> Thread:
+        """Read the records that are new. Hold `lock` for as long as the result is used."""
+        last, size = f"{self.prefix}{self._count - 1}", 1
+        if self._count and self._store.versions_of([last]).get(last) != self._version:
+            self._thread, self._count = Thread(), 0
+        while True:
+            keys = [f"{self.prefix}{number}" for number in range(self._count, self._count + size)]
+            found: dict[str, Any] = self._store.get_many(keys)
+            for key in keys:
+                if not found:
+                    return self._thread
+                record, version = found.pop(key, None) or self._store.get_versioned(key) or (None, 0)
+                if not isinstance(record, dict) or not record.keys() >= {"ns", "id"}:
+                    raise ForeignRecord(key, f"this record of the thread {self._id!r} is missing or invalid")
+                self._add(record, version)
+            size = min(8 * size, _MAX_RECORDS_READ)
+
+    def append(self, make: Callable[[Thread], Record]) -> None:
+        with self.lock:
+            while True:
+                record = make(self.read()) | ({} if self._count else {"thread": self._id})
+                try:
+                    return self._add(record, self._store.compare_and_set(f"{self.prefix}{self._count}", record, 0))
+                except VersionConflict:  # another process has appended
+                    continue
+
+    def _add(self, record: Record, version: int) -> None:
+        self._thread.add(record)
+        self._count, self._version = self._count + 1, version

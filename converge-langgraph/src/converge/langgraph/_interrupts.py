@@ -1,0 +1,74 @@
+"""Answering `interrupt()`: a question of yes or no becomes an approval, and any other waits for an event."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Any
+
+from converge.app import TaskFailed, current_journal, emit, receive
+from converge.core.decisions import InvokeTool
+from converge.langgraph._values import mismatch
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+
+__all__ = ["answers_to"]
+
+_log = logging.getLogger(__name__)
+
+
+async def answers_to(interrupts: list[dict[str, Any]], key: str) -> dict[str, object]:
+    """Ask all questions at once, and return the resume values by interrupt id. `key` is unique within the task."""
+    approvals = {}
+    for each in interrupts:
+        if (asking := _as_approval(each, f"{key}:{each['id']}")) is not None:
+            approvals[each["id"]] = asyncio.create_task(asking)
+    questions = [each for each in interrupts if each["id"] not in approvals]
+    try:
+        for each in questions:
+            await emit({"type": "interrupt", "event": each["node"], "value": each["value"], "schema": each["schema"]})
+        answers = {each["id"]: await _event_for(each) for each in questions}
+        return answers | {interrupt_id: await answer for interrupt_id, answer in approvals.items()}
+    finally:
+        for approval in approvals.values():
+            approval.cancel()
+
+
+async def _event_for(interrupt: dict[str, Any]) -> object:
+    while True:
+        value = await receive(interrupt["node"])
+        if (problem := mismatch(value, interrupt["schema"] or {})) is None:
+            return value
+        _log.warning("an event %r is skipped; send it again: %s", interrupt["node"], problem)
+        await emit({"type": "interrupt", "event": interrupt["node"], "value": interrupt["value"], "error": problem})
+
+
+def _as_approval(interrupt: dict[str, Any], key: str) -> Coroutine[Any, Any, object] | None:
+    schema = interrupt["schema"] or {}
+    match interrupt["value"]:
+        case {"action_requests": list(actions), "review_configs": list(reviews)}:  # HumanInTheLoopMiddleware
+            if all({"approve", "reject"} <= {*review["allowed_decisions"]} for review in reviews):
+                return _decisions(actions, key)
+        case {"type": "tool_approval", "name": str(), "args": dict()} as action:  # the same, in its mode "per_call"
+            if not any(mismatch({"type": kind}, schema) for kind in ("approve", "reject")):
+                return _decision(action, key)
+    return _is_approved(interrupt["node"], interrupt["value"], key) if schema.get("type") == "boolean" else None
+
+
+async def _decisions(actions: list[dict[str, Any]], key: str) -> object:
+    decisions = await asyncio.gather(*(_decision(action, f"{key}:{at}") for at, action in enumerate(actions)))
+    return {"decisions": decisions}
+
+
+async def _decision(action: dict[str, Any], key: str) -> dict[str, str]:
+    try:
+        await current_journal().approve(InvokeTool(action["name"], action["args"]), key=key)
+    except TaskFailed as denied:
+        return {"type": "reject", "message": denied.reason}
+    return {"type": "approve"}
+
+
+async def _is_approved(node: str, value: object, key: str) -> object:
+    action = {"name": node, "args": value if isinstance(value, dict) else {"question": value}}
+    return (await _decision(action, key))["type"] == "approve"

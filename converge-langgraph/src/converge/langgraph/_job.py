@@ -1,0 +1,104 @@
+"""One task as a durable body. Its checkpoints are the results of its steps, so the journal fences and deletes them.
+
+A step lasts while nodes run. Its result has the records that they have added to the thread, and the name of the next
+step. A replay reads these results, and the first step without one starts the graph again from that thread.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from itertools import count
+from typing import TYPE_CHECKING, Any
+
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.pregel import Pregel
+from langgraph.types import Command
+
+from converge.app import GiveUp, current_journal
+from converge.core.tools import current_call
+from converge.langgraph._interrupts import answers_to
+from converge.langgraph._run import Run, serde_of
+from converge.langgraph._thread import Record, Thread
+from converge.langgraph._values import Graph, input_of
+from converge.runtime.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+    from converge.extensions.llm import Budget
+
+__all__ = ["checked_graph", "run_task"]
+
+
+def checked_graph(graph: object) -> Graph:
+    """Return `graph`, or raise `ConfigError` if it would not behave as it was written."""
+    if not isinstance(graph, Pregel):
+        advice = "call its compile()" if hasattr(graph, "compile") else 'give one, or its name as "module:name"'
+        raise ConfigError("agent", f"{graph!r:.80} is not a compiled graph; {advice}")
+    for name, each in [(graph.name, graph), *graph.get_subgraphs(recurse=True)]:
+        if getattr(each, "interrupt_before_nodes", None) or getattr(each, "interrupt_after_nodes", None):
+            raise ConfigError("agent", f"the graph {name} has static breakpoints; call interrupt() in a node instead")
+        if not isinstance(saver := getattr(each, "checkpointer", None), InMemorySaver | bool | None):
+            raise ConfigError(
+                "agent",
+                f"the graph {name} has its own {type(saver).__name__}, but a task keeps its checkpoints in its "
+                "journal; compile the graph without a checkpointer",
+            )
+    return graph
+
+
+async def run_task(graph: Graph, task: Task, prices: Budget, is_draining: Callable[[], bool]) -> Plain:
+    """Run `graph` to its end, through all of its interrupts, and return the result of `task`."""
+    journal, own_call = current_journal(), current_call()
+    first_input, context = input_of(graph, task)
+    records: list[Record] = await _session_records(task)
+    seeded, answers, turns = len(records), {}, 0
+    run: Run | None = None
+
+    async def advance() -> Plain:
+        nonlocal run
+        if run is None:
+            resume = Command[Any](resume=answers) if answers else None
+            run = Run(graph, Thread(records), prices, turns, is_draining)
+            run.start(task, own_call, resume if len(records) > seeded else first_input, context)
+        return await run.advance()
+
+    name = "input"
+    try:
+        for number in count(1):
+            step: Any = await journal.step(name, {}, advance, key=str(number))
+            records += step["records"]
+            for call in step["calls"]:  # views look for steps of this name
+                turns += 1
+                await journal.step("model", {}, partial(_constant, call), key=str(turns))
+            if "result" in step:
+                break
+            if "interrupts" in step:
+                run, answers = None, await answers_to(step["interrupts"], str(number))
+            name = step["next"]
+    finally:
+        if run is not None:
+            await run.close()
+    if "session" in task.constraints:
+        await journal.save_session({"langgraph": [*Thread(records).latest(serde_of(graph))]})
+    return step["result"]  # type: ignore[no-any-return]  # plain data
+
+
+async def _session_records(task: Task) -> list[Record]:
+    """Return the thread as the earlier tasks of the session have left it."""
+    if "session" not in task.constraints:
+        return []
+    journal, session = current_journal(), task.constraints["session"]
+    state: Any = await journal.load_session() or {"langgraph": []}
+    if not isinstance(state, dict) or "langgraph" not in state:
+        raise GiveUp(f"the session {session!r} was begun by another kind of agent; use a new session")
+    latest = max((record["id"] for record in state["langgraph"]), default=None)
+    if await journal.step("session", {}, partial(_constant, latest)) != latest:
+        raise GiveUp(f"the session {session!r} has changed since this task began; use `converge retry --fresh`")
+    return [*state["langgraph"]]
+
+
+async def _constant(value: Plain) -> Plain:
+    return value

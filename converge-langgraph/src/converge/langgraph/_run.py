@@ -1,0 +1,212 @@
+"""One invocation of a graph, which a durable body advances step by step.
+
+The graph writes to a thread in memory. No node starts until a step has stored all that was written before it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any, Final
+
+from langgraph.checkpoint.base import BaseCheckpointSaver
+
+from converge.app import GiveUp
+from converge.core.tools import ToolCall, calling
+from converge.langgraph._callbacks import AsyncCallbacks, Callbacks
+from converge.langgraph._models import ModelCalls
+from converge.langgraph._thread import Record, Thread, config_at, writes_record
+from converge.langgraph._values import plain, result_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from uuid import UUID
+
+    from langchain_core.runnables import RunnableConfig
+    from langgraph.checkpoint.base import ChannelVersions, Checkpoint, CheckpointMetadata, CheckpointTuple
+    from langgraph.checkpoint.serde.base import SerializerProtocol
+
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+    from converge.extensions.llm import Budget
+    from converge.langgraph._values import Graph
+
+__all__ = ["Run", "serde_of"]
+
+_CLEANUP_SEC: Final = 3.0
+_MAX_NAME_LENGTH: Final = 120
+
+
+def serde_of(graph: Graph) -> SerializerProtocol:
+    """Return the serializer of the graph's own checkpointer, or the default."""
+    return getattr(graph.checkpointer, "serde", BaseCheckpointSaver.serde)
+
+
+class Run:
+    """Runs `graph` on `thread`, after `turns` model calls. Use it on the event loop, inside the steps of a task."""
+
+    def __init__(
+        self, graph: Graph, thread: Thread, prices: Budget, turns: int, is_draining: Callable[[], bool]
+    ) -> None:
+        self._loop, self._changed, self._is_draining = asyncio.get_running_loop(), asyncio.Event(), is_draining
+        self._saver = _Saver(thread, serde_of(graph), self._wake)
+        self._graph = graph.copy({"checkpointer": self._saver})
+        self._models = ModelCalls(prices, turns)
+        self._running: dict[UUID, str] = {}  # the names of nodes
+        self._waiting: list[tuple[str, asyncio.Future[None]]] = []  # nodes for which a step has yet to be stored
+        self._admitted: list[tuple[str, asyncio.Future[None]]] = []  # nodes that start with the next step
+        self._name = "input"
+
+    def start(self, task: Task, call: ToolCall, given: object, context: object) -> None:
+        """Invoke the graph with the input `given`. The keys of its nodes are derived from `call`, that of `task`."""
+        callbacks = Callbacks(call, self._models, self._enter, self._leave)
+        thread_id = task.constraints.get("session") or task.constraints.get("resumes") or task.id
+        config: RunnableConfig = {
+            "configurable": {"thread_id": thread_id},
+            "callbacks": [AsyncCallbacks(callbacks), callbacks],
+        }
+        with calling(call, innermost=callbacks.current_call):
+            self._job = asyncio.create_task(self._invoke(given, config, context, task))
+        self._job.add_done_callback(lambda _: self._changed.set())
+
+    async def advance(self) -> Plain:
+        """Let the graph run until there is something to store, and return that. Raises the error of the graph."""
+        while self._admitted:
+            if not (gate := self._admitted.pop(0)[1]).done():
+                gate.set_result(None)
+        while not self._job.done() and not self._waiting and not self._has_early_writes():
+            self._changed.clear()
+            await self._changed.wait()
+        has_ended = self._job.done() and self._job.exception() is None
+        step: dict[str, Any] = {"records": self._saver.take(has_ended=has_ended), "calls": self._models.take()}
+        if has_ended or (self._job.done() and not any(step.values())):  # an error waits until the rest is stored
+            return self._job.result() | step
+        self._admitted, self._waiting = self._waiting, []
+        if names := [name for name, _ in self._admitted] or [*self._running.values()]:
+            self._name = _step_name(names)
+        return {"next": self._name} | step
+
+    async def close(self) -> None:
+        """Cancel the graph, if it still runs."""
+        if self._job.cancel():
+            await asyncio.wait([self._job], timeout=_CLEANUP_SEC)
+        for _, gate in (*self._waiting, *self._admitted):
+            gate.cancel()
+        await self._models.close()
+        if self._job.done() and not self._job.cancelled():
+            self._job.exception()  # or asyncio reports it as lost
+
+    def _has_early_writes(self) -> bool:
+        """Return whether a node has finished while others run. In a deploy they share this step, as none follows."""
+        return self._saver.has_writes and bool(self._running) and not self._is_draining()
+
+    async def _enter(self, run_id: UUID, name: str) -> None:
+        await asyncio.sleep(0)  # LangGraph writes in the background
+        if self._job.done() or self._job.cancelling():  # a thread has outlived its attempt
+            raise asyncio.CancelledError
+        self._waiting.append((name, gate := self._loop.create_future()))
+        self._changed.set()
+        await gate
+        self._running[run_id] = name
+
+    def _leave(self, run_id: UUID) -> None:
+        self._loop.call_soon_threadsafe(self._running.pop, run_id, None)
+
+    def _wake(self) -> None:
+        self._loop.call_soon_threadsafe(self._changed.set)
+
+    async def _invoke(self, given: Any, config: RunnableConfig, context: object, task: Task) -> dict[str, Any]:
+        graph, output = self._graph, None
+        parts: Any = graph.astream(
+            given,
+            config,
+            context=context,
+            stream_mode=["values", "messages"],  # the second makes models stream
+            output_keys=graph.output_channels,
+            subgraphs=True,
+            durability="sync",
+        )
+        async with aclosing(parts):
+            async for namespace, mode, value in parts:
+                if mode == "values" and not namespace:
+                    output = value
+        state = await graph.aget_state({"configurable": config["configurable"]})
+        interrupts = [
+            {"id": each.id, "node": node.name, "value": plain(each.value), "schema": plain(each.response_schema)}
+            for node in state.tasks
+            for each in node.interrupts
+        ]
+        if interrupts:
+            return {
+                "next": _step_name([node.name for node in state.tasks if node.interrupts]),
+                "interrupts": interrupts,
+            }
+        if state.next:
+            raise GiveUp(f"the graph stopped at a static breakpoint in {state.next[0]}; call interrupt() instead")
+        return {"result": result_of(graph, task, output)}
+
+
+def _step_name(nodes: list[str]) -> str:
+    return f"node {', '.join(dict.fromkeys(nodes))}"[:_MAX_NAME_LENGTH]
+
+
+class _Saver(BaseCheckpointSaver[int]):
+    """Adds to `thread`, and collects the new records. Never blocks for long; sync subgraphs call it from threads."""
+
+    def __init__(self, thread: Thread, serde: SerializerProtocol, on_write: Callable[[], None]) -> None:
+        super().__init__(serde=serde)
+        self._thread, self._on_write, self._lock = thread, on_write, threading.Lock()
+        self._new: list[Record] = []  # never rebound: LangGraph may use a shallow copy of this object
+        self._interrupted: list[Record] = []
+
+    @property
+    def has_writes(self) -> bool:
+        return any("writes" in record for record in self._new)
+
+    def take(self, *, has_ended: bool) -> list[Record]:
+        """Return the records to store.
+
+        A node that has not finished leaves none, unless the run `has_ended` with its interrupt. So after a restart the
+        last answers can be given again, and are never mistaken for the answers to a node's next interrupt.
+        """
+        with self._lock:
+            taken = [*self._new, *(self._interrupted if has_ended else ())]
+            self._new.clear()
+        return taken
+
+    def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        with self._lock:
+            return self._thread.get(self.serde, config)
+
+    def put(
+        self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata, _: ChannelVersions
+    ) -> RunnableConfig:
+        with self._lock:
+            self._thread.add(record := self._thread.checkpoint_record(self.serde, config, checkpoint, metadata))
+            self._new.append(record)
+        return config_at(config, checkpoint["id"])
+
+    def put_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        channels = {channel for channel, _ in writes}
+        if "__error__" in channels and "__error_source_node__" not in channels:  # the second starts an error handler
+            return
+        with self._lock:
+            self._thread.add(record := writes_record(self.serde, config, writes, task_id, task_path))
+            (self._interrupted if "__interrupt__" in channels else self._new).append(record)
+        self._on_write()
+
+    async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        return self.get_tuple(config)
+
+    async def aput(
+        self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata, new: ChannelVersions
+    ) -> RunnableConfig:
+        return self.put(config, checkpoint, metadata, new)
+
+    async def aput_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        self.put_writes(config, writes, task_id, task_path)

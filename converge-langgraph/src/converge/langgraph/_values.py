@@ -1,0 +1,173 @@
+"""From a task to the input of a graph, and from its output to plain data. No I/O."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, get_args, get_origin, get_type_hints
+
+from langchain_core.messages import BaseMessage, HumanMessage, convert_to_messages
+from langgraph.pregel import Pregel
+from pydantic_core import to_jsonable_python
+
+from converge.app import GiveUp
+from converge.core.plain import check
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+
+__all__ = ["Graph", "input_of", "mismatch", "plain", "result_of", "shown", "shown_arguments"]
+
+Graph: TypeAlias = Pregel[Any, Any, Any, Any]
+_MAX_SHOWN_CHARS: Final = 4_000
+_DEPTH_IN_JOURNAL: Final = 8
+
+
+def input_of(graph: Graph, task: Task) -> tuple[object, object]:
+    """Return the input and the context for `graph`. Raises `GiveUp` rather than drop a part of `task`."""
+    objective, inputs, fields = task.objective, {**task.inputs}, _input_fields(graph)
+    in_context = get_type_hints(graph.context_schema) if graph.context_schema else {}
+    context = {name: inputs.pop(name) for name in in_context if name in inputs and name not in (fields or ())} or None
+    is_empty = objective in (None, "", {})
+    if isinstance(objective, dict) and (fields is None or objective.keys() <= fields.keys()):
+        if both := sorted(objective.keys() & inputs.keys()):
+            raise GiveUp(f"{both[0]!r} is in both the objective and the inputs; give it once")
+        inputs, is_empty = objective | inputs, True
+    if fields is None:  # an @entrypoint, which takes one value
+        if inputs and not is_empty:
+            raise GiveUp("this graph takes one value; give it as the objective, without inputs")
+        return inputs if is_empty else objective, context
+    state: dict[str, Any] = {name: inputs.pop(name) for name in fields if name in inputs}
+    if "messages" in fields:
+        parts = [_text(objective)] * (not is_empty) + ([_text(inputs)] if inputs else [])
+        if task.outputs and task.outputs.get("type") != "string":
+            parts.append(f"The result must be JSON that fits this schema: {_text(task.outputs)}")
+        earlier = state.get("messages") or []
+        state["messages"] = earlier if isinstance(earlier, list) else [earlier]
+        state["messages"] = [*state["messages"], *([HumanMessage("\n\n".join(parts))] if parts else [])]
+        return state, context
+    known = f"its state has {', '.join(fields)}"
+    if inputs:
+        raise GiveUp(f"the graph has no input {next(iter(inputs))!r}; {known}")
+    if not is_empty:
+        name = "objective" if "objective" in fields else next(iter(fields), "")
+        if not name or name in state or not _accepts(fields[name], objective):
+            raise GiveUp(
+                f"the objective {objective!r:.80} would go to {name!r}, which is given too or has another type; "
+                f"make the objective a dict of fields, or leave it empty and give them as inputs: {known}"
+            )
+        state[name] = objective
+    return state, context
+
+
+def result_of(graph: Graph, task: Task, output: object) -> Plain:
+    """Return the first form of `output` that fits the `outputs` of `task`. Raises `GiveUp` if none does."""
+    problems = []
+    for form in _forms(output, is_chat="messages" in (_input_fields(graph) or ())):
+        if (problem := mismatch(result := plain(form), task.outputs or {})) is None:
+            return result
+        problems.append(problem)
+    raise GiveUp(f"the output of the graph does not fit the schema of the task: {'; '.join(problems)}")
+
+
+def plain(value: object) -> Plain:
+    """Return models, dataclasses, dates and the like as plain data. Raises `GiveUp` for what has no such form."""
+    try:
+        converted = _converted(value)
+        check(converted, depth=_DEPTH_IN_JOURNAL)
+    except (TypeError, ValueError) as error:
+        raise GiveUp(f"the graph gave a value that cannot be stored: {error}") from None
+    return converted
+
+
+def mismatch(value: Any, schema: Mapping[str, Any]) -> str | None:  # noqa: ANN401  # plain data
+    """Return why `value` does not fit a JSON schema, or None if it does."""
+    if not schema:
+        return None
+    import jsonschema  # takes a tenth of a second, and most tasks need none
+    import referencing
+
+    kind = jsonschema.validators.validator_for(schema, jsonschema.Draft202012Validator)
+    errors = kind(schema, registry=referencing.Registry()).iter_errors(value)  # the default registry fetches URLs
+    error = jsonschema.exceptions.best_match(errors)
+    return None if error is None else f"{error.message:.300} - at `{error.json_path}`"
+
+
+def shown(text: str) -> str:
+    """Return the start of a text, for views."""
+    if len(text) > _MAX_SHOWN_CHARS:
+        text = f"{text[:_MAX_SHOWN_CHARS]}… ({len(text):,} characters)"
+    return text.encode(errors="replace").decode()
+
+
+def shown_arguments(arguments: Mapping[str, object]) -> Plain:
+    """Return the arguments of a tool, for views. Those that are long or not plain data become a short text."""
+    return {name: _shown_value(value) for name, value in arguments.items()}
+
+
+def _shown_value(value: object) -> Plain:
+    with suppress(GiveUp):
+        if len(repr(value)) <= _MAX_SHOWN_CHARS:
+            return plain(value)
+    return shown(str(value))
+
+
+def _converted(value: Any) -> Any:  # noqa: ANN401  # any value of a state
+    if value is None or type(value) in (str, bytes, int, float, bool):
+        return value
+    if isinstance(value, Mapping) and all(type(key) is str for key in value):
+        return {key: _converted(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_converted(item) for item in value]
+    return to_jsonable_python(value)
+
+
+def _forms(output: Any, *, is_chat: bool) -> Iterator[object]:  # noqa: ANN401  # any output
+    if not isinstance(output, Mapping):
+        yield output
+        return
+    if is_chat and output.get("structured_response") is not None:
+        yield output["structured_response"]
+    if is_chat and (reply := _last_message(output)) is not None and reply.type != "human":
+        yield str(reply.text)
+        with suppress(ValueError):
+            yield json.loads(reply.text.strip().removeprefix("```json").strip("`"))
+    yield output
+    yield {name: value for name, value in output.items() if name != "messages"}
+    if len(output) == 1:
+        yield from output.values()
+
+
+def _last_message(output: Mapping[str, Any]) -> BaseMessage | None:
+    try:
+        return convert_to_messages(output["messages"][-1:])[0]
+    except (LookupError, TypeError, ValueError, NotImplementedError):  # they are no chat messages
+        return None
+
+
+def _input_fields(graph: Graph) -> dict[str, Any] | None:
+    """Return the type of each field that the input can set, or None if the input is one value."""
+    if (builder := getattr(graph, "builder", None)) is None:
+        return None if isinstance(graph.input_channels, str) else dict.fromkeys(graph.input_channels, Any)
+    channels = builder.schemas[builder.input_schema]
+    fields = {name: each.ValueType for name, each in channels.items() if hasattr(each, "ValueType")}
+    return None if "__root__" in fields else fields
+
+
+def _accepts(kind: Any, value: Plain) -> bool:  # noqa: ANN401  # a type hint
+    """Return False if `value` is clearly not of the type `kind`."""
+    kind = get_origin(kind) if get_origin(kind) in (list, dict) and get_args(kind) else kind
+    if kind is float:
+        return isinstance(value, int | float)
+    return kind not in (str, int, bool, bytes, list, dict) or isinstance(value, kind)
+
+
+def _text(value: Plain) -> str:
+    try:
+        return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+    except TypeError:
+        raise GiveUp("bytes cannot go into a message; give them as content blocks in the input `messages`") from None
