@@ -54,7 +54,8 @@ async def run_task(graph: Graph, task: Task, prices: Budget, is_draining: Callab
     journal, own_call = current_journal(), current_call()
     first_input, context = input_of(graph, task)
     records: list[Record] = await _session_records(task)
-    seeded, answers, turns = len(records), {}, 0
+    seeded, turns = len(records), 0
+    answers: dict[str, object] = {}
     run: Run | None = None
 
     async def advance() -> Plain:

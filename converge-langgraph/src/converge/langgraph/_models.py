@@ -14,6 +14,7 @@ from langchain_core.outputs import LLMResult
 from langgraph.constants import TAG_NOSTREAM
 
 from converge.app import emit
+from converge.core.plain import Plain
 from converge.extensions.llm import Reservation, Usage
 from converge.langgraph._values import shown, shown_arguments
 
@@ -22,7 +23,6 @@ if TYPE_CHECKING:
 
     from langchain_core.messages import BaseMessage
 
-    from converge.core.plain import Plain
     from converge.extensions.llm import Budget
 
 __all__ = ["ModelCalls"]

@@ -116,7 +116,7 @@ class Run:
     def _wake(self) -> None:
         self._loop.call_soon_threadsafe(self._changed.set)
 
-    async def _invoke(self, given: Any, config: RunnableConfig, context: object, task: Task) -> dict[str, Any]:
+    async def _invoke(self, given: object, config: RunnableConfig, context: object, task: Task) -> dict[str, Any]:
         graph, output = self._graph, None
         parts: Any = graph.astream(
             given,

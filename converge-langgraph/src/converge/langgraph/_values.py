@@ -77,7 +77,7 @@ def result_of(graph: Graph, task: Task, output: object) -> Plain:
 def plain(value: object) -> Plain:
     """Return models, dataclasses, dates and the like as plain data. Raises `GiveUp` for what has no such form."""
     try:
-        converted = _converted(value)
+        converted: Plain = _converted(value)
         check(converted, depth=_DEPTH_IN_JOURNAL)
     except (TypeError, ValueError) as error:
         raise GiveUp(f"the graph gave a value that cannot be stored: {error}") from None
