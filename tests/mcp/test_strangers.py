@@ -25,9 +25,11 @@ from converge.core.tools import tool as as_tool
 from converge.extensions.mcp import MCPServerUnavailable, MCPToolError, MCPTools
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
+from converge.inspection import _client_tasks
 from converge.mcp_server import TaskTools, _http, _serving, _task_tools, server_of
-from converge.mcp_server._command import _read_tokens
+from converge.observability import _asgi
 from converge.observability._http import Address
+from converge.observability.http import read_tokens
 from tests.mcp.conftest import Fake, eventually
 from tests.websocket.test_hub import write_certificate
 
@@ -93,8 +95,8 @@ async def until_closed(reader: asyncio.StreamReader) -> None:
 async def test_a_flood_of_connections_displaces_only_its_own(
     has_tls: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_http, "MAX_IDLE", 4)
-    monkeypatch.setattr(_http, "AUTHENTICATION_SEC", 600)
+    monkeypatch.setattr(_asgi, "MAX_IDLE", 4)
+    monkeypatch.setattr(_asgi, "AUTHENTICATION_SEC", 600)
     cert, key = write_certificate(tmp_path, "server") if has_tls else (None, None)
     async with serving(cert=cert, key=key) as served:
         slow = await served.connect()
@@ -105,14 +107,14 @@ async def test_a_flood_of_connections_displaces_only_its_own(
 
 
 async def test_a_connection_without_a_token_is_closed_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_http, "AUTHENTICATION_SEC", 0.05)
+    monkeypatch.setattr(_asgi, "AUTHENTICATION_SEC", 0.05)
     async with serving() as served:
         for sent in (b"", b"POST /mcp HTTP/1.1\r\nHost", b"\xff\r\n\r\n"):
             await until_closed(await served.connect(sent))
 
 
 async def test_a_body_that_never_comes_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_http, "TRANSFER_SEC", 0.05)
+    monkeypatch.setattr(_asgi, "TRANSFER_SEC", 0.05)
     async with serving() as served:
         head = b"POST /mcp HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer ann\r\nContent-Length: 9\r\n\r\n"
         assert b" 408 " in await (await served.connect(head)).read()
@@ -121,8 +123,8 @@ async def test_a_body_that_never_comes_times_out(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.parametrize(
     ("module", "limits", "said"),
     [
-        (_http, {"MAX_REQUESTS": 2, "_MIN_SHARE": 1}, "1 requests in progress"),
-        (_http, {"MAX_TOTAL_BYTES": 400, "MAX_BODY_BYTES": 200}, "200 bytes of requests in progress"),
+        (_asgi, {"MAX_REQUESTS": 2, "_MIN_SHARE": 1}, "1 requests in progress"),
+        (_asgi, {"MAX_TOTAL_BYTES": 400, "MAX_BODY_BYTES": 200}, "200 bytes of requests in progress"),
     ],
 )
 async def test_a_client_uses_up_only_its_own_share(
@@ -178,7 +180,7 @@ async def test_without_tokens_waits_keep_nobody_out(monkeypatch):
 
 
 async def test_without_tokens_streams_keep_nobody_out(monkeypatch):
-    monkeypatch.setattr(_http, "MAX_REQUESTS", 4)
+    monkeypatch.setattr(_asgi, "MAX_REQUESTS", 4)
     hello = {"protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": {"name": "any", "version": "1"}}
     call, accept = (
         {"jsonrpc": "2.0", "id": 1, "method": "initialize", "params": hello},
@@ -214,7 +216,7 @@ def test_two_tokens_in_variables_of_one_name_are_two_clients(monkeypatch: pytest
     names: list[str] = []
     for token in ("one", "one", "two"):
         monkeypatch.setenv("TOKEN", token)
-        names += _read_tokens(("TOKEN",))
+        names += read_tokens(("TOKEN",))
     assert names[0] == names[1] != names[2]
 
 
@@ -243,7 +245,7 @@ async def test_the_place_of_a_task_that_was_never_stored_is_free_later(monkeypat
         await TaskTools(Dying(store), PoolManager(store)).submit_task("x")
     with pytest.raises(ValueError, match="1 tasks are open"):
         await tools_on(store, max_open=1).submit_task("x")
-    monkeypatch.setattr(_task_tools, "_RESERVATION_SEC", 0)
+    monkeypatch.setattr(_client_tasks, "_RESERVATION_SEC", 0)
     await tools_on(store, max_open=1).submit_task("x")
 
 

@@ -6,6 +6,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from converge.core._task_text import current_user
+from converge.inspection._client_tasks import ClientTasks
 from converge.inspection._submitter import TaskSubmitter
 from converge.inspection._summaries import PoolSummary, TaskSummary
 from converge.inspection._view import Status, StoreView
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from converge.inspection._record_check import inherit_format, repair_records, unreadable_records
 
 __all__ = [
+    "ClientTasks",
     "Level",
     "Name",
     "PoolSummary",

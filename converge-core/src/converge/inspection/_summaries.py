@@ -34,7 +34,7 @@ class PoolSummary:
 
 
 class TaskSummary:
-    """A read-only snapshot of a task. Only a `StoreView` creates one."""
+    """A read-only snapshot of a task. Only `StoreView` and `ClientTasks` create one."""
 
     __slots__ = ("_load", "_record")
 

@@ -1,10 +1,11 @@
-"""Listening addresses, and a small server for the health checks and metrics of a plugin."""
+"""Listening addresses, a small server for the health checks and metrics of a plugin, and a guard for larger ones."""
 
 from __future__ import annotations
 
 from converge.core._deprecated import keep_old_names
+from converge.observability._asgi import AsgiGuard, read_tokens
 from converge.observability._http import Address, HttpServer, Response, Route, is_loopback
 
-__all__ = ["Address", "HttpServer", "Response", "Route", "is_loopback"]
+__all__ = ["Address", "AsgiGuard", "HttpServer", "Response", "Route", "is_loopback", "read_tokens"]
 
 keep_old_names(__name__)

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
-import os
 import signal
 from contextlib import AsyncExitStack, ExitStack
 from importlib.metadata import version
@@ -16,7 +14,7 @@ import click
 
 from converge.core.errors import ConvergeError
 from converge.core.text import parse_toml
-from converge.observability.http import Address
+from converge.observability.http import Address, read_tokens
 from converge.observability.logging import configure_logging
 
 if TYPE_CHECKING:
@@ -133,21 +131,10 @@ def check_http_options(
         raise _UsageError(
             "--http-public needs --token-env, and --cert (or --insecure), because others can reach that address"
         )
-    return _read_tokens(token_env)
-
-
-def _read_tokens(variables: tuple[str, ...]) -> dict[str, str]:
-    """Return the tokens in these environment variables, by the names of their clients."""
-    tokens: dict[str, str] = {}
-    for variable in variables:
-        if not (token := os.environ.get(variable)):
-            raise _UsageError(f"the environment variable {variable} is not set, or empty; put the token into it")
-        if token in tokens.values():
-            raise _UsageError(f"the token in {variable} is already used by another client; give each client its own")
-        # Another server on the store may have a different token in a variable of the same name.
-        digest = hashlib.scrypt(token.encode(), salt=variable.encode(), n=2**14, r=8, p=1, dklen=6)
-        tokens[f"{variable}-{digest.hex()}"] = token
-    return tokens
+    try:
+        return read_tokens(token_env)
+    except ValueError as error:
+        raise _UsageError(error) from None
 
 
 def _opened(text: str | None) -> Store:

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import time
 import uuid
 from collections import defaultdict
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
-from converge.core.errors import ConvergeError, ForeignRecord
+from converge.core.errors import ConvergeError
 from converge.core.plain import fits_in_memory, from_json
-from converge.core.store import as_of_now, update, versioned
+from converge.core.store import as_of_now
 from converge.core.task import Task
 from converge.core.tools import tool
+from converge.inspection import ClientTasks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -35,8 +35,6 @@ _PREFIX: Final = "mcp-"
 _MAX_LISTED: Final = 100
 _MAX_WAITS: Final = 128
 """Of one client. Those without a token are one client, so a further wait ends the oldest and is not refused."""
-_RESERVATION_SEC: Final = 60.0
-"""How long a task counts as open before it is stored. After that, its server is presumed dead."""
 
 authenticated_client: ContextVar[str | None] = ContextVar("converge_mcp_client", default=None)
 """The name of the client whose token came with this call."""
@@ -47,15 +45,6 @@ release_slot: ContextVar[Callable[[], None]] = ContextVar("converge_mcp_release_
 
 class TaskRefused(ConvergeError, ValueError):
     """A request that this server does not accept; the text says what it accepts."""
-
-
-class _Entry(NamedTuple):
-    """A task in the list that the store has for each client, under `mcp:<client>`."""
-
-    task_id: str
-    pool_id: str | None
-    submitted_at: float
-    has_ended: bool = False
 
 
 class TaskTools:
@@ -76,7 +65,7 @@ class TaskTools:
         client: str = "local",
     ) -> None:
         self._tasks, self._pools, self._allowed, self._max_open = tasks, pools, tuple(allowed), max_open
-        self._store, self._client = versioned(tasks.store), client
+        self._client = client
         self._submitting = defaultdict[str, asyncio.Lock](asyncio.Lock)
         self._waits = defaultdict[str, list[asyncio.Timeout]](list)  # by client, the oldest first
 
@@ -84,6 +73,10 @@ class TaskTools:
     def _caller(self) -> str:
         """The client of this call, as the `submitted_by` of its tasks and as the key of its list."""
         return f"mcp:{authenticated_client.get() or self._client}"
+
+    @property
+    def _listed(self) -> ClientTasks:
+        return ClientTasks(self._tasks, self._caller, max_open=self._max_open, keep=_MAX_LISTED, refusal=TaskRefused)
 
     def tools(self) -> list[FunctionTool[..., Any]]:
         """Return the tools `submit_task`, `task_result`, `cancel_task` and `list_tasks`."""
@@ -130,7 +123,7 @@ class TaskTools:
             submitted_by=self._caller,
         )
         async with self._submitting[self._caller]:  # one thread for each client, however much it submits
-            await asyncio.to_thread(self._submit, task)
+            await asyncio.to_thread(self._listed.add, task.id, pool_id, lambda: self._tasks.submit(task))
         return await self._ended(task.id, wait)
 
     async def task_result(self, task_id: str, wait_sec: float = 0) -> dict[str, Any]:
@@ -166,8 +159,8 @@ class TaskTools:
         """
         if not 1 <= limit <= _MAX_LISTED:
             raise TaskRefused(f"limit is 1 to {_MAX_LISTED}, not {limit}")
-        entries = self._entries(await asyncio.to_thread(self._store.get, self._caller))
-        ids = [entry.task_id for entry in reversed(entries) if not self._allowed or entry.pool_id in self._allowed]
+        pools = await asyncio.to_thread(self._listed.labels)
+        ids = [task_id for task_id, pool in pools.items() if not self._allowed or pool in self._allowed]
         if only_open:
             still_open = await asyncio.to_thread(as_of_now(self._tasks.open_among), ids)
             ids = [task_id for task_id in ids if task_id in still_open]
@@ -191,43 +184,6 @@ class TaskTools:
         if wanted is not None and await asyncio.to_thread(self._pools.get_pool, wanted) is None:
             raise TaskRefused(f"there is no pool {wanted!r:.100} yet; it is created when its agents start")
         return wanted
-
-    def _submit(self, task: Task) -> None:
-        """Reserve a place in the client's list first, so that several servers cannot pass the limit together."""
-        update(self._store, self._caller, lambda stored: self._reserve(stored, task))
-        try:
-            self._tasks.submit(task)
-        except (TypeError, ValueError):
-            update(self._store, self._caller, lambda stored: self._release(stored, task))
-            raise
-
-    def _reserve(self, stored: Plain, task: Task) -> Plain:
-        entries, now = self._entries(stored), time.time()
-        counted = {entry.task_id: entry.submitted_at for entry in entries if not entry.has_ended}
-        still_open = as_of_now(self._tasks.open_among)(counted)
-        others = counted.keys() - still_open
-        states = {each.id: each.state for each in self._tasks.get_tasks({task.id, *others})}
-        if task.id in states:
-            return stored
-        for other in others - {task.id}:
-            if not states[other].is_final if other in states else now - counted[other] < _RESERVATION_SEC:
-                still_open.add(other)
-        if len(still_open) >= self._max_open:
-            raise TaskRefused(f"{len(still_open)} tasks are open, which is the limit; wait, or cancel some")
-        listed = (still_open | {entry.task_id for entry in entries[-_MAX_LISTED:]}) - {task.id}
-        kept = [each._replace(has_ended=each.task_id not in still_open) for each in entries if each.task_id in listed]
-        return [[*entry] for entry in (*kept, _Entry(task.id, task.pool_id, now))]
-
-    def _release(self, stored: Plain, task: Task) -> Plain:
-        if self._tasks.get_task(task.id) is not None:  # an earlier one with the same key
-            return stored
-        return [[*entry] for entry in self._entries(stored) if entry.task_id != task.id]
-
-    def _entries(self, stored: Any) -> list[_Entry]:  # noqa: ANN401  # whatever the store holds
-        try:
-            return [_Entry(*entry) for entry in stored or ()]
-        except TypeError:
-            raise ForeignRecord(self._caller, "it is not a list of tasks") from None
 
     async def _mine(self, task_id: str) -> Task:
         task = await asyncio.to_thread(self._tasks.get_task, task_id) if task_id.startswith(_PREFIX) else None
