@@ -7,6 +7,7 @@ from typing import IO, TYPE_CHECKING, Any, Final, cast
 from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS, TaskRecord, pack_request
 from converge.coordination._tasks.terms import FUNCTION_CONSTRAINTS, function_constraints
 from converge.core._exact_form import refuse_exact
+from converge.core._shapes import PARAMETERS
 from converge.core._task_text import current_user
 from converge.core.plain import unpack_own
 from converge.core.task import Task
@@ -46,20 +47,29 @@ class TaskSubmitter:
         task_id: str | None = None,
         key: str | None = None,
         by: str | None = None,
+        objective: Plain = None,
+        session: str | None = None,
+        check: bool = False,
     ) -> str:
         """Store a task for the function or capability `name`, and return its id.
 
         Only agents in `pool` may claim it, and a higher `priority` goes first. `retries` and `timeout_sec` replace the
         function's own. Calls with the same `task_id` or idempotency `key` submit one task. `by` is recorded as the
-        submitter, by default `current_user()`. The task waits `delay_sec` seconds before it can be claimed.
+        submitter, by default `current_user()`. The task waits `delay_sec` seconds before it can be claimed. An agent is
+        asked for `objective`, by default its name, in `session`. With `check`, the inputs must fit the parameters that
+        a running worker publishes.
 
         Raises `TypeError` or `ValueError` for an invalid argument, and `TaskConflict` if the id or key belongs to a
         different task.
         """
         refuse_exact(inputs)
+        if check:
+            from converge.inspection._row_check import RowChecker  # as above
+
+            RowChecker(self._published(name).get(PARAMETERS), None).inputs_of(inputs)
         task = Task(
             cast("str", task_id),  # None generates an id
-            name,
+            name if objective is None else objective,
             dict(inputs),
             pool_id=pool,
             required_capabilities=[name],
@@ -68,7 +78,26 @@ class TaskSubmitter:
             submitted_by=by or current_user(),
         )
         self._set_constraints(task, retries, timeout_sec, delay_sec)
+        if session is not None:
+            task.constraints["session"] = session
         return self._tasks.submit(task)
+
+    def parameters(self, name: str) -> dict[str, set[str]] | None:
+        """Return the kinds of value that each parameter of the function `name` takes, or None if it is an agent.
+
+        Kinds are such as "str", "bytes", "int", "list", "object" and "any". A function that takes any name has only the
+        parameter "**". Raises `LookupError` if no running agent offers `name`.
+        """
+        if not (offers := self._offers(name)):
+            raise LookupError(f"no running agent offers {name!r}")
+        if PARAMETERS not in (published := max(offers, key=len)):
+            return None
+        if published[PARAMETERS] is None:
+            return {"**": {"any"}}
+        return {
+            each: {inner for inner, _ in detail} if kind == "union" else {kind}
+            for each, ((kind, detail), _) in published[PARAMETERS].items()
+        }
 
     def submit_many(
         self,
@@ -96,7 +125,6 @@ class TaskSubmitter:
         """
         from tempfile import TemporaryFile  # as above
 
-        from converge.core._shapes import PARAMETERS
         from converge.inspection._row_check import RowChecker
 
         def task_of(number: int, inputs: dict[str, Plain], constraints: dict[str, Plain]) -> Task:
@@ -146,11 +174,13 @@ class TaskSubmitter:
             task.constraints["timeout_sec"] = timeout_sec
 
     def _published(self, name: str) -> dict[str, Any]:
+        return max(self._offers(name), key=len, default={})
+
+    def _offers(self, name: str) -> list[dict[str, Any]]:
         from converge.network.discovery import DiscoveryQuery  # as above
 
         agents = self._discovery.query(DiscoveryQuery(capabilities=[name]), refresh_from_store=True)
-        offered = (each.constraints for agent in agents for each in agent.capabilities if each.name == name)
-        return max(offered, key=len, default={})
+        return [each.constraints for agent in agents for each in agent.capabilities if each.name == name]
 
 
 def _batches(file: IO[bytes]) -> Iterator[list[dict[str, Plain]]]:
