@@ -345,7 +345,7 @@ async def test_kill_9_starts_one_remote_task(remote, tmp_path, method):
     )
 
     def converge(*arguments):
-        command = (sys.executable, "-m", "converge.cli", *arguments, "-c", config)
+        command = (sys.executable, "-m", "converge.cli", *arguments)
         return asyncio.create_subprocess_exec(*command, cwd=tmp_path, stdout=subprocess.PIPE)
 
     async def kill(*_):

@@ -185,8 +185,8 @@ class A2AAgent(Worker):
         from converge.a2a._turn import Sent, Turn, is_known, request_for
 
         store, key = versioned(self._tasks.store), _PREFIX + task.id
-        stored: Any
-        stored, version = await self.context.run(store.get_versioned, key) or ({"turn": -1}, 0)
+        found: Any = await self.context.run(store.get_versioned, key)
+        stored, version = found or ({"turn": -1}, 0)
 
         def write(record: dict[str, Plain]) -> None:
             nonlocal version
@@ -200,7 +200,8 @@ class A2AAgent(Worker):
 
         sent = Sent(**stored)
         if sent.turn != turn:
-            sent = Sent(turn=turn, task_id=before.get("task_id", ""), url=sent.url, shown=sent.shown)
+            shown = sent.shown if "question" in before else {}
+            sent = Sent(turn=turn, task_id=before.get("task_id", ""), url=sent.url, shown=shown)
             sent.context_id = before["context_id"] or sent.message_id
         if sent.url not in ("", self.options.url) and (sent.task_id or sent.stage == "sending"):
             if not await is_known(self._remote, sent):
