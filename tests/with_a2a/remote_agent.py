@@ -99,7 +99,7 @@ def url_of(listener):
 
 
 @asynccontextmanager
-async def serving(listener=None, *, binding="JSONRPC", names=None):
+async def serving(listener=None, *, binding="JSONRPC", names=None, takes="application/json"):
     agent, listener = RemoteAgent(), listener or bound_socket()
     agent.url = url_of(listener)
     path = "/rpc" if binding == "JSONRPC" else ""
@@ -108,7 +108,7 @@ async def serving(listener=None, *, binding="JSONRPC", names=None):
         description="For tests.",
         version="1",
         capabilities={},
-        default_input_modes=["text/plain"],
+        default_input_modes=["text/plain", takes],
         default_output_modes=["text/plain"],
         skills=[{"id": "all", "name": "all", "description": "All.", "tags": ["all"]}],
         supported_interfaces=[

@@ -80,6 +80,18 @@ async def test_the_result_is_the_reply_or_the_artifacts(binding):
         assert (len(remote.started), remote.cancelled, store.list("a2a")) == (5, [], [])
 
 
+async def test_an_agent_that_takes_only_text_gets_the_inputs_as_text():
+    async with serving(takes="text/markdown") as remote:
+        app, far = app_for(remote.url, skill="all")
+        async with app.workers():
+            assert await far.ask("echo", n=3) == '{"n": 3}'
+            await far.ask("far", n=3)  # as from `converge submit`
+    assert ([part.text for part in remote.started[1].parts], remote.started[1].metadata["skill"]) == (
+        ['{"n": 3}'],
+        "all",
+    )
+
+
 async def test_only_a_failed_remote_task_is_started_anew_by_retries(remote):
     app, _ = app_for(remote.url, store := MemoryStore())
     async with app.workers():
@@ -341,7 +353,8 @@ def test_the_package_does_not_import_the_sdk():
 async def test_kill_9_starts_one_remote_task(remote, tmp_path, method):
     config = tmp_path / "converge.toml"
     config.write_text(
-        f'[store]\nuse = "sqlite"\npath = "state.db"\n[[agents]]\nuse = "a2a"\noptions = {{ url = "{remote.url}" }}\n'
+        f'[store]\nuse = "sqlite"\npath = "state.db"\n[[agents]]\nuse = "a2a"\ncapabilities = ["slow"]\n'
+        f'options = {{ url = "{remote.url}" }}\n'
     )
 
     def converge(*arguments):

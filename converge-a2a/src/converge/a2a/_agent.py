@@ -48,13 +48,15 @@ def _as_secret(token: Secret | str | None) -> Secret | None:
 class A2AOptions:
     """A remote agent, whose card is at `url` + `/.well-known/agent-card.json`.
 
-    `token` is sent as a bearer token. It works on `concurrency` tasks at a time, not counting those that wait without a
-    worker. `timeout_sec` and `max_reply_bytes` bound each request. Set `deduplicates` if the server ignores a message
-    whose id it has seen, and `ignore_budgets` to accept tasks that have a budget, which cannot be enforced there.
+    `token` is sent as a bearer token, and `skill` in the metadata of each message. It works on `concurrency` tasks at a
+    time, not counting those that wait without a worker. `timeout_sec` and `max_reply_bytes` bound each request. Set
+    `deduplicates` if the server ignores a message whose id it has seen, and `ignore_budgets` to accept tasks that have
+    a budget, which cannot be enforced there.
     """
 
     url: str
     token: Secret | None = field(default=None, converter=_as_secret)
+    skill: str | None = None
     concurrency: int = field(default=1, validator=[validators.instance_of(int), validators.ge(1)])
     timeout_sec: float = field(default=120.0, validator=[validators.gt(0), validators.lt(math.inf)])
     max_reply_bytes: int = field(default=4 * 2**20, validator=validators.gt(0))
@@ -131,7 +133,7 @@ class A2AAgent(Worker):
                 f"{self.name} cannot enforce the budget of this task on the remote agent at {self.options.url}; "
                 "remove the budget, or set the option ignore_budgets"
             )
-        journal, first = current_journal(), [task.objective, *([task.inputs] if task.inputs else [])]
+        journal, first = current_journal(), _values_of(task)
         session = await journal.load_session() or {"a2a_context": ""}
         if not isinstance(session, dict) or "a2a_context" not in session:
             raise GiveUp(f"another kind of agent began this session, and {self.name} cannot go on; use a new session")
@@ -212,7 +214,7 @@ class A2AAgent(Worker):
         if is_taken_over:
             await save(asdict(sent))
         try:
-            request = request_for(values, task.outputs)
+            request = request_for(values, task.outputs, self.options.skill)
         except ValueError as error:
             return {"error": f"cannot send this to {self.options.url}: {error}", "is_final": True}
         running = Turn(self._remote, self.options, sent, save, before.get("asked"))
@@ -271,6 +273,14 @@ class A2AAgent(Worker):
 def _capability(url: str) -> str:
     """Return the name by which the agents for one URL know each other."""
     return f"a2a:{url}"
+
+
+def _values_of(task: Task) -> list[Plain]:
+    """Return what to send. The objective from `converge submit` is only the name of a capability."""
+    if not task.inputs:
+        return [task.objective]
+    is_only_inputs = task.objective in (None, "", *task.required_capabilities)
+    return [task.inputs] if is_only_inputs else [task.objective, task.inputs]
 
 
 def _parsed(result: Plain, schema: Plain) -> Plain:

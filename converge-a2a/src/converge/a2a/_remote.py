@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 from contextlib import aclosing, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
@@ -19,12 +20,17 @@ from a2a.types import (
 )
 from a2a.utils.errors import A2AError, InternalError, InvalidAgentResponseError, TaskNotCancelableError
 
+from converge.a2a._parts import from_parts
+from converge.core.plain import to_json
+
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Iterable
+
+    from a2a.types import Part
 
     from converge.a2a._agent import A2AOptions
 
-__all__ = ["BadReply", "NoReply", "Refused", "Remote", "Unavailable"]
+__all__ = ["BadReply", "NoReply", "Refused", "Remote", "Unavailable", "text_of"]
 
 _BINDINGS: Final = ("JSONRPC", "HTTP+JSON")
 _NOT_SENT: Final = (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError)
@@ -104,6 +110,16 @@ def _check(response: httpx.Response) -> None:
         raise BadReply("its reply is compressed, although the request ruled that out")
 
 
+def text_of(parts: Iterable[Part]) -> str:
+    """Return the text in `parts`, and their data as JSON."""
+    return "".join(
+        json.dumps(to_json(from_parts([part])), ensure_ascii=False, sort_keys=True)
+        if part.HasField("data")
+        else part.text
+        for part in parts
+    )
+
+
 class Remote:
     """The agent at `options.url`. Each method raises `Refused` or `NoReply`, and none repeats a request."""
 
@@ -115,6 +131,7 @@ class Remote:
             )
         )
         self._client: Client | None = None
+        self._takes_data = True
 
     async def connect(self) -> Client:
         """Read the agent's card, unless the last request has worked."""
@@ -125,6 +142,8 @@ class Remote:
             for interface in card.supported_interfaces:
                 if interface.protocol_binding in _BINDINGS:
                     interface.url = self._at_origin(interface.url)
+            modes = [*card.default_input_modes, *(mode for skill in card.skills for mode in skill.input_modes)]
+            self._takes_data = not modes or any("json" in mode or mode in ("*/*", "application/*") for mode in modes)
             client = self._client = self._factory.create(card)
         except (A2AError, ValueError, httpx.InvalidURL) as error:
             raise Refused(f"no agent card for JSON-RPC or REST was found; check url: {error!s:.500}") from error
@@ -133,6 +152,9 @@ class Remote:
     async def send(self, request: SendMessageRequest) -> Task | Message:
         """Send a message, and return as soon as there is a task or a reply."""
         async with self._request() as client:
+            for part in request.message.parts:
+                if part.HasField("data") and not self._takes_data:  # it would be overlooked
+                    part.text = text_of([part])
             (reply,) = [each async for each in client.send_message(request)]
             return reply.task if reply.HasField("task") else reply.message
 

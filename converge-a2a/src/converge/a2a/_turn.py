@@ -11,17 +11,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from a2a.types import Message, Role, SendMessageRequest, Task, TaskState
 from attrs import Factory, asdict, define
-from google.protobuf.json_format import MessageToJson
 
 from converge.a2a._parts import from_parts, to_parts
-from converge.a2a._remote import BadReply, NoReply, Refused, Remote
+from converge.a2a._remote import BadReply, NoReply, Refused, Remote, text_of
 from converge.app import Retry, emit
 from converge.core.plain import to_json
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
-
-    from a2a.types import Part
 
     from converge.a2a._agent import A2AOptions
     from converge.core.plain import Plain
@@ -57,9 +54,11 @@ class Sent:
     shown: dict[str, int] = Factory(dict)  # the characters of each message and artifact that are in the stream
 
 
-def request_for(values: Iterable[Plain], schema: Plain = None) -> SendMessageRequest:
+def request_for(values: Iterable[Plain], schema: Plain, skill: str | None) -> SendMessageRequest:
     """Return a message without ids. Raises `ValueError` for a value that A2A cannot carry."""
     message = Message(role=Role.ROLE_USER, parts=[part for value in values for part in to_parts(value)])
+    if skill is not None:
+        message.metadata["skill"] = skill
     if schema:
         message.metadata["outputSchema"] = json.dumps(to_json(schema))
     return SendMessageRequest(message=message)
@@ -186,7 +185,7 @@ class Turn:
             values = values or [from_parts(status.parts or next(iter(last), ()))]
             return ids | {"result": values if len(values) > 1 else values[0]}
         if state in _FAILURES:
-            reason = f"task {reply.id} at {self._options.url} {_FAILURES[state]}: {_text(status.parts):.2000}"
+            reason = f"task {reply.id} at {self._options.url} {_FAILURES[state]}: {text_of(status.parts):.2000}"
             return ids | {"error": reason.removesuffix(": "), "is_final": state != TaskState.TASK_STATE_FAILED}
         is_old = self._is_still_asking(reply) and (any(_question_id(reply)) or time.time() < sent.look_until)
         if state == TaskState.TASK_STATE_INPUT_REQUIRED and not is_old:
@@ -198,7 +197,7 @@ class Turn:
         shown = self._sent.shown
         before = {**shown}
         for key, parts in parts_by_id.items():
-            if (text := _text(parts)) and key not in shown:
+            if (text := text_of(parts)) and key not in shown:
                 shown[key] = 0
                 await emit({"type": "turn", "turn": len(shown)})
             for start in range(shown.get(key, 0), len(text), _PIECE_CHARS):
@@ -232,13 +231,3 @@ async def cancel(remote: Remote, sent: Sent) -> bool:
 def _question_id(task: Task) -> list[str]:
     status = task.status
     return [status.timestamp.ToJsonString() if status.HasField("timestamp") else "", status.message.message_id]
-
-
-def _text(parts: Iterable[Part]) -> str:
-    """Return the text and data in `parts`, for people to read."""
-    return "".join(
-        MessageToJson(part.data, indent=None, sort_keys=True, ensure_ascii=False)
-        if part.HasField("data")
-        else part.text
-        for part in parts
-    )
