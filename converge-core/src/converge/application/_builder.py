@@ -95,7 +95,7 @@ class RuntimeBuilder:
 
     def _runtime(self, member: Member, agent: Agent, **options: Any) -> AgentRuntime:
         plugins, store = self._plugins, self._store
-        if agent.runs_own_tools:
+        if agent.runs_own_tools or agent.foreign_tools is not None:
             refuse_tool_rules(agent, member.config, self._config)
         approval_policy = plugins.approval_policy(member.config, is_needed=bool(agent.needs_approval))
         options.setdefault("claim_ttl_interval_sec", self._config.run.release_interval_sec)

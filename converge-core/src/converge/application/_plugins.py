@@ -256,7 +256,7 @@ class ConfiguredPlugins:
         tools.take(agent.tools)
         try:
             await sources.open()
-            return [*tools.list_names(), *agent._step_names]
+            return [*tools.list_names(), *agent._step_names, *(agent.foreign_tools or ())]
         finally:
             await sources.close()
 

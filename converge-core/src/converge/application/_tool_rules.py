@@ -27,9 +27,16 @@ def _tool_rules(agent: Agent, entry: AgentConfig, config: Config) -> Iterator[tu
     executor = config.run.executor if entry.executor is None else entry.executor
     table = {"use": executor} if isinstance(executor, str) else executor
     exempt = 'to exempt it, give its entry executor = "standard"'
-    yield from ((option, exempt) for option in _TOOL_OPTIONS if option in table)
+    options = _TOOL_OPTIONS if agent.runs_own_tools else ("tool_limits",)
+    yield from ((option, exempt) for option in options if option in table)
     if table.get("use") == "process":
         yield 'the executor "process"', exempt
+    if table.get("tool_isolation") == "process":
+        yield 'tool_isolation = "process"', exempt
+    if entry.tools or agent.tools:
+        yield "its list of tools", "remove the list, and give the tools to the agent itself"
+    if not agent.runs_own_tools:  # its executor sees each call
+        return
     for rule in (entry.approvals or config.approvals).needed_for:
         if rule.partition(":")[0] == "InvokeTool" and rule not in agent.needs_approval:
             yield f"the approval rule {rule!r}", "to exempt it, give its entry approvals = { needed_for = [] }"
@@ -40,5 +47,3 @@ def _tool_rules(agent: Agent, entry: AgentConfig, config: Config) -> Iterator[tu
     for given, advice in limits:
         if given.tool_calls is not None or given.tools:
             yield "a limit on tool calls", advice
-    if entry.tools or agent.tools:
-        yield "its list of tools", "remove the list, and give the tools to the agent itself"

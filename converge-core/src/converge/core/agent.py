@@ -73,6 +73,12 @@ class Agent:
     runs_own_tools: bool = False
     """Whether it calls tools that its executor never sees. A configuration with rules for its tools is then refused."""
 
+    foreign_tools: Sequence[str] | None = None
+    """The names of its tools, if it passes each call to `Journal.execute` as a `body`. Approval rules may name them.
+
+    A configuration that would run them in other processes is refused.
+    """
+
     _step_names: Sequence[str] = ()  # approval rules may name them like tools
     _capabilities_of_class: tuple[Capability, ...] = ()
 

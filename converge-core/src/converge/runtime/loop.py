@@ -344,7 +344,7 @@ class AgentRuntime:
 
     def tool_names(self) -> list[str]:
         """Return the names of the tools that the agent has now, and of its steps."""
-        return [*self._tools.list_names(), *self.agent._step_names]
+        return [*self._tools.list_names(), *self.agent._step_names, *(self.agent.foreign_tools or ())]
 
     async def start(self) -> None:
         """Start the agent. When this raises or is cancelled, nothing is left running.

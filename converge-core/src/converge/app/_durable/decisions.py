@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from attrs import evolve
@@ -13,9 +13,13 @@ from converge.core._budgets import inherit_budgets
 from converge.core._lineage import digest
 from converge.core._typed_values import as_plain
 from converge.core.decisions import Decision, InvokeTool, SubmitTask
+from converge.core.errors import ToolFailed
 from converge.core.tools import current_call
+from converge.runtime._agent.agent_tools import standing_in
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from converge.app._durable.identity import Call
     from converge.app._durable.replay import Replay
     from converge.core.plain import Plain
@@ -26,18 +30,42 @@ _STORE_PAUSE_SEC = 1.0
 _RANDOM_ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f-]{21}")
 
 
-async def execute(replay: Replay, call: Call, decision: Decision) -> Plain:
-    """Execute `decision`, which needs no further approval, and return its outcome as plain data."""
+class _StandIn:
+    """The tool of one call. It keeps what `body` raises, of which an outcome has only the text."""
+
+    def __init__(self, decision: InvokeTool, body: Callable[[], Awaitable[Plain]]) -> None:
+        self.name, self._params, self._body = decision.tool_name, decision.params, body
+        self.error: Exception | None = None
+
+    async def run(self, params: dict[str, Any]) -> Plain:
+        if params != self._params:
+            raise ToolFailed("the executor has changed its arguments, which a tool of another framework cannot follow")
+        try:
+            return await self._body()
+        except Exception as error:
+            self.error = error
+            raise
+
+
+async def execute(replay: Replay, call: Call, decision: Decision, body: Callable[[], Awaitable[Plain]] | None) -> Plain:
+    """Execute `decision`, which needs no further approval, and return its outcome as plain data.
+
+    If `body` stands in for its tool, a failure is raised instead.
+    """
     attempt = replay.attempt
     assert attempt.context._decisions is not None  # a runtime has started this job
     if attempt.stream is not None:  # a tool writes to the stream too
         await attempt.stream.flush()
     decision = _bound(replay, call, decision)
+    tool = _StandIn(decision, body) if body is not None and isinstance(decision, InvokeTool) else None
     while True:
-        outcome = await attempt.context._decisions.execute_for_job(decision)
+        with standing_in(tool):
+            outcome = await attempt.context._decisions.execute_for_job(decision)
         if not outcome.is_temporary:
             break
         await asyncio.sleep(_STORE_PAUSE_SEC)
+    if tool is not None and outcome.status == "failed":
+        raise tool.error or ToolFailed(outcome.error or "the executor gives no reason")
     try:
         value = as_plain(outcome.value, "its result")
     except TypeError as error:

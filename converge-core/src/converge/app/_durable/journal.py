@@ -93,14 +93,27 @@ class Journal:
         policy = ApprovalPolicy(()) if gate is None else gate.policy
         return replay.result(call, partial(wait_for_approval, replay, call, decision, policy), self._error_of)
 
-    def execute(self, decision: Decision, *, key: str) -> Coroutine[Any, Any, Outcome]:
+    def execute(
+        self,
+        decision: Decision,
+        *,
+        key: str,
+        body: Callable[[bool], Awaitable[Plain]] | None = None,
+        approval: bool = False,
+    ) -> Coroutine[Any, Any, Outcome]:
         """Execute a decision as the step `key`, under the executor, limits and approvals of the worker's runtime.
 
         The value of the outcome is plain data. A denial is the outcome "refused". A submitted task becomes a subtask,
-        and its id, if random, is replaced by one that is the same in each attempt.
+        and its id, if random, is replaced by one that is the same in each attempt. With `approval`, a person is
+        asked even if no rule says so.
+
+        `body` stands in for the tool of an `InvokeTool`, and is told whether a person has approved the call. If it
+        raises or times out, this raises `TaskFailed` as `step` does, so that a retry of the task runs it again.
         """
         check_text(key, "the key of a decision")
-        return self._execute(self._replay.identify("step", _name_of(decision), None, key), decision)
+        if body is not None and not isinstance(decision, InvokeTool):
+            raise TypeError(f"a body stands in for a tool, so it needs an InvokeTool, not {type(decision).__name__}")
+        return self._execute(self._replay.identify("step", _name_of(decision), None, key), decision, body, approval)
 
     async def load_session(self) -> Plain:
         """Return what the earlier tasks of this task's session have saved; None for the first, or without a session."""
@@ -117,14 +130,20 @@ class Journal:
         if "session" in task.constraints:
             await writer.on_store(save_state, writer.tasks, task, _storable(state, "the state of its session"))
 
-    async def _execute(self, call: Call, decision: Decision) -> Outcome:
+    async def _execute(
+        self, call: Call, decision: Decision, tool: Callable[[bool], Awaitable[Plain]] | None, approval: bool
+    ) -> Outcome:
         context = self._replay.attempt.context
-        asks = context._gate is not None and context._gate.needs(type(decision).__name__, decision)
+        if tool is not None and self._replay.entries.get(call.slot, {}).get("asks"):
+            approval = True  # a denial outlasts the rule that asked
+        asks = approval or (context._gate is not None and context._gate.needs(type(decision).__name__, decision))
         asks = asks and not (context._decisions is not None and context._decisions.is_forbidden(decision))
-        body = partial(execute, self._replay, call, decision)
+        body = partial(execute, self._replay, call, decision, tool and partial(tool, asks))
         try:
             outcome: Any = await self._step(call, body, decision if asks else None, self._error_of)
         except StepFailed as failed:
+            if tool is not None and self._replay.has_ended(call):
+                raise
             return Outcome(decision, "failed" if self._replay.has_ended(call) else "refused", error=failed.reason)
         return Outcome(decision, outcome["status"], outcome["value"], outcome["error"])
 

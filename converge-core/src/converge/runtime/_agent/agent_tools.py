@@ -2,16 +2,31 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 from converge.core.tools import ToolRegistry
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from converge.core.tools import Tool
 
-__all__ = ["AgentTools"]
+__all__ = ["AgentTools", "standing_in"]
+
+_stand_in: ContextVar[Tool | None] = ContextVar("converge_stand_in", default=None)
+
+
+@contextmanager
+def standing_in(tool: Tool | None) -> Iterator[None]:
+    """Let the executor find `tool` under its name, for the call that is made in the block."""
+    token = _stand_in.set(tool)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the event loop has ended
+            _stand_in.reset(token)
 
 
 class AgentTools(ToolRegistry):
@@ -47,6 +62,8 @@ class AgentTools(ToolRegistry):
 
     def get(self, name: str) -> Tool | None:
         """Return the tool of that name, or None."""
+        if (tool := _stand_in.get()) is not None and tool.name == name:
+            return tool
         own = super().get(name)
         return self._shared.get(name) if own is None and self._shared is not None else own
 
@@ -55,7 +72,7 @@ class AgentTools(ToolRegistry):
         return sorted({*super().list_names(), *([] if self._shared is None else self._shared.list_names())})
 
     def __contains__(self, name: object) -> bool:
-        return super().__contains__(name) or (self._shared is not None and name in self._shared)
+        return isinstance(name, str) and self.get(name) is not None
 
     def __len__(self) -> int:
         return len(self.list_names())
