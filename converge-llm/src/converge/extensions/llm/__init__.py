@@ -7,7 +7,8 @@ from converge.extensions.llm._agent.agent import LLMAgent, LLMAgentOptions
 from converge.extensions.llm._agent.budget import Budget
 from converge.extensions.llm._agent.decisions import DecisionRules
 from converge.extensions.llm._agent.memory import MemoryWindow
-from converge.extensions.llm._agent.result import result_schema
+from converge.extensions.llm._agent.prompt import task_message
+from converge.extensions.llm._agent.result import result_schema, result_validator
 from converge.extensions.llm._budgets.reservation import Reservation
 from converge.extensions.llm._budgets.share import OverBudget
 from converge.extensions.llm._providers.anthropic import AnthropicProvider
@@ -81,5 +82,7 @@ __all__ = [
     "as_chat_provider",
     "provider_error",
     "result_schema",
+    "result_validator",
     "retrying",
+    "task_message",
 ]

@@ -14,11 +14,11 @@ import msgspec
 from converge.core.tools import value_schema, value_validator
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from converge.core.plain import Plain
 
-__all__ = ["ResultType", "any_of", "object_of", "result_schema"]
+__all__ = ["ResultType", "any_of", "object_of", "result_schema", "result_validator"]
 
 _DEFINITIONS = frozenset({"$defs", "definitions"})  # the second is the name up to draft 7
 _FORMATS = {"date": date, "decimal": Decimal, "duration": timedelta, "uuid": UUID}  # in the schemas of these types
@@ -76,6 +76,11 @@ def _check_format(kind: type, value: object) -> bool:
 def result_schema(kind: Any) -> dict[str, Any]:  # noqa: ANN401  # a type hint need not be a class
     """Return the JSON schema (draft 2020-12) of a type, for `Task(outputs=…)`. Objects have exactly its fields."""
     return cast("dict[str, Any]", _closed(value_schema(kind)))
+
+
+def result_validator(schema: Mapping[str, Any]) -> Callable[[Plain], Plain]:
+    """Return the check of results against `Task.outputs`. It raises `ValueError` saying what is invalid, and where."""
+    return ResultType(schema).checked
 
 
 def object_of(**properties: Any) -> dict[str, Any]:  # JSON schemas
