@@ -1,0 +1,214 @@
+"""The seam in Pydantic AI: a durability capability that is given to one run, so that the agent stays unchanged."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
+
+from pydantic_ai import DeferredToolResults
+from pydantic_ai.agent import AbstractAgent, WrapperAgent
+from pydantic_ai.durable_exec import JSON_CODEC, BaseDurabilityCapability, DurabilityEngineSpec
+from pydantic_ai.toolsets import AbstractToolset, FunctionToolset, WrapperToolset
+from pydantic_core import to_json
+
+from converge.app import GiveUp, current_journal
+from converge.core.plain import check_text
+from converge.core.tools import current_call
+from converge.pydantic_ai._model import StreamingModel
+from converge.pydantic_ai._reading import output_types
+from converge.pydantic_ai._steps import Steps
+from converge.pydantic_ai._tools import PendingCall
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+
+    from pydantic_ai import AgentRun, DeferredToolRequests, ModelResponse, RunContext, ToolCallPart, ToolDefinition
+    from pydantic_ai.capabilities import AbstractCapability, WrapModelRequestHandler
+    from pydantic_ai.models import Model, ModelRequestContext
+    from pydantic_ai.toolsets import ToolsetTool
+
+__all__ = ["Durability", "DurableAgent"]
+
+Deps = TypeVar("Deps")
+Output = TypeVar("Output")
+
+
+class DurableAgent(WrapperAgent[Deps, Output]):
+    """An agent whose runs are recorded in the journal of the current task. See `durable`."""
+
+    def __init__(self, wrapped: AbstractAgent[Deps, Output], key: str | None = None) -> None:
+        if not isinstance(wrapped, AbstractAgent):
+            raise TypeError(f"{wrapped!r:.80} is not a Pydantic AI agent; give the object that Agent(…) returns")
+        if BaseDurabilityCapability.from_agent(wrapped) is not None or isinstance(wrapped, DurableAgent):
+            raise TypeError("the agent is durable already; give it without its other durability")
+        output_types(wrapped.output_type)
+        super().__init__(wrapped)
+        self._key = key
+
+    def options(self, *, key: str) -> Self:
+        """Return this agent with a key, which identifies its run within the task in place of the prompt."""
+        check_text(key, "the key of a run")
+        return type(self)(self.wrapped, key)
+
+    @property
+    def name(self) -> str | None:
+        """The name of the agent. It is never inferred from a variable: each process must find the same one."""
+        return self.wrapped.name or "agent"
+
+    @name.setter
+    def name(self, value: str | None) -> None:
+        self.wrapped.name = value
+
+    @asynccontextmanager
+    async def iter(self, user_prompt: Any = None, **options: Any) -> AsyncIterator[AgentRun[Deps, Any]]:  # noqa: ANN401  # as in Agent
+        """Like `Agent.iter`, which every way of running goes through."""
+        try:
+            journal = current_journal()
+        except RuntimeError as error:
+            raise RuntimeError(f"durable(agent): {error}") from None
+        output_types(options.get("output_type"))
+
+        async def identify() -> str:
+            return current_call().once_key
+
+        about = sha256(to_json([self.name, user_prompt], bytes_mode="hex")).hexdigest()
+        run_id = await journal.step("durable(agent)", {"about": about}, identify, key=self._key)
+        durability = Durability(Steps(journal, str(run_id)), options.get("model"))
+        options |= {"capabilities": [*(options.get("capabilities") or ()), durability], "infer_name": False}
+        async with self.wrapped.iter(user_prompt, **options) as run:
+            yield run
+
+
+class Durability(BaseDurabilityCapability[Any]):
+    """Makes `steps` of one run. `model` is that of the run, if it is not the agent's."""
+
+    engine_spec: ClassVar[DurabilityEngineSpec] = DurabilityEngineSpec(
+        engine_name="Converge",
+        durable_unit_noun="step",
+        durable_container_noun="task",
+        codec=JSON_CODEC,
+        serialization_failure=lambda error: GiveUp(f"its result cannot be stored: {error}"),
+    )
+
+    def __init__(self, steps: Steps, model: Model | str | None = None) -> None:
+        super().__init__(name="agent")
+        self._steps, self._run_model, self._runner = steps, model, _Runner(id="converge")
+
+    @property
+    def in_durable_context(self) -> bool:
+        return True
+
+    def get_durable_operation_backend(self) -> Steps:
+        return self._steps
+
+    def get_default_run_id(self) -> str:
+        return self._steps.run_id or current_call().once_key
+
+    def for_agent(self, agent: AbstractAgent[Any, Any]) -> AbstractCapability[Any]:
+        return super().for_agent(_View(agent, self._runner, self._run_model))
+
+    def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
+        recorder = super().get_wrapper_toolset(self._runner)
+        assert recorder is not None  # the view has the runner
+        return _Recorded(toolset, recorder, self._steps)
+
+    def get_wrapper_model(self, model: Model) -> Model | None:
+        return StreamingModel.around(model, self._steps.on_text) if self._steps.streams else None
+
+    # A step runs in this process, so it can use any model object that a hook or an override has chosen.
+
+    async def wrap_model_request(
+        self, ctx: RunContext[Any], *, request_context: ModelRequestContext, handler: WrapModelRequestHandler
+    ) -> ModelResponse:
+        return await super().wrap_model_request(ctx, request_context=self._known(request_context), handler=handler)
+
+    async def before_model_request(
+        self, ctx: RunContext[Any], request_context: ModelRequestContext
+    ) -> ModelRequestContext:
+        return await super().before_model_request(ctx, self._known(request_context))
+
+    async def prepare_model_request(
+        self, ctx: RunContext[Any], request_context: ModelRequestContext
+    ) -> ModelRequestContext:
+        return await super().prepare_model_request(ctx, self._known(request_context))
+
+    def _known(self, request: ModelRequestContext) -> ModelRequestContext:
+        self.register_model(str(id(request.model)), request.model)
+        return request
+
+    async def handle_deferred_tool_calls(
+        self, ctx: RunContext[Any], *, requests: DeferredToolRequests
+    ) -> DeferredToolResults | None:
+        """Pass on the calls that need approval: their steps ask for it, unless the tool is not allowed anyway."""
+        ids = [call.tool_call_id for call in requests.approvals]
+        self._steps.tools.to_approve.update((ctx.run_step, each) for each in ids)
+        return DeferredToolResults(approvals=dict.fromkeys(ids, True)) if ids else None
+
+    async def wrap_tool_execute(
+        self,
+        ctx: RunContext[Any],
+        *,
+        call: ToolCallPart,
+        tool_def: ToolDefinition,
+        args: dict[str, Any],
+        handler: Callable[[dict[str, Any]], Awaitable[Any]],
+    ) -> Any:  # noqa: ANN401  # the tool's result
+        """Apply the rules to the tools that must run in each replay, such as those that load a capability."""
+        if tool_def.durable is False or call.tool_name not in self._steps.tools.recorded:
+            await self._steps.tools.permit(ctx, call.tool_name, args)
+        return await super().wrap_tool_execute(ctx, call=call, tool_def=tool_def, args=args, handler=handler)
+
+
+class _Runner(FunctionToolset[Any]):
+    """Runs the call that it is given."""
+
+    async def call_tool(
+        self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
+    ) -> Any:  # noqa: ANN401  # the tool's result
+        assert isinstance(tool, PendingCall)  # from `_Recorded`
+        return await tool.run(ctx)
+
+
+class _View(WrapperAgent[Any, Any]):
+    """An agent as the base class is shown it.
+
+    That records only some kinds of toolsets, and only those with an `id`. So it gets one, which runs the calls of all.
+    """
+
+    def __init__(self, wrapped: AbstractAgent[Any, Any], runner: _Runner, model: Model | str | None) -> None:
+        super().__init__(wrapped)
+        self._runner, self._run_model = runner, model
+
+    @property
+    def toolsets(self) -> Sequence[AbstractToolset[Any]]:
+        return [self._runner]
+
+    @property
+    def model(self) -> Model | str | None:
+        return self._run_model or self.wrapped.model
+
+
+@dataclass
+class _Recorded(WrapperToolset[Any]):
+    """All tools of a run. Their calls go through `recorder`, which is the runner as the base class has wrapped it."""
+
+    recorder: AbstractToolset[Any]
+    steps: Steps
+
+    async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
+        return self.steps.tools.listed(ctx, await self.wrapped.get_tools(ctx), self)
+
+    async def call_tool(
+        self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
+    ) -> Any:  # noqa: ANN401  # the tool's result
+        if tool.tool_def.durable is False:
+            return await self.wrapped.call_tool(name, tool_args, ctx, tool)
+
+        async def run(ctx: RunContext[Any]) -> object:
+            if isinstance(tool, PendingCall):
+                return await tool.run(ctx)
+            return await self.wrapped.call_tool(name, tool_args, ctx, tool)
+
+        return await self.recorder.call_tool(name, tool_args, ctx, PendingCall.of(self, tool.tool_def, run))

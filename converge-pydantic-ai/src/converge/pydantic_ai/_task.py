@@ -1,0 +1,101 @@
+"""A task as one run of an agent: its prompt, the type of its result, and its session."""
+
+from __future__ import annotations
+
+import json
+import operator
+from contextlib import suppress
+from functools import reduce
+from typing import TYPE_CHECKING, Any
+
+from pydantic_ai import (
+    BinaryContent,
+    ModelMessage,
+    ModelRequest,
+    ModelResponse,
+    ModelRetry,
+    StructuredDict,
+    TextPart,
+    ToolOutput,
+)
+from pydantic_ai.capabilities import ReinjectSystemPrompt
+from pydantic_ai.durable_exec import is_non_retryable
+
+from converge.app import GiveUp, current_journal
+from converge.core.plain import to_json
+from converge.core.tools import as_plain, value_schema
+from converge.extensions.llm import result_validator, task_message
+from converge.pydantic_ai._durable import Durability, DurableAgent
+from converge.pydantic_ai._reading import output_types
+from converge.pydantic_ai._steps import Steps
+
+if TYPE_CHECKING:
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+    from converge.extensions.llm import MemoryWindow
+    from converge.pydantic_ai._agent import PydanticAIOptions
+
+__all__ = ["run_task"]
+
+
+async def run_task(agent: DurableAgent[Any, Any], task: Task, deps: object, options: PydanticAIOptions) -> Plain:
+    """Return the result of `task`. Raises `GiveUp` for what Pydantic AI says that no retry can change."""
+    journal, request = current_journal(), task_message(task)
+    files = [BinaryContent(each.data, media_type=each.media_type) for each in request.attachments]
+    pairs: Any = await journal.load_session() or []  # as LLMAgent stores them, so that a pool can have both
+    history: list[ModelMessage] = []
+    for question, answer in _latest(pairs, options.memory):
+        history += [ModelRequest.user_text_prompt(question), ModelResponse([TextPart(answer)])]
+    schema = None if task.outputs in (None, _schema_of(agent.output_type)) else task.outputs
+    steps = Steps(journal, "", emits=True, streams=options.stream)
+    try:
+        output_type: Any = None if schema is None else _output_type(schema)
+        run = await agent.wrapped.run(
+            [request.content, *files] if files else request.content,
+            output_type=output_type,
+            message_history=history,
+            deps=deps,
+            capabilities=[*([ReinjectSystemPrompt()] if history else []), Durability(steps)],
+            infer_name=False,
+        )
+    except Exception as error:
+        if is_non_retryable(error):
+            raise GiveUp(f"{type(error).__name__}: {error}") from error
+        raise
+    result = as_plain(run.output, "the output of the agent")
+    answer = result if isinstance(result, str) else json.dumps(to_json(result), ensure_ascii=False)
+    await journal.save_session(_latest([*pairs, [request.content, answer]], options.memory))
+    return result
+
+
+def _latest(pairs: list[Any], window: MemoryWindow) -> list[Any]:
+    """Return the last questions and answers that fit into `window`."""
+    pairs = pairs[max(0, len(pairs) - window.messages // 2) :]
+    while sum(len(text.encode()) for pair in pairs for text in pair) > window.bytes:
+        del pairs[0]
+    return pairs
+
+
+def _schema_of(output_type: object) -> Plain:
+    """Return what `returning` asks for if it names the agent's own type, whose validators then stay in force."""
+    with suppress(TypeError):
+        return value_schema(reduce(operator.or_, output_types(output_type)))
+    return None
+
+
+def _output_type(schema: Any) -> ToolOutput[Plain]:  # noqa: ANN401  # JSON
+    """Return an output that fits `schema`. The model gives it as `{"result": …}`, since arguments are an object."""
+    definitions = {key: schema[key] for key in ("$defs", "definitions") if key in schema}
+    result = {key: value for key, value in schema.items() if key not in definitions}
+    enclosing = {"type": "object", "properties": {"result": result}, "required": ["result"], **definitions}
+    checked = result_validator(enclosing)
+
+    async def report(arguments: Any) -> Any:  # noqa: ANN401  # replaced below
+        try:
+            checked(arguments)
+        except ValueError as error:
+            raise ModelRetry(str(error)) from None
+        return arguments["result"]
+
+    report.__annotations__["arguments"] = StructuredDict(enclosing)
+    return ToolOutput(report, name="final_result", description="Report the result. This ends the task.")

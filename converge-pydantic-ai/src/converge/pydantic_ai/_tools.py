@@ -1,0 +1,153 @@
+"""The tool calls of one run, as decisions that the worker's executor carries out."""
+
+from __future__ import annotations
+
+import asyncio
+from copy import copy
+from dataclasses import dataclass, replace
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Self
+
+from pydantic import ValidationError
+from pydantic_ai import RunContext, ToolDefinition, ToolFailed
+from pydantic_ai.toolsets import AbstractToolset, ToolsetTool
+from pydantic_core import SchemaValidator, core_schema, to_json, to_jsonable_python
+
+from converge.app import TaskFailed
+from converge.core.decisions import InvokeTool
+from converge.pydantic_ai._model import charge_nested
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from pydantic_ai import ModelResponse
+    from pydantic_ai.durable_exec import ToolsetCallToolParams
+
+    from converge.app import Journal
+    from converge.core.plain import Plain
+
+__all__ = ["PendingCall", "ToolSteps"]
+
+_ANY_ARGUMENTS = SchemaValidator(core_schema.any_schema())
+
+
+@dataclass(kw_only=True)
+class PendingCall(ToolsetTool[Any]):
+    """A tool that carries its call."""
+
+    run: Callable[[RunContext[Any]], Awaitable[object]]
+
+    @classmethod
+    def of(
+        cls,
+        toolset: AbstractToolset[Any],
+        tool_def: ToolDefinition,
+        run: Callable[[RunContext[Any]], Awaitable[object]],
+    ) -> Self:
+        """Return one that takes any arguments."""
+        return cls(toolset=toolset, tool_def=tool_def, max_retries=1, args_validator=_ANY_ARGUMENTS, run=run)
+
+
+class ToolSteps:
+    """Executes each call as a step, under the `key` of its turn and its id."""
+
+    def __init__(self, journal: Journal, key: Callable[..., str], emit: Callable[[Plain], Awaitable[None]]) -> None:
+        self._journal, self._key, self._emit = journal, key, emit
+        self.to_approve: set[tuple[int, str | None]] = set()
+        """The turns and ids of the calls for which the agent itself wants approval."""
+        self.recorded: dict[str, ToolsetTool[Any]] = {}
+        """The tools of this turn whose results are recorded."""
+        self._changed: set[tuple[int, str]] = set()  # by turn and name
+        self._running: set[asyncio.Future[None]] = set()
+
+    async def call(
+        self, params: ToolsetCallToolParams, perform: Callable[[ToolsetCallToolParams], Awaitable[Plain]]
+    ) -> Plain:
+        """Return the encoded result of `perform`. Raises `ToolFailed`, which the model is told, if it is refused."""
+        ctx = params.ctx
+
+        async def body(is_approved: bool) -> Plain:
+            before, usage = copy(ctx.usage), copy(ctx.usage)  # its own, to tell what agents inside it have used
+            own = replace(ctx, usage=usage, tool_call_approved=is_approved or ctx.tool_call_approved)
+            try:
+                return await perform(replace(params, ctx=own))
+            finally:
+                ctx.usage.incr(nested := usage - before)
+                await charge_nested(ctx.model.model_name, nested)
+
+        return await self._execute(ctx, params.name, params.tool_args, body)
+
+    async def permit(self, ctx: RunContext[Any], name: str, arguments: dict[str, Any]) -> None:
+        """Like `call`, for a tool that runs afterwards, outside of its step."""
+        await self._execute(ctx, name, arguments, lambda _: asyncio.sleep(0))
+
+    async def _execute(
+        self, ctx: RunContext[Any], name: str, arguments: dict[str, Any], body: Callable[[bool], Awaitable[Plain]]
+    ) -> Plain:
+        call, ended = (ctx.run_step, ctx.tool_call_id), asyncio.get_running_loop().create_future()
+        decision = InvokeTool(name, to_jsonable_python(arguments, bytes_mode="base64", fallback=str))
+
+        def begin(is_approved: bool) -> Awaitable[Plain]:
+            self._running.add(ended)
+            return body(is_approved)
+
+        await self._emit({"type": "tool_call", "name": name, "arguments": decision.params})
+        try:
+            try:
+                key = self._key(*call)
+                outcome = await self._journal.execute(decision, key=key, body=begin, approval=call in self.to_approve)
+            finally:
+                self._running.discard(ended)
+                ended.set_result(None)
+        except TaskFailed:
+            await self._emit({"type": "tool_result", "name": name, "status": "failed"})
+            while self._running:  # the error cancels the calls beside this one, and a retry would repeat them
+                await asyncio.wait(self._running)
+            raise
+        await self._emit({"type": "tool_result", "name": name, "status": outcome.status})
+        if outcome.status != "done":
+            raise ToolFailed(f"The call was refused: {outcome.error}")
+        return outcome.value  # type: ignore[return-value]  # that of a step is plain data
+
+    # A deploy may rename a tool, or change its parameters. Pydantic AI would then reject the recorded call before its
+    # step is reached, and the model would make it again.
+
+    def schemas(self, response: ModelResponse) -> Plain:
+        """Return a digest of the parameters of each tool that `response` calls."""
+        names = {call.tool_name for call in response.tool_calls} & self.recorded.keys()
+        return {name: _digest(self.recorded[name]) for name in names}
+
+    async def restore_changed(self, ctx: RunContext[Any], schemas: dict[str, str], calls: list[dict[str, Any]]) -> None:
+        """For this turn, put in a stand-in for each tool that no longer takes its recorded call."""
+        names = {
+            each["name"] for each in calls if each["name"] in schemas and not self._takes(each, schemas[each["name"]])
+        }
+        if names and (manager := ctx.tool_manager) is not None and manager.tools is not None:
+            self._changed = {(ctx.run_step, name) for name in names}
+            tools = await manager.toolset.get_tools(ctx)
+            manager.tools.update({name: tools[name] for name in names & tools.keys()})
+
+    def listed(
+        self, ctx: RunContext[Any], tools: dict[str, ToolsetTool[Any]], toolset: AbstractToolset[Any]
+    ) -> dict[str, ToolsetTool[Any]]:
+        """Take note of the `tools` of a turn, and return them with its stand-ins."""
+        names = [name for turn, name in self._changed if turn == ctx.run_step]
+        self.recorded = tools | {name: PendingCall.of(toolset, ToolDefinition(name=name), _gone) for name in names}
+        return {**self.recorded}
+
+    def _takes(self, call: dict[str, Any], digest: str) -> bool:
+        tool = self.recorded.get(call["name"])
+        try:
+            if tool is not None and _digest(tool) != digest:
+                tool.args_validator.validate_json(to_json(call["arguments"]))
+        except ValidationError:
+            return False
+        return tool is not None
+
+
+async def _gone(_ctx: RunContext[Any]) -> None:
+    raise ToolFailed("This tool has been changed or removed since you called it, and the call has no result.")
+
+
+def _digest(tool: ToolsetTool[Any]) -> str:
+    return sha256(to_json(tool.tool_def.parameters_json_schema)).hexdigest()[:16]
