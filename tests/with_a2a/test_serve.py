@@ -105,12 +105,12 @@ def http_client(token="ann"):
 
 
 @asynccontextmanager
-async def serving(*, workers=True, max_open=100, deduplicate=True):
+async def serving(*, skills=SKILLS, workers=True, max_open=100, deduplicate=True):
     async with AsyncExitStack() as stack, asyncio.timeout(60):
         store, stop, ready = MemoryStore(), asyncio.Event(), asyncio.Future()
         if workers:
             await stack.enter_async_context(shop(store))
-        service = Service(TaskManager(store), map(Skill, SKILLS), pool=None, max_open=max_open, deduplicate=deduplicate)
+        service = Service(TaskManager(store), map(Skill, skills), pool=None, max_open=max_open, deduplicate=deduplicate)
         tokens = {"ann": "ann", "bob": "bob"}
         job = asyncio.create_task(
             _server.serve(service, Address("127.0.0.1", 0), stop, ready.set_result, tokens=tokens)
@@ -197,6 +197,16 @@ async def test_an_answer_that_was_cut_short_is_delivered_by_the_next_request(mon
         assert said(task) == "How many?"
 
 
+async def test_the_agent_a2a_calls_this_server(monkeypatch):
+    monkeypatch.setenv("TOKEN", "ann")
+    async with serving(skills=["memo"]) as served:
+        app = App(MemoryStore())
+        memo = app.add("far", "a2a", url=served.url, token={"env": "TOKEN"}).options(session="s")
+        async with app:
+            await memo.ask("one", n=1)
+            assert await memo.ask("two") == [["one", {"n": 1}], ["two", {}]]
+
+
 async def test_a_caller_cannot_give_an_approval():
     async with serving() as served:
         task_id = (await served.send("pay", wait=False))["id"]
@@ -249,6 +259,7 @@ async def test_arguments_and_results_arrive_whole_or_are_refused():
         ),
         ([{"data": {"n": 1}}, {"url": "file:a"}], {"n": "int", "x": "dict"}, {"n": 1, "x": {"url": "file:a"}}),
         ([{"data": {"n": 1}}], {"x": "object"}, {"x": {"n": 1}}),
+        ([{"text": ""}, {"data": {"n": 1}}], {"n": "int"}, {"n": 1}),
         ([{"data": [1]}], {"x": "list"}, {"x": [1]}),
     ],
 )
@@ -368,12 +379,13 @@ async def answer(question: str) -> str:
 @pytest.mark.soak
 async def test_the_sdk_follows_a_task_while_a_replica_and_the_worker_are_killed(tmp_path):
     (tmp_path / "app.py").write_text(PROGRAM)
+    environment = os.environ | {"TOKEN": "ann", "CONVERGE_STORE": "sqlite:work.db"}
     async with AsyncExitStack() as stack, asyncio.timeout(200):
 
         def start(command):
             arguments = [Path(sys.executable).with_name("converge"), *command.split()]
             process = subprocess.Popen(
-                arguments, cwd=tmp_path, env=os.environ | {"TOKEN": "ann"}, stdout=subprocess.PIPE, text=True
+                arguments, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True
             )
             stack.enter_context(process)
             stack.callback(process.terminate)

@@ -111,7 +111,8 @@ def _card(skills: Collection[Skill], url: str, *, needs_token: bool) -> AgentCar
     if needs_token:
         card["securitySchemes"] = {"token": {"httpAuthSecurityScheme": {"scheme": "Bearer"}}}
         card["securityRequirements"] = [{"schemes": {"token": {}}}]
-    return ParseDict(card, AgentCard())
+    ParseDict(card, parsed := AgentCard())
+    return parsed
 
 
 class _WithRequest(DefaultServerCallContextBuilder):

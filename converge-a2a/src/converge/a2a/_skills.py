@@ -133,5 +133,7 @@ def _place(kind: str, value: Plain, free: Parameters) -> dict[str, Plain]:
             return {name: value["raw"] if isinstance(value, dict) else value}
         if kind == "data" or (kinds - _NOT_TEXT if kind == "text" else kinds & _FILE):
             return {name: value}
+    if kind == "text" and not value:
+        return {}
     advice = f"send a data part with the arguments by name{': ' if free else ''}{', '.join(free)}"
     raise ContentTypeNotSupportedError(f"no parameter takes the {kind} part; {advice}")

@@ -216,7 +216,7 @@ class CallerTasks:
         if not state or (task.is_open and state in _ENDED.values()):
             return not state
         try:
-            return self._status(task, self._notes(task) if task.is_open else [])[0] == state
+            return bool(self._status(task, self._notes(task) if task.is_open else [])[0] == state)
         except errors.TaskNotFoundError:
             return False
 
@@ -240,7 +240,7 @@ class CallerTasks:
         )
         return View(shown, (task.state, task.attempt), outcome.is_reply)
 
-    def _status(self, task: TaskSummary, notes: list[dict[str, Any]]) -> tuple[TaskState.ValueType, Outcome]:
+    def _status(self, task: TaskSummary, notes: list[dict[str, Any]]) -> tuple[TaskState, Outcome]:
         if task.state == "completed":
             try:
                 return _ENDED[task.state], outcome_of(task.to_task().result)
