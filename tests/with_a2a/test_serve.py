@@ -60,7 +60,9 @@ def shop(store):
 
     @app.task(durable=True)
     async def order() -> list:
-        return [await receive("Which tea?", str), await receive("How many?", int)]
+        tea = await receive("Which tea?", str)
+        await emit({"type": "input_required", "most": 5})
+        return [tea, await receive("How many?", int)]
 
     @app.step(approval=True)
     async def charge() -> None:
@@ -129,7 +131,7 @@ def state(task):
 
 
 def said(task):
-    return " ".join(part["text"] for part in task["status"]["message"]["parts"])
+    return " ".join(part["text"] for part in task["status"]["message"]["parts"] if "text" in part)
 
 
 def result(task):
@@ -173,7 +175,9 @@ async def test_a_task_asks_for_input_and_each_answer_counts_once():
         assert (await answer("green", who="bob"))["code"] == -32001
         for _ in range(2):
             assert said(await answer("green", messageId="first")) == "How many?"
-        assert "one was skipped" in said(await answer("three"))
+        task = await answer("three")
+        assert "one was skipped" in said(task)
+        assert task["status"]["message"]["parts"][1] == {"data": {"type": "input_required", "most": 5}}
         task = await answer(3)
         assert result(task) == ["green", 3]
         assert [each["role"] for each in task["history"]] == ["ROLE_USER", *["ROLE_AGENT", "ROLE_USER"] * 3]
@@ -384,9 +388,7 @@ async def test_the_sdk_follows_a_task_while_a_replica_and_the_worker_are_killed(
 
         def start(command):
             arguments = [Path(sys.executable).with_name("converge"), *command.split()]
-            process = subprocess.Popen(
-                arguments, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True
-            )
+            process = subprocess.Popen(arguments, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True)
             stack.enter_context(process)
             stack.callback(process.terminate)
             return process

@@ -12,12 +12,13 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Final, NoReturn, ParamSpec, TypeVar
 
 from a2a.server.request_handlers import RequestHandler, validate_request_params
-from a2a.types import Artifact, Part, TaskArtifactUpdateEvent, TaskState, TaskStatusUpdateEvent
+from a2a.types import Artifact, TaskArtifactUpdateEvent, TaskState, TaskStatusUpdateEvent
 from a2a.utils import errors
 from a2a.utils.task import apply_history_length, validate_history_length, validate_page_size
 from google.protobuf.json_format import MessageToDict
 
-from converge.a2a._parts import exact_integer, to_parts
+from converge.a2a._parts import exact_integer
+from converge.a2a._skills import parts_of_item
 from converge.a2a._tasks import CallerTasks
 from converge.coordination.errors import TaskConflict, UnknownTask
 from converge.coordination.task_io import TaskStream
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from a2a.server.events import Event
 
     from converge.a2a._tasks import Service, View
-    from converge.core.plain import Plain
 
 __all__ = ["Handler"]
 
@@ -184,7 +184,7 @@ class Handler(RequestHandler):
                 while items:
                     more = await _call(stream.read)
                     for position, item in items:
-                        chunk = Artifact(artifact_id="progress", name="progress", parts=_parts_of_item(item))
+                        chunk = Artifact(artifact_id="progress", name="progress", parts=parts_of_item(item))
                         yield _update(
                             task, chunk, append=position > 1, is_last=more is None and position == items[-1][0]
                         )
@@ -200,13 +200,6 @@ def _update(task: types.Task, artifact: Artifact, *, append: bool, is_last: bool
     return TaskArtifactUpdateEvent(
         task_id=task.id, context_id=task.context_id, artifact=artifact, append=append, last_chunk=is_last
     )
-
-
-def _parts_of_item(item: Plain) -> list[Part]:
-    try:
-        return to_parts(item)
-    except ValueError as error:
-        return [Part(text=f"an item cannot be sent: {error}")]
 
 
 def _caller(context: ServerCallContext) -> str:

@@ -14,7 +14,7 @@ from converge.a2a._parts import from_parts, to_parts
 if TYPE_CHECKING:
     from converge.core.plain import Plain
 
-__all__ = ["Call", "Outcome", "Parameters", "Skill", "answer_of", "call_of", "outcome_of"]
+__all__ = ["Call", "Outcome", "Parameters", "Skill", "answer_of", "call_of", "outcome_of", "parts_of_item"]
 
 Parameters: TypeAlias = dict[str, set[str]]
 """As `TaskSubmitter.parameters` returns them."""
@@ -89,6 +89,14 @@ def outcome_of(result: Plain) -> Outcome:
                 said = to_parts(form["message"]) if "message" in form else []
                 return Outcome([_artifact(name, value) for name, value in named.items()], said)
     raise ValueError('"a2a" takes {"reply": value}, or {"artifacts": {name: value}, "message": value}')
+
+
+def parts_of_item(item: Plain) -> list[Part]:
+    """Return the parts for an item that a task has emitted, or for the reason why there are none."""
+    try:
+        return to_parts(item)
+    except ValueError as error:
+        return [Part(text=f"an item cannot be sent: {error}")]
 
 
 def _artifact(name: str, value: Plain) -> Artifact:

@@ -13,9 +13,9 @@ from a2a.utils.task import ListTasksCursor, apply_history_length, decode_list_ta
 from attrs import frozen
 from google.protobuf.json_format import MessageToDict
 
-from converge.a2a._skills import Call, Outcome, answer_of, call_of, outcome_of
+from converge.a2a._skills import Call, Outcome, answer_of, call_of, outcome_of, parts_of_item
 from converge.coordination.errors import InvalidTransition
-from converge.coordination.task_io import TaskNotes, awaited_events
+from converge.coordination.task_io import TaskNotes, TaskStream, awaited_events
 from converge.core.plain import fits_in_memory
 from converge.inspection import ClientTasks, TaskSubmitter
 
@@ -37,7 +37,7 @@ MAX_MESSAGES: Final = 1_000
 MAX_LISTED: Final = 1_000
 _MAX_ID_LENGTH: Final = 200
 _TASK_ID: Final = re.compile(r"a2a-[0-9a-f-]{36}")
-_SKIPPED: Final = re.compile(r"\((one was skipped: .*)")
+_SKIPPED: Final = re.compile(r"\(one was skipped: .*")
 _ENDED: Final = {
     "completed": TaskState.TASK_STATE_COMPLETED,
     "failed": TaskState.TASK_STATE_FAILED,
@@ -249,10 +249,18 @@ class CallerTasks:
         if not task.is_open:
             return _ENDED[task.state], _saying(task.to_task().error or task.state)
         if awaited := self._awaited(task, notes):
-            skipped = _SKIPPED.search(task.events()[-1].reason or "")
-            return TaskState.TASK_STATE_INPUT_REQUIRED, _saying(*awaited, *([f"({skipped[1]}"] if skipped else []))
+            return TaskState.TASK_STATE_INPUT_REQUIRED, Outcome([], self._question(task, awaited))
         # A task that waits for its next worker has begun.
-        return TaskState.TASK_STATE_WORKING if task.attempt else TaskState.TASK_STATE_SUBMITTED, _saying()
+        return TaskState.TASK_STATE_WORKING if task.attempt else TaskState.TASK_STATE_SUBMITTED, Outcome([], [])
+
+    def _question(self, task: TaskSummary, awaited: list[str]) -> list[Part]:
+        """Return the names of the events, what the task has just emitted as a question, and why an answer failed."""
+        parts = [Part(text=name) for name in awaited]
+        for _, item in TaskStream(self._tasks, task.id).last(len(awaited)):
+            if isinstance(item, dict) and item.get("type") in ("input_required", "interrupt"):
+                parts += parts_of_item(item)
+        skipped = _SKIPPED.search(task.events()[-1].reason or "")
+        return [*parts, Part(text=skipped[0])] if skipped else parts
 
     def _awaited(self, task: TaskSummary, notes: list[dict[str, Any]]) -> list[str]:
         """Return the events that the caller may send now. One answer wakes the task, which then may ask again."""
@@ -290,8 +298,8 @@ def _messages(notes: list[Any]) -> list[Message]:
     return [Message.FromString(note["message"]) for note in notes]
 
 
-def _saying(*texts: str) -> Outcome:
-    return Outcome([], [Part(text=text) for text in texts])
+def _saying(text: str) -> Outcome:
+    return Outcome([], [Part(text=text)])
 
 
 def _place(task: TaskSummary) -> tuple[int, str]:

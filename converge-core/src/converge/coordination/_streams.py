@@ -203,6 +203,10 @@ class TaskStream:
         self._pause_sec = 0.0 if pages else min(max(1.1 * self._pause_sec, _POLL_SEC), _MAX_POLL_SEC)
         return [item for page in pages for item in _numbered(page) if item[0] > self._after]
 
+    def last(self, count: int) -> list[tuple[int, Plain]]:
+        """Return the latest `count` items with their positions, oldest first. It does not affect `read`."""
+        return last_items(self._tasks.store, self._task_id, count)
+
     def _is_open(self) -> bool:
         found = self._tasks._tasks.read_again(self._task_id)
         if found is None:
