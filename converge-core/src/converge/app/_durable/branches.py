@@ -8,12 +8,15 @@ not recognise counts as work, which only keeps the task on its worker.
 from __future__ import annotations
 
 import asyncio
+import gc
+import inspect
 from typing import TYPE_CHECKING, Any
 
 from converge.app._attempt import current_replay
 
 if TYPE_CHECKING:
     from collections.abc import Container
+    from types import FrameType
 
 __all__ = ["branches_of", "is_idle"]
 
@@ -21,6 +24,7 @@ _JOINS = frozenset(
     {"_wait", "TaskGroup.__aexit__", "TaskGroup._aexit", "Queue.get", "Queue.put"}
     | {"Event.wait", "Condition.wait", "Lock.acquire", "Semaphore.acquire"}
 )
+_GENERATOR_STEPS = frozenset({"async_generator_asend", "async_generator_athrow"})
 
 
 def branches_of(replay: object) -> dict[asyncio.Task[Any], asyncio.Future[Any]]:
@@ -52,10 +56,16 @@ def _is_join(waiter: asyncio.Future[Any], branches: Container[object]) -> bool:
 
 
 def _is_in_join(task: asyncio.Task[Any]) -> bool:
-    frame = None
-    coroutine: object = task.get_coro()
-    while (inner := getattr(coroutine, "cr_frame", None)) is not None:
-        frame, coroutine = inner, getattr(coroutine, "cr_await", None)
+    frame = _innermost_frame(task.get_coro())
     if frame is None or frame.f_code.co_qualname not in _JOINS:
         return False
     return str(frame.f_globals.get("__name__")).startswith(("asyncio.", "anyio."))
+
+
+def _innermost_frame(awaited: Any) -> FrameType | None:  # noqa: ANN401  # any awaitable
+    if type(awaited).__name__ in _GENERATOR_STEPS:  # no attribute leads to its generator
+        awaited = gc.get_referents(awaited)[0]
+    if inspect.isasyncgen(awaited):
+        return _innermost_frame(awaited.ag_await) or awaited.ag_frame
+    frame: FrameType | None = getattr(awaited, "cr_frame", None)
+    return frame and (_innermost_frame(getattr(awaited, "cr_await", None)) or frame)
