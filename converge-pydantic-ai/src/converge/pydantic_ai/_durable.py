@@ -19,7 +19,7 @@ from converge.core.tools import current_call
 from converge.pydantic_ai._model import StreamingModel
 from converge.pydantic_ai._reading import output_types
 from converge.pydantic_ai._steps import Steps
-from converge.pydantic_ai._tools import PendingCall
+from converge.pydantic_ai._tools import PendingCall, sent_arguments
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -156,8 +156,9 @@ class Durability(BaseDurabilityCapability[Any]):
         handler: Callable[[dict[str, Any]], Awaitable[Any]],
     ) -> Any:  # noqa: ANN401  # the tool's result
         """Apply the rules to the tools that must run in each replay, such as those that load a capability."""
+        sent_arguments.set(call.args_as_dict())
         if tool_def.durable is False or call.tool_name not in self._steps.tools.recorded:
-            await self._steps.tools.permit(ctx, call.tool_name, args)
+            await self._steps.tools.permit(ctx, call.tool_name)
         return await super().wrap_tool_execute(ctx, call=call, tool_def=tool_def, args=args, handler=handler)
 
 

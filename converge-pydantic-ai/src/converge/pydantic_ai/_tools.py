@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextvars import ContextVar
 from copy import copy
 from dataclasses import dataclass, replace
 from hashlib import sha256
@@ -26,7 +27,10 @@ if TYPE_CHECKING:
     from converge.app import Journal
     from converge.core.plain import Plain
 
-__all__ = ["PendingCall", "ToolSteps"]
+__all__ = ["PendingCall", "ToolSteps", "sent_arguments"]
+
+sent_arguments: ContextVar[dict[str, Any]] = ContextVar("converge_sent_arguments")
+"""As the model wrote them. An approval covers these, because validation may add defaults that vary."""
 
 _ANY_ARGUMENTS = SchemaValidator(core_schema.any_schema())
 
@@ -75,17 +79,15 @@ class ToolSteps:
                 ctx.usage.incr(nested := usage - before)
                 await charge_nested(ctx.model.model_name, nested)
 
-        return await self._execute(ctx, params.name, params.tool_args, body)
+        return await self._execute(ctx, params.name, body)
 
-    async def permit(self, ctx: RunContext[Any], name: str, arguments: dict[str, Any]) -> None:
+    async def permit(self, ctx: RunContext[Any], name: str) -> None:
         """Like `call`, for a tool that runs afterwards, outside of its step."""
-        await self._execute(ctx, name, arguments, lambda _: asyncio.sleep(0))
+        await self._execute(ctx, name, lambda _: asyncio.sleep(0))
 
-    async def _execute(
-        self, ctx: RunContext[Any], name: str, arguments: dict[str, Any], body: Callable[[bool], Awaitable[Plain]]
-    ) -> Plain:
+    async def _execute(self, ctx: RunContext[Any], name: str, body: Callable[[bool], Awaitable[Plain]]) -> Plain:
         call, ended = (ctx.run_step, ctx.tool_call_id), asyncio.get_running_loop().create_future()
-        decision = InvokeTool(name, to_jsonable_python(arguments, bytes_mode="base64", fallback=str))
+        decision = InvokeTool(name, to_jsonable_python(sent_arguments.get()))
 
         def begin(is_approved: bool) -> Awaitable[Plain]:
             self._running.add(ended)
