@@ -1,0 +1,143 @@
+"""`PydanticAIProvider`: any model of Pydantic AI as a provider of Converge."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, ClassVar
+from weakref import WeakKeyDictionary
+
+from attrs import evolve, field, frozen, validators
+
+from converge.extensions.llm import BlockingChat, KeyMissing, Reply, Reservation
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Callable, Sequence
+
+    from pydantic_ai.models import Model
+
+    from converge.extensions.llm import ChatMessage, ToolSpec
+    from converge.pydantic_ai._direct import Request
+
+
+@frozen
+class ProviderOptions:
+    """The options of `provider = { use = "pydantic-ai" }`."""
+
+    model: str
+    timeout_sec: float = field(default=60.0, validator=validators.gt(0))
+
+
+class PydanticAIProvider(BlockingChat):
+    """Calls a model through Pydantic AI. `model` is a name such as "google:gemini-3.5-flash", or a `Model`.
+
+    `timeout_sec` limits a whole call, streamed or not. Raises `SDKMissing` if the vendor's library is not installed.
+    A named model has a client for each event loop, which `aclose` closes. A `Model` keeps its own settings and client:
+    its creator closes it, and uses it on one event loop at a time.
+    """
+
+    converge_options: ClassVar[type] = ProviderOptions
+    takes_schema = True
+
+    def __init__(self, model: str | Model, *, timeout_sec: float = 60.0) -> None:
+        from converge.pydantic_ai import _direct  # imports the framework, which takes a second
+
+        if not 0 < timeout_sec < math.inf:
+            raise ValueError(f"timeout_sec must be a number of seconds above 0, not {timeout_sec!r}")
+        self.vendor, self.model = _direct.names_of(model)
+        self.timeout_sec = timeout_sec
+        self._given = model
+        self._models: WeakKeyDictionary[asyncio.AbstractEventLoop, Model] = WeakKeyDictionary()
+        with suppress(KeyMissing):  # a fallback may stand in for this provider
+            self.check_ready()
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}('{self.vendor}:{self.model}')"
+
+    def to_options(self) -> dict[str, object]:
+        """Return the options that recreate this provider."""
+        return {"model": self._given, "timeout_sec": self.timeout_sec}
+
+    def check_ready(self) -> None:
+        """Raise `KeyMissing` if the vendor's key is not set. The vendor is not asked whether it is valid."""
+        from converge.pydantic_ai._direct import load_model
+
+        load_model(self._given)
+
+    async def complete(
+        self,
+        messages: Sequence[ChatMessage],
+        *,
+        tools: Sequence[ToolSpec] = (),
+        schema: dict[str, Any] | None = None,
+        max_output_tokens: int | None = None,
+        temperature: float | None = None,
+    ) -> Reply:
+        """Return the reply to `messages`, or raise `ProviderError`. The call is charged to the task's budget."""
+        from converge.pydantic_ai._direct import Request
+
+        return await self._call(Request(self._model(), messages, tools, schema, max_output_tokens, temperature))
+
+    async def stream(
+        self,
+        messages: Sequence[ChatMessage],
+        *,
+        tools: Sequence[ToolSpec] = (),
+        schema: dict[str, Any] | None = None,
+        max_output_tokens: int | None = None,
+        temperature: float | None = None,
+    ) -> AsyncGenerator[str | Reply, None]:
+        """Yield the text as it arrives, and then the whole `Reply`. To leave early, `aclose()` the stream."""
+        from converge.pydantic_ai._direct import Request
+
+        request = Request(self._model(), messages, tools, schema, max_output_tokens, temperature)
+        pieces: asyncio.Queue[str | None] = asyncio.Queue()
+        # In a task of its own, the call's time limit and reservation do not extend to the reader.
+        call = asyncio.create_task(self._call(request, pieces.put_nowait))
+        call.add_done_callback(lambda _: pieces.put_nowait(None))
+        try:
+            while (piece := await pieces.get()) is not None:
+                yield piece
+            yield call.result()
+        finally:
+            call.cancel()
+            await asyncio.gather(call, return_exceptions=True)
+
+    async def aclose(self) -> None:
+        """Close the clients of a named model. The next call makes a new one."""
+        for loop in list(self._models):
+            model = self._models.pop(loop, None)
+            if model is not None and loop.is_running():
+                await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(_close(model), loop))
+
+    def _model(self) -> Model:
+        from converge.pydantic_ai._direct import load_model
+
+        if not isinstance(self._given, str):
+            return self._given
+        loop = asyncio.get_running_loop()
+        if loop not in self._models:
+            self._models[loop] = load_model(self._given)
+        return self._models[loop]
+
+    async def _call(self, request: Request, on_text: Callable[[str], None] | None = None) -> Reply:
+        most = request.most_usage()
+        async with Reservation(self.model, most, timeout_sec=self.timeout_sec) as reservation:
+            if reservation.max_output_tokens < most.output_tokens:
+                request = evolve(request, max_output_tokens=reservation.max_output_tokens)
+
+            def pass_on(text: str) -> None:
+                reservation.used = evolve(most)  # from now on, no error makes the call free
+                if on_text is not None:
+                    on_text(text)
+
+            reply = await request.send(self.timeout_sec, None if on_text is None else pass_on)
+            reservation.model = reply.model
+            reservation.used = request.usage_of(reply)
+            return reply
+
+
+async def _close(model: Model) -> None:
+    async with model:  # leaving the block closes the client that Pydantic AI has made
+        pass
