@@ -50,6 +50,11 @@ _OURS: Final = {
     ("command", "fence"): "converge-mcp",
 }
 """The package of each of our own plugins. A hint never repeats what the user typed: anyone could own that name."""
+_NEEDS: Final = {
+    "converge-dashboard": ["converge-cli"],
+    "converge-langgraph": ["converge-llm"],
+    "converge-pydantic-ai": ["converge-llm"],
+}
 
 
 class PluginError(ConvergeError):
@@ -120,9 +125,9 @@ class PluginUnknown(PluginError, LookupError):
         step = "`converge plugins list` shows all of them"
         if self.package:
             # Name each folder that it depends on, or pip would look for that one on the package index.
-            needed = "./converge-core ./converge-cli" if self.package == "converge-dashboard" else "./converge-core"
-            folder = self.package.replace("converge-", "./converge-")
-            step = f"Install it from a clone of Converge: pip install {needed} {folder}"
+            needed = ["converge-core", *_NEEDS.get(self.package, ()), self.package]
+            folders = " ".join(needed).replace("converge-", "./converge-")
+            step = f"Install it from a clone of Converge: pip install {folders}"
         return f"no {self.kind} plugin is named {self.name!r}; installed: {names}.{hint} {step}"
 
 
