@@ -20,6 +20,8 @@ POSTGRES = "converge-storage-postgres"
 CORE, CLI, FILE, SQLITE = "converge-core", "converge-cli", "converge-storage-file", "converge-storage-sqlite"
 WEBSOCKET, OTEL, LLM, MCP = "converge-websocket", "converge-otel", "converge-llm", "converge-mcp"
 DASHBOARD = "converge-dashboard"
+A2A, LANGGRAPH, PYDANTIC_AI = "converge-a2a", "converge-langgraph", "converge-pydantic-ai"
+ADAPTERS = {A2A, LANGGRAPH, PYDANTIC_AI}
 WHEEL: Mode = "wheel"
 EDITABLE: Mode = "editable"
 WAYS: dict[str, dict[str, Mode]] = {
@@ -31,13 +33,17 @@ WAYS: dict[str, dict[str, Mode]] = {
     "core and otel, wheels": {CORE: WHEEL, OTEL: WHEEL},
     "core and mcp, wheels": {CORE: WHEEL, MCP: WHEEL},
     "core and llm, wheels": {CORE: WHEEL, LLM: WHEEL},
+    "core and a2a, wheels": {CORE: WHEEL, A2A: WHEEL},
+    "core, llm and langgraph, wheels": {CORE: WHEEL, LLM: WHEEL, LANGGRAPH: WHEEL},
+    "core, llm and pydantic-ai, wheels": {CORE: WHEEL, LLM: WHEEL, PYDANTIC_AI: WHEEL},
+    "no adapters, only core a wheel": {name: EDITABLE for name in NAMES if name not in ADAPTERS} | {CORE: WHEEL},
     "all, wheels": dict.fromkeys(NAMES, WHEEL),
     "all, editable": dict.fromkeys(NAMES, EDITABLE),
     "all, only core editable": dict.fromkeys(NAMES, WHEEL) | {CORE: EDITABLE},
     "all, only core a wheel": dict.fromkeys(NAMES, EDITABLE) | {CORE: WHEEL},
 }
-QUICK = ("core alone, wheel", "all, only core a wheel")
-"""The ways of `make test`; the soak tries the others."""
+QUICK = ("core alone, wheel", "no adapters, only core a wheel")
+"""The ways of `make test`; the soak tries the others. The frameworks take seconds to import."""
 DOCUMENTED: dict[str, dict[str, str]] = {
     CORE: {
         "converge.core.agent": "Agent AgentState Outcome",
@@ -86,6 +92,9 @@ DOCUMENTED: dict[str, dict[str, str]] = {
     WEBSOCKET: {"converge.network.transport.websocket": "WebSocketHub WebSocketTransport"},
     LLM: {"converge.extensions.llm": "Budget ChatProvider DecisionRules LLMAgent LLMProvider MemoryWindow"},
     "converge-acp": {"converge.acp": "ACPAgent"},
+    A2A: {"converge.a2a": "A2AAgent"},
+    LANGGRAPH: {"converge.langgraph": "LangGraphAgent StoreCheckpointer"},
+    PYDANTIC_AI: {"converge.pydantic_ai": "PydanticAIAgent PydanticAIProvider"},
     DASHBOARD: {"converge.dashboard": ""},
     OTEL: {"converge.extensions.otel": "OpenTelemetry OpenTelemetryOptions"},
     MCP: {"converge.extensions.mcp": "MCPTools MCPToolsOptions", "converge.mcp_server": "TaskTools server_of"},
@@ -193,6 +202,7 @@ def test_the_transports_and_commands_that_are_found_are_those_of_the_installed_d
     )
     brought = WEBSOCKET in environment.modes
     commands = [
+        *["a2a"] * (A2A in environment.modes),
         *["dashboard"] * (DASHBOARD in environment.modes),
         *["fence"] * (MCP in environment.modes),
         *["hub"] * brought,

@@ -37,6 +37,9 @@ FORBIDDEN = [
     ("converge-otel", "converge.extensions.otel._spans", "converge.runtime.loop"),
     ("converge-mcp", "converge.extensions.mcp._messages", "converge.runtime._tools.calls"),
     ("converge-mcp", "converge.extensions.mcp._tools", "converge.extensions.storage.memory"),
+    ("converge-pydantic-ai", "converge.pydantic_ai._provider", "converge.langgraph._agent"),
+    ("converge-langgraph", "converge.langgraph._agent", "converge.a2a._agent"),
+    ("converge-a2a", "converge.a2a._agent", "converge.mcp_server._http"),
 ]
 """Distribution, module, and what that module must not import."""
 PLANTINGS = {

@@ -9,6 +9,7 @@ from tests.packaging.conftest import NAMES, ROOT
 from tests.packaging.test_layers import run_on, settings
 
 PUBLIC = {
+    "converge.a2a": ".",
     "converge.acp": ".",
     "converge.app": ".",
     "converge.application": ". application config tools",
@@ -30,6 +31,7 @@ PUBLIC = {
     "converge.extensions.storage.postgres": ".",
     "converge.extensions.storage.sqlite": ".",
     "converge.inspection": ".",
+    "converge.langgraph": ".",
     "converge.mcp_server": ".",
     "converge.network": "discovery errors identity_registry network nodes replay_window",
     "converge.network.transport": "base local store",
@@ -37,6 +39,7 @@ PUBLIC = {
     "converge.observability": ". errors http logging metrics replay tracing",
     "converge.plugins": ". processes",
     "converge.policy": ". admission approval errors governance limits safety trust",
+    "converge.pydantic_ai": ".",
     "converge.runtime": ". context dead_letters errors executor lifecycle limits loop node scheduler",
     "converge.testing": ". executor llm simulation store tool transport",
 }
