@@ -95,6 +95,16 @@ class StoreCheckpointer(BaseCheckpointSaver[int]):
         """Delete all checkpoints and writes of a thread, on which no graph should be running."""
         self._store.delete_many(self._store.list(self._log(str(thread_id)).prefix))
 
+    def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
+        """Copy a thread with its history. Raises `ValueError` if the target has checkpoints."""
+        with (source := self._log(str(source_thread_id))).lock:
+            records = [*source.read().records]
+        with (target := self._log(str(target_thread_id))).lock:
+            if target.read().records:
+                raise ValueError(f"the thread {target_thread_id!r} exists; delete it first, or copy to a new one")
+            records[:1] = [first | {"thread": str(target_thread_id)} for first in records[:1]]
+            self._store.put_many({f"{target.prefix}{number}": record for number, record in enumerate(records)})
+
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Like `get_tuple`."""
         return await asyncio.to_thread(self.get_tuple, config)
@@ -131,6 +141,10 @@ class StoreCheckpointer(BaseCheckpointSaver[int]):
     async def adelete_thread(self, thread_id: str) -> None:
         """Like `delete_thread`."""
         await asyncio.to_thread(self.delete_thread, thread_id)
+
+    async def acopy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
+        """Like `copy_thread`."""
+        await asyncio.to_thread(self.copy_thread, source_thread_id, target_thread_id)
 
     def _log_of(self, config: RunnableConfig) -> _Log:
         return self._log(str(config["configurable"]["thread_id"]))

@@ -61,7 +61,7 @@ async def run_task(graph: Graph, task: Task, prices: Budget, is_draining: Callab
     async def advance() -> Plain:
         nonlocal run
         if run is None:
-            resume = Command[Any](resume=answers) if answers else None
+            resume: object = Command(resume=answers) if answers else None
             run = Run(graph, Thread(records), prices, turns, is_draining)
             run.start(task, own_call, resume if len(records) > seeded else first_input, context)
         return await run.advance()

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 __all__ = ["Run", "serde_of"]
 
 _CLEANUP_SEC: Final = 3.0
+_TICKS: Final = 5  # of the event loop, in which the background tasks of LangGraph reach the checkpointer
 _MAX_NAME_LENGTH: Final = 120
 
 
@@ -102,7 +103,8 @@ class Run:
         return self._saver.has_writes and bool(self._running) and not self._is_draining()
 
     async def _enter(self, run_id: UUID, name: str) -> None:
-        await asyncio.sleep(0)  # LangGraph writes in the background
+        for _ in range(_TICKS):
+            await asyncio.sleep(0)
         if self._job.done() or self._job.cancelling():  # a thread has outlived its attempt
             raise asyncio.CancelledError
         self._waiting.append((name, gate := self._loop.create_future()))
@@ -125,7 +127,7 @@ class Run:
             stream_mode=["values", "messages"],  # the second makes models stream
             output_keys=graph.output_channels,
             subgraphs=True,
-            durability="sync",
+            durability="async",  # `_enter` waits for the store; "sync" crashes a subgraph with checkpointer=False
         )
         async with aclosing(parts):
             async for namespace, mode, value in parts:

@@ -34,13 +34,13 @@ class Thread:
         self._writes: defaultdict[tuple[str, str], list[Record]] = defaultdict(list)
         self._assembled: tuple[Record, _Values] | None = None  # usually the parent of the next checkpoint
         self._parents: dict[int, Record | None] = {}  # by id(), as a checkpoint may be replaced later
-        self._records: list[Record] = []
+        self.records: list[Record] = []
         for record in records:
             self.add(record)
 
     def add(self, record: Record) -> None:
         """Append a record."""
-        self._records.append(record)
+        self.records.append(record)
         if "writes" in record:
             self._writes[record["ns"], record["id"]].append(record)
         else:
