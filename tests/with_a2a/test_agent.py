@@ -4,6 +4,7 @@ import asyncio
 import gzip
 import subprocess
 import sys
+from contextlib import aclosing
 from dataclasses import dataclass
 
 import pytest
@@ -378,3 +379,55 @@ async def test_kill_9_starts_one_remote_task(remote, tmp_path, method):
                 process.kill()
                 await process.communicate()
     assert (b"slow" in output, caller.returncode, len(remote.started), remote.cancelled) == (True, 0, 1, [])
+
+
+SERVED = """
+from converge.app import App, receive
+
+app = App("sqlite:state.db")
+
+
+@app.task
+async def add(a: int, b: int) -> int:
+    return a + b
+
+
+@app.task(durable=True)
+async def order(item: str) -> list[str]:
+    return [item, await receive("Which size?", str), await receive("Which size?", str)]
+"""
+
+
+@pytest.mark.soak
+async def test_it_works_with_converge_a2a_serve(tmp_path, monkeypatch):
+    def converge(*arguments, **options):
+        return asyncio.create_subprocess_exec(sys.executable, "-m", "converge.cli", *arguments, cwd=tmp_path, **options)
+
+    (tmp_path / "shop.py").write_text(SERVED)
+    monkeypatch.setenv("SHOP_TOKEN", "t" * 32)
+    serve = "a2a serve shop.py:add shop.py:order --store sqlite:state.db --http 127.0.0.1:0 --token-env SHOP_TOKEN"
+    worker = await converge("run", "shop.py")
+    server = await converge(*serve.split(), stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    try:
+        url = (await server.stdout.readline()).decode().split()[-1]
+        options = {"url": url, "token": {"env": "SHOP_TOKEN"}}
+        app, far = app_for(store=Crashing(3), skill="add", **options)
+        shop = app.add("shop", "a2a", skill="order", **options)
+        async with app.workers():
+            assert await far.ask(None, a=1, b=2) == 3
+            handle, sizes = shop.submit("hat"), ["S", "M"]
+            async for _, item in handle.stream():
+                if item["type"] == "input_required":
+                    await handle.send("input", sizes.pop(0))
+            assert await handle == ["hat", "S", "M"]
+            handle = shop.submit("cap")
+            async with aclosing(aiter(handle.stream())) as items:
+                await anext(items)
+            handle.cancel()
+        listing = await converge("tasks", "--store", "sqlite:state.db", stdout=subprocess.PIPE)
+        rows = (await listing.communicate())[0].decode().splitlines()[1:]
+        assert sorted("cancelled" in row for row in rows) == [False, False, True]
+    finally:
+        for process in (worker, server):
+            process.terminate()
+            await process.communicate()
