@@ -233,5 +233,5 @@ def test_a_missing_library_and_an_unknown_vendor_are_named_at_once(monkeypatch):
     monkeypatch.setitem(sys.modules, "groq", None)
     with pytest.raises(llm.SDKMissing, match=r"pydantic-ai-slim\[groq\]"):
         PydanticAIProvider("groq:llama")
-    with pytest.raises(ValueError, match=r'Unknown model: gogle:gemini.*"vendor:model"'):
+    with pytest.raises(llm.Rejected, match=r'Unknown model: gogle:gemini.*"vendor:model"'):
         PydanticAIProvider("gogle:gemini")

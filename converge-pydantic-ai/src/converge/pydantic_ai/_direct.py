@@ -74,14 +74,14 @@ def names_of(model: str | Model) -> tuple[str, str]:
 
 
 def load_model(model: str | Model) -> Model:
-    """Return the model of that name. Raises `SDKMissing`, `KeyMissing`, or `ValueError` for an unknown vendor."""
+    """Return the model of that name. Raises `SDKMissing`, `KeyMissing`, or `Rejected` for an unknown vendor."""
     try:
         return infer_model(model)
     except ImportError as error:
         raise SDKMissing(f"{model}: {error}") from None
     except errors.UserError as error:
         if str(error).startswith("Unknown"):
-            raise ValueError(f'{error.message.rstrip(".")}; a name has the form "vendor:model"') from None
+            raise Rejected(f'{error.message.rstrip(".")}; a name has the form "vendor:model"') from None
         raise KeyMissing(f"{model}: {error}") from None
 
 
