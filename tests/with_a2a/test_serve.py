@@ -292,6 +292,8 @@ async def test_each_caller_has_its_own_tasks_pages_and_limit():
     async with serving(workers=False, max_open=5) as served:
         hers = [await served.send("idle", wait=False, messageId=str(n), contextId=str(n % 2)) for n in range(5)]
         assert "5 tasks are open" in (await served.send("idle", wait=False))["message"]
+        refused = await served.http.post(f"{served.url}/message:send", json=MessageToDict(request("idle", {})))
+        assert (refused.status_code, refused.headers["retry-after"]) == (429, "1")
         his = await served.send("idle", who="bob", wait=False, messageId="0", contextId="0")
         for method in ("GetTask", "CancelTask", "SubscribeToTask"):
             assert (await served.rpc(method, "bob", id=hers[0]["id"]))["code"] == -32001

@@ -19,7 +19,7 @@ from google.protobuf.json_format import MessageToDict
 
 from converge.a2a._parts import exact_integer
 from converge.a2a._skills import parts_of_item
-from converge.a2a._tasks import CallerTasks
+from converge.a2a._tasks import CallerTasks, NotNow
 from converge.coordination.errors import TaskConflict, UnknownTask
 from converge.coordination.task_io import TaskStream
 from converge.core.errors import ForeignRecord, StoreError
@@ -137,7 +137,11 @@ class Handler(RequestHandler):
             return self._tasks(context).send(params.message, MessageToDict(params.metadata))
 
         async with self._sending[_caller(context)]:  # one thread for each caller, however much it sends
-            return await _call(send)
+            try:
+                return await _call(send)
+            except NotNow as error:
+                context.state["request"].scope["retry_status"] = error.status
+                raise errors.InternalError(str(error)) from None
 
     async def _watch(
         self, view: View, context: ServerCallContext, states: Collection[int], seconds: float

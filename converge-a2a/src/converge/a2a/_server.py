@@ -145,6 +145,8 @@ class _Site:
                 headers = MutableHeaders(scope=message)
                 if headers.get("content-type") == A2A_JSON_MEDIA_TYPE and not knows_type:
                     headers["content-type"] = _JSON
+                if "retry_status" in scope:
+                    message["status"], headers["retry-after"] = scope["retry_status"], "1"
                 if scope["path"] == AGENT_CARD_WELL_KNOWN_PATH:
                     headers["last-modified"] = self._started_at
             await send(message)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from converge.coordination.task_manager import TaskManager
     from converge.inspection import TaskSummary
 
-__all__ = ["CallerTasks", "Service", "View"]
+__all__ = ["CallerTasks", "NotNow", "Service", "View"]
 
 MAX_MESSAGE_BYTES: Final = 2**20
 MAX_HISTORY_BYTES: Final = 8 * 2**20
@@ -43,6 +43,16 @@ _ENDED: Final = {
     "failed": TaskState.TASK_STATE_FAILED,
     "cancelled": TaskState.TASK_STATE_CANCELED,
 }
+
+
+class NotNow(Exception):
+    """A message was not taken, and may be sent again later. A2A has no such error, so HTTP's `status` says it."""
+
+    status = 503
+
+
+class _TooManyTasks(NotNow):
+    status = 429
 
 
 class Service:
@@ -81,7 +91,7 @@ class CallerTasks:
     def __init__(self, service: Service, caller: str) -> None:
         self._service, self._tasks, self._caller = service, service.tasks, f"a2a:{caller}"
         self._own = ClientTasks(
-            self._tasks, self._caller, max_open=service.max_open, keep=MAX_LISTED, refusal=ValueError
+            self._tasks, self._caller, max_open=service.max_open, keep=MAX_LISTED, refusal=_TooManyTasks
         )
 
     def send(self, message: Message, metadata: Mapping[str, object]) -> View:
@@ -289,9 +299,7 @@ def _call_of_unknown(skill: str, message: Message) -> Call:
     try:
         return call_of(message, {"**": {"any"}})
     except errors.ContentTypeNotSupportedError:
-        raise errors.InternalError(
-            f"no worker for {skill!r} has started; try again, or send only a data part"
-        ) from None
+        raise NotNow(f"no worker for {skill!r} has started; try again, or send only a data part") from None
 
 
 def _messages(notes: list[Any]) -> list[Message]:
