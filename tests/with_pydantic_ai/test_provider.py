@@ -173,12 +173,18 @@ async def test_errors_say_whether_to_wait(error, expected, wrap):
     assert getattr(caught.value, "retry_after", None) == getattr(error, "retry_after", None)
 
 
-async def test_the_vendors_library_does_not_retry(vendor):
-    vendor.will(Failure("overloaded"), Answer())
+async def test_a_real_model_is_asked_once_for_each_call_and_its_failures_are_ours(vendor):
+    failures = {"overloaded": llm.Overloaded, "no_key": llm.Rejected, "broken": llm.BadReply, "garbage": llm.BadReply}
     async with aclosing(PydanticAIProvider("openai-chat:gpt-4o")) as provider:
-        with pytest.raises(llm.Overloaded):
-            await provider.complete([HELLO])
-    assert len(vendor.seen) == 1
+        for call in (WAYS["complete"], WAYS["stream"]):
+            for kind, expected in failures.items():
+                vendor.will(Failure(kind))
+                with pytest.raises(expected) as caught:
+                    await call(provider)
+                assert "sk-test" not in str(caught.value)
+        vendor.will(Answer("Paris."))
+        *pieces, reply = await WAYS["stream"](provider)
+    assert ("".join(pieces), reply.text, reply.usage, len(vendor.seen)) == ("Paris.", "Paris.", llm.Usage(12, 7), 9)
 
 
 @pytest.mark.parametrize("way", WAYS)

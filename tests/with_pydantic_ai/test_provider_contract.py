@@ -8,6 +8,8 @@ from converge.pydantic_ai import PydanticAIProvider
 from converge.testing.llm import LLMProviderContract
 from tests.llm.providers.loopback import LoopbackVendor
 
+pytestmark = pytest.mark.soak  # each test makes new clients; test_provider.py has a short version
+
 KEY = "sk-0123456789abcdefABCDEF"
 
 
@@ -37,7 +39,6 @@ class TestOpenAI(OverLoopback):
     model = "openai-chat:gpt-4o"
 
 
-@pytest.mark.soak
 @pytest.mark.filterwarnings("ignore:Sampling parameters")  # Pydantic AI drops the temperature
 class TestAnthropic(OverLoopback):
     name = "anthropic"
