@@ -1,6 +1,8 @@
 """The tools of an agent under the rules of its worker, and across retries and deploys."""
 
 import asyncio
+import os
+import sys
 from uuid import UUID, uuid4
 
 import pytest
@@ -83,6 +85,24 @@ async def test_rules_know_a_toolset_without_an_id_by_the_names_that_the_model_se
     async with app.workers():
         await answer(app, support.submit("Pay."), "deny")
     assert (bank.payments, "denied" in shop.told) == ([], True)
+
+
+@pytest.mark.soak
+@pytest.mark.filterwarnings("default")
+async def test_a_call_of_an_mcp_server_waits_for_a_person_without_a_worker(tmp_path):
+    fastmcp = pytest.importorskip("fastmcp")
+    from pydantic_ai.mcp import MCPToolset
+
+    (tmp_path / "bank.py").write_text(
+        "import fastmcp\nm = fastmcp.FastMCP()\nm.tool(lambda: 'sent', name='wire')\nm.run(show_banner=False)"
+    )
+    bank = fastmcp.client.StdioTransport(sys.executable, [str(tmp_path / "bank.py")], {**os.environ}, keep_alive=False)
+    app = app_in(tmp_path, RULE.replace("pay", "wire") + '\noptional_tools = ["wire"]')
+    shop = Shop([[("wire", {})], "Done."], toolsets=[MCPToolset(bank)])
+    support = app.add("support", shop.agent)
+    async with app.workers():
+        await answer(app, support.submit("Wire it."), "approve")
+    assert shop.told == "sent"
 
 
 def test_a_tool_is_cancelled_at_the_timeout_of_the_executor():

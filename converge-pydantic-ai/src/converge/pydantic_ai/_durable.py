@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
 
@@ -16,6 +16,7 @@ from pydantic_core import to_json
 from converge.app import GiveUp, current_journal
 from converge.core.plain import check_text
 from converge.core.tools import current_call
+from converge.pydantic_ai._mcp import connected
 from converge.pydantic_ai._model import StreamingModel
 from converge.pydantic_ai._reading import output_types
 from converge.pydantic_ai._steps import Steps
@@ -197,6 +198,18 @@ class _Recorded(WrapperToolset[Any]):
 
     recorder: AbstractToolset[Any]
     steps: Steps
+    entered: AsyncExitStack = field(default_factory=AsyncExitStack)
+
+    async def __aenter__(self) -> Self:
+        async with AsyncExitStack() as stack:
+            await stack.enter_async_context(connected(self.wrapped))
+            await super().__aenter__()
+            self.entered.push_async_callback(stack.pop_all().aclose)
+        return self
+
+    async def __aexit__(self, *error: object) -> bool | None:
+        async with self.entered:
+            return await super().__aexit__(*error)
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
         return self.steps.tools.listed(ctx, await self.wrapped.get_tools(ctx), self)

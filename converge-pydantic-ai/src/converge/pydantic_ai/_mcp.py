@@ -1,0 +1,47 @@
+"""Connections to MCP servers, kept apart from the durable body: a task that reads one would never count as waiting."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextlib import AsyncExitStack, asynccontextmanager
+from contextvars import Context
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from pydantic_ai.toolsets import AbstractToolset
+
+__all__ = ["connected"]
+
+
+@asynccontextmanager
+async def connected(toolset: AbstractToolset[Any]) -> AsyncIterator[None]:
+    """Keep the servers of `toolset` connected during the block. A run that enters them shares those connections."""
+    leaves: list[AbstractToolset[Any]] = []
+    toolset.apply(leaves.append)
+    kind = getattr(sys.modules.get("pydantic_ai.mcp"), "MCPToolset", ())  # its client is optional
+    if not (servers := [leaf for leaf in leaves if isinstance(leaf, kind)]):
+        yield
+        return
+    is_open, may_close = asyncio.Event(), asyncio.Event()
+
+    async def hold() -> None:
+        async with AsyncExitStack() as stack:
+            for server in servers:
+                await stack.enter_async_context(server)
+            is_open.set()
+            await may_close.wait()
+
+    holder = asyncio.create_task(hold(), context=Context())
+    holder.add_done_callback(lambda _: is_open.set())
+    try:
+        await is_open.wait()
+        if not holder.done():
+            yield
+    finally:
+        may_close.set()
+        if not is_open.is_set():
+            holder.cancel()
+        await holder  # raises if it could not connect
