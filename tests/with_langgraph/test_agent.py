@@ -91,6 +91,7 @@ async def test_another_state_takes_the_objective_and_inputs_as_fields(app):
     async with app:
         assert await agent.ask("cats", count=2) == {"topic": "cats", "count": 2, "joke": "2 cats"}
         assert await agent.ask({"topic": "cats"}) == await agent.ask("", topic="cats")
+        assert (await agent.ask("jokes", topic="cats"))["joke"] == "1 cats"  # as from `converge submit`
         with pytest.raises(TaskFailed, match="no input 'cuont'; its state has topic, count, joke"):
             await agent.ask("cats", cuont=2)
         with pytest.raises(TaskFailed, match="would go to 'topic', which is given too"):

@@ -8,6 +8,7 @@ from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langgraph.types import interrupt
 
+from converge.app import App, TaskFailed
 from converge.coordination.approvals import Approvals
 from converge.core.task import Task
 from tests.with_langgraph.conftest import approvals_asked, eventually, parked
@@ -102,3 +103,15 @@ async def test_an_answer_is_not_used_for_the_next_question_after_a_retry(app, st
             assert asked.readable["params"] == {"question": question}
             answer(asked.id, by="ann")
         assert await eventually(lambda: app.tasks.get_task(submitted.id).result) == {"notes": [True, False]}
+
+
+async def test_a_deploy_that_removes_the_waiting_node_fails_the_task(app, store):
+    agent = app.add("form", side_by_side(Notes, old=asking("Name?")))
+    async with app.workers():
+        await parked(app, handle := agent.submit(""))
+    deployed = App(store)
+    handle = deployed.add("form", side_by_side(Notes, new=asking("Name?"))).handle(handle.id)
+    async with deployed.workers():
+        await handle.send("old", "Ann")
+        with pytest.raises(TaskFailed, match="the graph no longer has the node 'old'"):
+            await handle

@@ -144,3 +144,17 @@ async def test_retry_resumes_at_the_node_that_failed_unless_it_is_fresh(project,
     assert project.effects() == (dict.fromkeys(ONCE, 2) | {"call3": 1} if is_fresh else ONCE | {"pay": 2})
     assert len({key for name, key in project.lines() if name == "pay"}) == 1 + is_fresh
     assert project.converge("store", "check").wait(60) == 0
+
+
+@pytest.mark.soak
+async def test_a_retry_does_not_overwrite_later_turns_of_its_session(project):
+    (project.folder / "fail-pay").touch()
+    project.task.constraints["session"] = "ann"
+    await project.run_until()
+    failed = await project.ended()
+    (project.folder / "fail-pay").unlink()
+    project.task = Task(objective="Again.", constraints={"session": "ann"})
+    project.tasks.submit(project.task)
+    assert (await project.ended()).result == "Paid."
+    assert project.converge("retry", failed.id, "--wait").wait(60) == 1
+    assert any("has changed since this task began" in (each.error or "") for each in project.tasks.list_tasks())

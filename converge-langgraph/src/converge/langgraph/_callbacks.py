@@ -113,6 +113,9 @@ class Callbacks(BaseCallbackHandler):
     def on_retriever_start(self, serialized: object, query: str, *, run_id: UUID, **details: Any) -> None:
         self._scopes[run_id] = self._scopes.get(details.get("parent_run_id"), self._root)
 
+    def on_retriever_end(self, documents: object, *, run_id: UUID, **_: Any) -> None:
+        self._scopes.pop(run_id, None)
+
     def on_tool_start(self, serialized: dict[str, Any], input_str: str, *, run_id: UUID, **details: Any) -> None:
         outer, name = self._scopes.get(details.get("parent_run_id"), self._root), serialized["name"]
         arguments = {"input": input_str} if details.get("inputs") is None else details["inputs"]

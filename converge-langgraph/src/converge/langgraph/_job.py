@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.pregel import Pregel
@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from converge.extensions.llm import Budget
 
 __all__ = ["checked_graph", "run_task"]
+
+_TRIGGER: Final = "branch:to:"  # and the name of a node
 
 
 def checked_graph(graph: object) -> Graph:
@@ -62,7 +64,8 @@ async def run_task(graph: Graph, task: Task, prices: Budget, is_draining: Callab
         nonlocal run
         if run is None:
             resume: object = Command(resume=answers) if answers else None
-            run = Run(graph, Thread(records), prices, turns, is_draining)
+            _check_next_nodes(graph, thread := Thread(records))
+            run = Run(graph, thread, prices, turns, name, is_draining)
             run.start(task, own_call, resume if len(records) > seeded else first_input, context)
         return await run.advance()
 
@@ -85,6 +88,16 @@ async def run_task(graph: Graph, task: Task, prices: Budget, is_draining: Callab
     if "session" in task.constraints:
         await journal.save_session({"langgraph": [*Thread(records).latest(serde_of(graph))]})
     return step["result"]  # type: ignore[no-any-return]  # plain data
+
+
+def _check_next_nodes(graph: Graph, thread: Thread) -> None:
+    """Raise `GiveUp` if a deploy has removed a node that is due. LangGraph would skip it, and report success."""
+    saved = thread.get(serde_of(graph), {"configurable": {"thread_id": ""}})
+    values = {} if saved is None else saved.checkpoint["channel_values"]
+    due = [name.removeprefix(_TRIGGER) for name in values if name.startswith(_TRIGGER)]
+    for name in (*due, *(send.node for send in values.get("__pregel_tasks", ()))):
+        if name not in graph.nodes:
+            raise GiveUp(f"the graph no longer has the node {name!r}; restore it, or use `converge retry --fresh`")
 
 
 async def _session_records(task: Task) -> list[Record]:

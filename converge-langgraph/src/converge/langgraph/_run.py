@@ -45,10 +45,10 @@ def serde_of(graph: Graph) -> SerializerProtocol:
 
 
 class Run:
-    """Runs `graph` on `thread`, after `turns` model calls. Use it on the event loop, inside the steps of a task."""
+    """Runs `graph` on `thread`, after `turns` model calls. Use it on the event loop, from the step `name` on."""
 
     def __init__(
-        self, graph: Graph, thread: Thread, prices: Budget, turns: int, is_draining: Callable[[], bool]
+        self, graph: Graph, thread: Thread, prices: Budget, turns: int, name: str, is_draining: Callable[[], bool]
     ) -> None:
         self._loop, self._changed, self._is_draining = asyncio.get_running_loop(), asyncio.Event(), is_draining
         self._saver = _Saver(thread, serde_of(graph), self._wake)
@@ -57,7 +57,7 @@ class Run:
         self._running: dict[UUID, str] = {}  # the names of nodes
         self._waiting: list[tuple[str, asyncio.Future[None]]] = []  # nodes for which a step has yet to be stored
         self._admitted: list[tuple[str, asyncio.Future[None]]] = []  # nodes that start with the next step
-        self._name = "input"
+        self._name, self._is_in_step = name, False
 
     def start(self, task: Task, call: ToolCall, given: object, context: object) -> None:
         """Invoke the graph with the input `given`. The keys of its nodes are derived from `call`, that of `task`."""
@@ -73,12 +73,14 @@ class Run:
 
     async def advance(self) -> Plain:
         """Let the graph run until there is something to store, and return that. Raises the error of the graph."""
+        self._is_in_step = True
         while self._admitted:
             if not (gate := self._admitted.pop(0)[1]).done():
                 gate.set_result(None)
         while not self._job.done() and not self._waiting and not self._has_early_writes():
             self._changed.clear()
             await self._changed.wait()
+        self._is_in_step = False
         has_ended = self._job.done() and self._job.exception() is None
         step: dict[str, Any] = {"records": self._saver.take(has_ended=has_ended), "calls": self._models.take()}
         if has_ended or (self._job.done() and not any(step.values())):  # an error waits until the rest is stored
@@ -107,9 +109,10 @@ class Run:
             await asyncio.sleep(0)
         if self._job.done() or self._job.cancelling():  # a thread has outlived its attempt
             raise asyncio.CancelledError
-        self._waiting.append((name, gate := self._loop.create_future()))
-        self._changed.set()
-        await gate
+        if self._saver.has_records or self._waiting or not self._is_in_step:
+            self._waiting.append((name, gate := self._loop.create_future()))
+            self._changed.set()
+            await gate
         self._running[run_id] = name
 
     def _leave(self, run_id: UUID) -> None:
@@ -161,6 +164,10 @@ class _Saver(BaseCheckpointSaver[int]):
         self._thread, self._on_write, self._lock = thread, on_write, threading.Lock()
         self._new: list[Record] = []  # never rebound: LangGraph may use a shallow copy of this object
         self._interrupted: list[Record] = []
+
+    @property
+    def has_records(self) -> bool:
+        return bool(self._new)
 
     @property
     def has_writes(self) -> bool:

@@ -32,7 +32,8 @@ def input_of(graph: Graph, task: Task) -> tuple[object, object]:
     objective, inputs, fields = task.objective, {**task.inputs}, _input_fields(graph)
     in_context = get_type_hints(graph.context_schema) if graph.context_schema else {}
     context = {name: inputs.pop(name) for name in in_context if name in inputs and name not in (fields or ())} or None
-    is_empty = objective in (None, "", {})
+    is_name = objective in [*task.required_capabilities]  # as from `converge submit`; it only routes the task
+    is_empty = objective in (None, "", {}) or (is_name and ("messages" not in (fields or ()) or "messages" in inputs))
     if isinstance(objective, dict) and (fields is None or objective.keys() <= fields.keys()):
         if both := sorted(objective.keys() & inputs.keys()):
             raise GiveUp(f"{both[0]!r} is in both the objective and the inputs; give it once")
