@@ -18,6 +18,7 @@ from langgraph.graph import END, START, MessagesState, StateGraph
 from pydantic import BaseModel
 
 from converge.app import App, TaskFailed
+from converge.coordination.retention import Retention, Sweeper
 from converge.core.plain import pack
 from converge.core.task import Task
 from converge.core.tools import current_call
@@ -137,7 +138,7 @@ async def test_a_typed_result_is_the_structured_response_or_the_reply_as_json(ap
             await texts.returning(list[int]).ask("Read it.")
 
 
-async def test_a_session_is_a_thread_of_its_completed_tasks(app):
+async def test_a_session_is_a_thread_of_its_completed_tasks(app, store):
     def script(messages):
         if messages[-1].text == "fail":
             raise ValueError("no")
@@ -152,6 +153,10 @@ async def test_a_session_is_a_thread_of_its_completed_tasks(app):
         with pytest.raises(TaskFailed, match="node model failed: ValueError: no"):
             await ann.ask("fail")
         assert await asyncio.gather(ann.ask("b"), agent.options(session="bob").ask("c")) == ["a b", "c"]
+    sweeper = Sweeper(store, Retention(completed_tasks_sec=0, failed_tasks_sec=0, sessions_sec=0))
+    for _ in range(10):
+        sweeper.step()
+    assert [key for key in store.list() if b"HumanMessage" in pack(store.get(key))] == []
 
 
 async def test_a_session_keeps_delta_channels_and_subgraphs_with_memory(app):
@@ -255,7 +260,7 @@ async def test_nodes_and_tools_have_keys_of_their_own_that_a_retry_keeps(app):
     assert len({*keys}) == 10
 
 
-async def test_a_retry_repeats_only_the_node_that_failed(app):
+async def test_a_retry_repeats_only_the_node_that_failed(app, store):
     runs = []
 
     def steady(state):
@@ -263,8 +268,7 @@ async def test_a_retry_repeats_only_the_node_that_failed(app):
         return {"notes": ["steady"]}
 
     async def flaky(state):
-        await eventually(lambda: runs)
-        await asyncio.sleep(0.05)
+        await eventually(lambda: any("pull, steady" in str(store.get(key)) for key in store.list("journal:")))
         runs.append("flaky")
         return {"notes": [1 / (len(runs) - 2)]}
 
