@@ -104,6 +104,7 @@ UNREACHABLE = ("NewConnectionError", "NameResolutionError", "ConnectTimeoutError
 IMPORT_ALL = """
 import importlib, json, sys, warnings
 warnings.filterwarnings("ignore", "converge.* is deprecated", module="__main__")  # it imports old paths on purpose
+warnings.filterwarnings("ignore", "Legacy A2A tracing")  # a2a-sdk warns when it is imported
 missing = []
 for module, names in json.loads(sys.argv[1]).items():
     try:
