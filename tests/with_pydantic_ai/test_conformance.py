@@ -51,3 +51,6 @@ class TestConverge(conformance.DurableEngineSuite):
     @pytest.fixture
     def engine(self):
         return Engine()
+
+    def marks(self, name):
+        return [pytest.mark.soak] if name in self.scenarios else []
