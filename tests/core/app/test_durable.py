@@ -517,9 +517,8 @@ async def test_equal_tool_calls_of_a_worker_run_once_each_under_keys_of_their_ow
 
 
 @virtual
-async def test_limits_of_the_journal_and_unrecorded_effects_are_refused(app, pay, monkeypatch):
+async def test_limits_of_the_journal_and_misuse_are_refused(app, pay, monkeypatch):
     monkeypatch.setattr(identity, "MAX_CALLS", 3)
-    news = app.topic("news", int)
 
     @app.step
     async def huge() -> bytes:
@@ -528,7 +527,6 @@ async def test_limits_of_the_journal_and_unrecorded_effects_are_refused(app, pay
     cases = {
         "the limit is 8 MiB": huge,
         "can make 3 calls": lambda: pay("a"),
-        "put it in an @app.step": lambda: news.publish(1),
     }
 
     @app.task(durable=True)

@@ -466,8 +466,6 @@ class Client:
 
     def require_agent(self) -> Agent:
         """Return the agent that sends messages from this context and event loop. Raises `NotOpen` if there is none."""
-        if current_replay.get() is not None:
-            raise RuntimeError("a durable task would send this again each time that it resumes; put it in an @app.step")
         loop, job = running_loop(), current_agent.get()
         if job is not None and job.context.node.loop is loop:
             return job

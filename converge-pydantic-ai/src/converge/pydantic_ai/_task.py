@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import operator
 from contextlib import suppress
 from functools import reduce
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
 
 __all__ = ["run_task"]
 
+_log = logging.getLogger(__name__)
+
 
 async def run_task(agent: DurableAgent[Any, Any], task: Task, deps: object, options: PydanticAIOptions) -> Plain:
     """Return the result of `task`. Raises `GiveUp` for what Pydantic AI says that no retry can change."""
@@ -70,10 +73,12 @@ async def run_task(agent: DurableAgent[Any, Any], task: Task, deps: object, opti
 
 def _latest(pairs: list[Any], window: MemoryWindow) -> list[Any]:
     """Return the last questions and answers that fit into `window`."""
-    pairs = pairs[max(0, len(pairs) - window.messages // 2) :]
-    while sum(len(text.encode()) for pair in pairs for text in pair) > window.bytes:
-        del pairs[0]
-    return pairs
+    kept = pairs[max(0, len(pairs) - window.messages // 2) :]
+    while sum(len(text.encode()) for pair in kept for text in pair) > window.bytes:
+        del kept[0]
+    if dropped := 2 * (len(pairs) - len(kept)):
+        _log.warning("a session drops its %d oldest messages; raise the option memory to keep more", dropped)
+    return kept
 
 
 def _schema_of(output_type: object) -> Plain:
