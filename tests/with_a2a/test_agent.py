@@ -142,23 +142,40 @@ async def test_a_long_task_frees_its_worker_survives_a_deploy_and_streams_once(r
     assert (len(remote.started), remote.cancelled) == (2, [])
 
 
+class Other(Worker):
+    capabilities = ("far",)
+
+    async def work(self, task):
+        return "other"
+
+
 @pytest.mark.parametrize("order", ["slow", "ask"])
-async def test_a_task_that_another_kind_of_agent_could_claim_is_not_parked(remote, monkeypatch, order):
-    class Other(Worker):
-        capabilities = ("far",)
-
-        def decide(self, messages, tasks):
-            return []
-
+async def test_a_parked_task_is_left_to_the_agent_with_its_url(remote, monkeypatch, order):
     monkeypatch.setattr(_turn, "HOLD_SEC", 0)
     app, far = app_for(remote.url, store := MemoryStore())
-    app.add("other", Other)
     async with app.workers():
-        task = TaskManager(store).submit(Task(objective=order, required_capabilities=["far"]))
-        await until(lambda: remote.started)
-        await asyncio.sleep(0.15)  # it would be parked by now
-        await far.handle(task).send("input", "S") if order == "ask" else remote.go.set()
-        assert (await ended(store, task)).attempt == 1
+        handle = await far.submit(order).stored()
+        await until(lambda: remote.started and is_parked(store, handle))
+    async with serving() as elsewhere:
+        rivals, far = app_for(elsewhere.url, store)
+        rivals.add("other", Other)
+        async with rivals.workers():
+            await far.handle(handle.id).send("input", "S") if order == "ask" else remote.go.set()
+            await asyncio.sleep(0.1)
+            async with app_for(remote.url + "/", store)[0].workers():
+                assert (await ended(store, handle.id)).result == ("size S" if order == "ask" else "slow")
+    assert (len(remote.started), elsewhere.count(CARD)) == (1, 0)
+
+
+async def test_a_new_task_for_a_server_that_is_down_goes_to_another_kind_of_agent(caplog):
+    with bound_socket() as listener:
+        app, _ = app_for(url_of(listener), store := MemoryStore())
+        async with app.workers():
+            task = submit(store, "slow")
+            await until(lambda: "is not available" in caplog.text)
+    (rivals := App(store)).add("other", Other)
+    async with rivals.workers():
+        assert (await ended(store, task)).result == "other"
 
 
 @pytest.mark.parametrize("order", ["slow", "ask"])
@@ -181,7 +198,8 @@ async def test_a_timeout_of_the_task_starts_no_second_remote_task_and_then_cance
     assert (task.state, task.attempt, len(remote.started)) == (TaskState.FAILED, 2, 1)
 
 
-async def test_a_task_waits_for_the_server_that_has_it_even_under_a_new_url(remote, caplog):
+async def test_a_task_waits_for_the_server_that_has_it_even_under_a_new_url(remote, caplog, monkeypatch):
+    monkeypatch.setattr(_agent.A2AAgent, "journal_kind", "a2a:old")
     app, far = app_for(remote.url, store := MemoryStore())
     async with app.workers():
         handle = await far.submit("ask").stored()

@@ -21,7 +21,6 @@ from converge.core.errors import OutcomeUnknown, StoreUnavailable, VersionConfli
 from converge.core.store import versioned
 from converge.core.task import TaskState
 from converge.core.tools import current_call
-from converge.network.discovery import DiscoveryQuery
 from converge.plugins import Secret
 
 if TYPE_CHECKING:
@@ -106,7 +105,8 @@ class A2AAgent(Worker):
         super().__init__(identity)
         self.options = A2AOptions(**options)
         self.concurrency = self.options.concurrency
-        self.capabilities = [*self.capabilities, _capability(self.options.url)]
+        if self.journal_kind is None:  # only one server knows a remote task
+            self.journal_kind = f"a2a:{self.options.url.rstrip('/')}"
 
     async def on_start(self) -> None:
         """Prepare the client. The remote agent need not be up."""
@@ -137,6 +137,7 @@ class A2AAgent(Worker):
         session = await journal.load_session() or {"a2a_context": ""}
         if not isinstance(session, dict) or "a2a_context" not in session:
             raise GiveUp(f"another kind of agent began this session, and {self.name} cannot go on; use a new session")
+        await self._check_server(task)
         values, before, failures = first, {"context_id": session["a2a_context"]}, 0
         for turn in count():
             body = partial(self._run_turn, task, turn, values, before)
@@ -145,7 +146,7 @@ class A2AAgent(Worker):
                 break
             if "question" in outcome:
                 await emit({"type": "input_required", "question": outcome["question"]})
-                values, before = [await self._answer(task)], outcome
+                values, before = [await receive("input")], outcome
                 continue
             if outcome["by"] == task.id:  # else this is its copy, from `converge retry`
                 failures += 1
@@ -163,18 +164,20 @@ class A2AAgent(Worker):
         assert self.context.tasks is not None  # a worker has one
         return self.context.tasks
 
-    async def _answer(self, task: Task) -> Plain:
-        holding = asyncio.create_task(self._hold(task))
-        try:
-            answer: Plain = await receive("input")
-            return answer
-        finally:
-            holding.cancel()
+    async def _check_server(self, task: Task) -> None:
+        """Leave a new task to the rest of the pool if the server is down. After a step, no other kind can claim it."""
+        from converge.a2a._remote import NoReply, Refused
 
-    async def _hold(self, task: Task) -> None:
-        """Keep `task` on this worker, as any branch that is busy does, while another kind of agent could claim it."""
-        while await self._has_rivals(task):  # noqa: ASYNC110  # nothing signals that an agent has left
-            await asyncio.sleep(30)
+        try:
+            if await self.context.run(self._tasks.store.get, _PREFIX + task.id) is None:
+                await self._remote.connect()
+        except StoreUnavailable as error:
+            raise Retry from error
+        except NoReply as error:
+            _log.warning("%s is not available, so its task waits: %s", self.options.url, error)
+            raise Retry(error.after) from error
+        except Refused as error:
+            raise GiveUp(f"{self.options.url}: {error}") from None
 
     async def _run_turn(self, task: Task, turn: int, values: list[Plain], before: dict[str, Any]) -> Plain:
         try:
@@ -218,20 +221,7 @@ class A2AAgent(Worker):
         except ValueError as error:
             return {"error": f"cannot send this to {self.options.url}: {error}", "is_final": True}
         running = Turn(self._remote, self.options, sent, save, before.get("asked"))
-        return await running.run(request, partial(self._may_park, task))
-
-    async def _may_park(self, task: Task) -> bool:
-        """Return whether `task` can wait without a worker: its timeout would start over, or another agent do it too."""
-        return "timeout_sec" not in task.constraints and not await self._has_rivals(task)
-
-    async def _has_rivals(self, task: Task) -> bool:
-        peers = await self.context.discover(DiscoveryQuery(capabilities=task.required_capabilities))
-        own = _capability(self.options.url)
-        others = {peer.id for peer in peers if all(each.name != own for each in peer.capabilities)}
-        if others and task.pool_id is not None and self.context.pools is not None:
-            pool = await self.context.run(self.context.pools.get_pool, task.pool_id)
-            others &= set() if pool is None else pool.agents
-        return bool(others)
+        return await running.run(request, may_park="timeout_sec" not in task.constraints)  # which would start over
 
     async def _sweep_forever(self) -> None:
         pause = SWEEP_SEC
@@ -268,11 +258,6 @@ class A2AAgent(Worker):
                 is_done = task is not None and task.state is TaskState.COMPLETED and task.assigned_to == self.id
                 ended.append((_PREFIX + task_id, record, is_done))
         return ended
-
-
-def _capability(url: str) -> str:
-    """Return the name by which the agents for one URL know each other."""
-    return f"a2a:{url}"
 
 
 def _values_of(task: Task) -> list[Plain]:

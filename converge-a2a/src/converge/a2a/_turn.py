@@ -78,7 +78,7 @@ class Turn:
         self._remote, self._options, self._sent, self._asked = remote, options, sent, asked
         self._store = save
 
-    async def run(self, request: SendMessageRequest, may_park: Callable[[], Awaitable[bool]]) -> dict[str, Any]:
+    async def run(self, request: SendMessageRequest, *, may_park: bool) -> dict[str, Any]:
         """Return a dict with `result`, `question` or `error`. Raises `Retry` to wait without a worker."""
         sent, has_warned = self._sent, False
         while True:
@@ -92,12 +92,12 @@ class Turn:
             except NoReply as error:
                 if not has_warned:
                     _log.warning("%s is not available, so its task waits: %s", self._options.url, error)
-                if sent.stage in ("new", "refused") and not sent.task_id:  # another member of the pool may take it
+                if sent.stage in ("new", "refused") and not sent.task_id:  # there is nothing to follow
                     raise Retry(error.after) from error
                 pause, is_down, has_warned = max(error.after, DOWN_SEC), True, True
             age = time.time() - sent.sent_at
             pause = max(pause, min(age / 10, 30), 0.02)
-            if (age > HOLD_SEC or (is_down and pause > 1)) and await may_park():
+            if (age > HOLD_SEC or (is_down and pause > 1)) and may_park:
                 raise Retry(pause)
             await asyncio.sleep(pause)
 

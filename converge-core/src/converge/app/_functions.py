@@ -298,6 +298,7 @@ class FunctionWorker(Worker):
     """
 
     converge_options: ClassVar[type[FunctionOptions]] = FunctionOptions
+    journal_kind = "function"
 
     @classmethod
     def from_options(
@@ -339,6 +340,9 @@ class FunctionWorker(Worker):
         self._shares_processes = concurrency is None and self._reference is not None
         self._timetable = timetable
         self._following: asyncio.Task[None] | None = None
+
+    def _kind_for(self, task: Task) -> str | None:
+        return None if self._task_name in task.required_capabilities else self._journal_kind  # its name routes it
 
     def _process_share(self, context: AgentContext) -> ProcessShare | None:
         if not self._shares_processes:

@@ -123,6 +123,13 @@ class Worker(BackgroundAgent):
     durable: bool = False
     """Whether `work`, which must then be a coroutine function, resumes like a task with `durable=True`."""
 
+    journal_kind: str | None = None
+    """Once a durable worker has recorded something for a task, only workers of the same kind can claim that task.
+
+    Each of Converge's own agents has a kind, which its subclasses share; all other workers have the kind "worker". The
+    kind is stored with the task, so keep it across deploys. Read at startup.
+    """
+
     if TYPE_CHECKING:  # so that a subclass can say `capabilities = ["review"]`
         capabilities: Iterable[Capability | str]  # type: ignore[assignment]  # wider than what an agent returns
 
@@ -136,6 +143,8 @@ class Worker(BackgroundAgent):
             self._task_slots.close()
         if context is not None and self.durable and not inspect.iscoroutinefunction(self.work):
             raise TypeError(f"{type(self).__name__} is durable, so its work must be a coroutine function: async def")
+        if context is not None:
+            self._journal_kind = _kind_of(self) if self.durable else None
         super().bind(context)
         methods = [getattr(method, "__func__", None) for method in (self.decide, self.on_tick)]
         takes_offers = methods == [type(self)._standard_decide, Agent.on_tick]
@@ -240,13 +249,17 @@ class Worker(BackgroundAgent):
             from converge.app._durable.replay import Replay  # most workers never need it
 
             slots = self._task_slots
-            replay = Replay(attempt, is_draining=lambda: slots is not None and slots.is_draining)
+            replay = Replay(attempt, lambda: slots is not None and slots.is_draining, self._kind_for(attempt.task))
             if slots is not None:
                 slots.only_waits[asyncio.current_task()] = replay.only_waits
             return call_user_code(replay.run, lambda: call_user_code(self.work, attempt.task))
         if inspect.iscoroutinefunction(self.work):
             return call_user_code(self.work, attempt.task)
         return call_in_thread(f"converge-work-{self.name}", self.work, attempt.task)
+
+    def _kind_for(self, task: Task) -> str | None:
+        """Return the kind to keep `task` for once it has a journal, or None if it needs none."""
+        return self._journal_kind
 
     def _call_for(self, task: Task, name: str | None = None) -> ToolCall:
         return ToolCall(
@@ -319,6 +332,18 @@ def awaiting(task: Task) -> Iterator[None]:
             del awaited[job]
         if slots is not None:
             slots.count_processes()
+
+
+def _kind_of(worker: Worker) -> str:
+    """Return the kind that a worker states, or else the name of the Converge package that its class derives from."""
+    if (kind := worker.journal_kind) is not None:
+        if not isinstance(kind, str) or not kind:
+            raise TypeError(f"the journal_kind of {type(worker).__name__} must be a non-empty str, not {kind!r}")
+        return kind
+    modules = (each.__module__ for each in type(worker).__mro__ if issubclass(each, Worker))
+    module = next(each for each in modules if each.startswith("converge."))
+    package = module.removeprefix("converge.").removeprefix("extensions.").partition(".")[0]
+    return "worker" if package == "app" else package.replace("_", "-")
 
 
 def _span(task: Task) -> AbstractContextManager[object]:

@@ -35,7 +35,7 @@ from converge.coordination._tasks.moves import (
 )
 from converge.coordination._tasks.planner import MovePlanner, check_agent
 from converge.coordination._tasks.progress import ProgressCounter, TaskProgress
-from converge.coordination._tasks.ready import ANYTHING, Filter
+from converge.coordination._tasks.ready import ANYTHING, AgentFilter, Filter
 from converge.coordination._tasks.record import Claim, FailedAttempt, TaskEvent, TaskRecord, retry_id
 from converge.coordination._tasks.store import TaskStore, id_of
 from converge.coordination._tasks.terms import Terms
@@ -214,7 +214,7 @@ class TaskManager:
         """
         if limit is not None and limit < 0:
             raise ValueError(f"a limit must be 0 or more, not {limit}")
-        wanted = Filter(pool_ids, capabilities, topics)
+        wanted = self._filter(agent_id, pool_ids, capabilities, topics)
         with self._synced() as cache:
             found = cache.ready.pending(wanted, agent_id, limit)
         return self._as_tasks(found)
@@ -235,10 +235,9 @@ class TaskManager:
         """
         if limit is not None and limit < 0:
             raise ValueError(f"a limit must be 0 or more, not {limit}")
+        wanted = self._filter(agent_id, pool_ids, capabilities, topics)
         with self._synced() as cache:
-            found, place = cache.ready.arrived_after(
-                after, cache.cursor or 0, Filter(pool_ids, capabilities, topics), limit
-            )
+            found, place = cache.ready.arrived_after(after, cache.cursor or 0, wanted, limit)
         return self._as_tasks(found), place
 
     def list_held_tasks(self, agent_id: str) -> list[Task]:
@@ -526,7 +525,8 @@ class TaskManager:
 
         For one agent in one process at a time: if the earlier process is still alive, it loses its claims.
         """
-        orphans = [held.record for held in self._held(agent_id) if not self._cache.claims.holds(held.record)]
+        with self._synced() as cache:
+            orphans = [held.record for held in cache.timers.held_by(agent_id) if not cache.claims.holds(held.record)]
         return self._release([each for each in orphans if not each.is_awarded], TaskRecord.lose_process)
 
     # -- ended tasks
@@ -592,7 +592,8 @@ class TaskManager:
         on the latest copies of its dependencies. Calling this twice, or in two processes, creates one copy.
         `by` becomes its `submitted_by`. Raises `InvalidTransition` when the task has not failed.
 
-        The copy resumes the journal of a durable task and keeps its `once_key`, unless it is `fresh`.
+        The copy resumes the journal of a durable task and keeps its `once_key` and its kind of worker, unless it is
+        `fresh`.
         """
         self._tasks.format.migrate()
         record, version = self._tasks.read_existing(task_id)
@@ -612,7 +613,10 @@ class TaskManager:
         copy.submitted_by = by
         existing = self._tasks.versions(copy.depends_on)
         copy.depends_on = [self._latest_copy(name) for name in copy.depends_on if name in existing]
-        self.submit(copy)
+        new = self._planner.new_records([copy], get_current_traceparent())[copy.id]
+        new = new.relabelled(journal_kind=None if fresh else record.journal_kind)
+        self._cancel_replaced([new])
+        raised(self._commit([self._planner.submission(new)])[0])
         (marked,) = self._writer.apply([Change(task_id, _mark_retried, (version,))])
         if isinstance(marked, Exception) and not isinstance(marked, UnknownTask):  # the copy shows it while it is kept
             self._count("hints_left")
@@ -835,6 +839,17 @@ class TaskManager:
     def _as_tasks(self, records: Iterable[TaskRecord]) -> list[Task]:
         return [record.to_task() for record in self._tasks.whole(records)]
 
+    def _filter(
+        self,
+        agent_id: str,
+        pool_ids: Collection[str] | None,
+        capabilities: Collection[str] | None,
+        topics: Collection[Topic] | None,
+    ) -> Filter:
+        if not agent_id:
+            return Filter(pool_ids, capabilities, topics)
+        return AgentFilter(pool_ids, capabilities, topics, self._terms.journal_kinds.get(agent_id))
+
     def _offers(self, wanted: Filter, limit: int) -> tuple[list[TaskRecord], bool]:
         """Return the first tasks that no other worker was just offered, and whether a later call may find more.
 
@@ -871,8 +886,12 @@ class TaskManager:
         return self._cache.claims.records_of(agent_id)
 
     def _held(self, agent_id: str) -> list[TimedTask]:
+        """Return the agent's tasks, without those that it cannot resume, such as awards: their leases run out."""
         with self._synced() as cache:
-            return cache.timers.held_by(agent_id)
+            held = cache.timers.held_by(agent_id)
+        if agent_id not in self._terms.journal_kinds:  # it runs elsewhere
+            return held
+        return [each for each in held if not self._terms.is_of_other_kind(each.record, agent_id)]
 
     def _held_here(self, agent_id: str) -> list[TimedTask]:
         return [held for held in self._held(agent_id) if self._cache.claims.holds(held.record)]

@@ -79,6 +79,7 @@ class Agent:
     A configuration that would run them in other processes is refused.
     """
 
+    _journal_kind: str | None = None  # of a durable worker, once it is bound; see `Worker.journal_kind`
     _step_names: Sequence[str] = ()  # approval rules may name them like tools
     _capabilities_of_class: tuple[Capability, ...] = ()
 

@@ -279,7 +279,7 @@ def _award(task: TaskRecord, facts: Facts) -> Reason:
 
 def _offer(task: TaskRecord, facts: Facts) -> Reason:
     """Explain who could claim the task. Cached, because a backlog has few distinct requirements."""
-    key = task.pool_id, repr(task.topic), *task.required_capabilities
+    key = task.pool_id, repr(task.topic), task.journal_kind, *task.required_capabilities
     if key not in facts._offers:
         facts._offers[key] = _find_offer(task, facts)
     offer = facts._offers[key]
@@ -312,6 +312,12 @@ def _find_offer(task: TaskRecord, facts: Facts) -> Reason:
         able = [agent for agent in able if Filter(topics=facts.topics(agent.id) or None).takes(task)]
         if not able:
             return nobody("nobody who could do it subscribes to its topic ", _code(task.topic["namespace"]))
+    if task.journal_kind is not None:
+        able = [agent for agent in able if agent._journal_kind == task.journal_kind]
+        if not able:
+            advice = _code("converge retry --fresh")
+            began = "only an agent of the kind ", _code(task.journal_kind), " can resume it"
+            return nobody(*began, "; start one, or cancel it and use ", advice)
     healthy = [agent for agent in able if agent.last_error is None]
     if not healthy:
         text = f" could do it but reported an error{_detail(able[0].last_error)}"

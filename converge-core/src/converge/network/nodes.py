@@ -58,6 +58,7 @@ class AgentStatus:
     since: float | None = field(default=None, validator=validators.optional(_check_seconds))
     idle_since: float | None = field(default=None, validator=validators.optional(_check_seconds))
     last_error: str | None = field(default=None, validator=_optional_text)
+    _journal_kind: str | None = field(default=None, validator=_optional_text, alias="_journal_kind", repr=False)
 
 
 def _status(value: object) -> AgentStatus:

@@ -322,6 +322,7 @@ class AgentRuntime:
             since=None if task is None else task.claimed_at,
             idle_since=time.time() - idle_sec if idle_sec > _WORKING_SEC else None,
             last_error=self._last_error,
+            _journal_kind=self.agent._journal_kind,
         )
 
     @property

@@ -184,7 +184,8 @@ def agents(as_json: bool, store: str | None) -> None:
 
 def _described_agents(view: StoreView) -> list[dict[str, Any]]:
     return [
-        asdict(agent) | {"host": node.host, "process_id": node.process_id, "heartbeat_at": node.renewed_at}
+        asdict(agent, filter=lambda field, _: not field.name.startswith("_"))
+        | {"host": node.host, "process_id": node.process_id, "heartbeat_at": node.renewed_at}
         for node in view.nodes()
         for agent in node.agents
     ]

@@ -51,12 +51,12 @@ class Wait(NamedTuple):
 class Replay:
     """Runs a body against the journal of `attempt`. Use it once, on the event loop of the worker.
 
-    Once its worker `is_draining`, it begins no more calls.
+    Once its worker `is_draining`, it begins no more calls. Before it records one, it keeps the task for `kind`.
     """
 
-    def __init__(self, attempt: Attempt, is_draining: Callable[[], bool] = bool) -> None:
+    def __init__(self, attempt: Attempt, is_draining: Callable[[], bool] = bool, kind: str | None = None) -> None:
         self.attempt, self._is_draining = attempt, is_draining
-        self.writer = JournalWriter(attempt, self.fail)
+        self.writer = JournalWriter(attempt, self.fail, kind)
         self.entries = self.writer.log.calls
         self.journal: object = None
         """The public face of this replay, once it is asked for."""

@@ -31,7 +31,7 @@ _log = logging.getLogger(__name__)
 class JournalWriter:
     """Appends to the journal of `attempt` in the background. `on_error` is called when it can never write again."""
 
-    def __init__(self, attempt: Attempt, on_error: Callable[[Exception], object]) -> None:
+    def __init__(self, attempt: Attempt, on_error: Callable[[Exception], object], kind: str | None) -> None:
         assert attempt.context.tasks is not None  # it has given the task
         self.tasks, self._task = attempt.context.tasks, attempt.task
         self.id = journal_id(self._task.id, self._task.constraints)
@@ -42,6 +42,7 @@ class JournalWriter:
         self._error: Exception | None = None
         self._written_at = -math.inf
         self._may_have_crashed = self._task.attempt > 1
+        self._unstored_kind = kind
 
     @property
     def has_just_written(self) -> bool:
@@ -105,6 +106,9 @@ class JournalWriter:
         del self._writes[0]
 
     async def _append(self, page: list[tuple[str, Entry]]) -> None:
+        if self._unstored_kind is not None:  # first, so that no crash leaves a journal to another kind of worker
+            await self.on_store(self._store_kind, self._unstored_kind)
+            self._unstored_kind = None
         task, began_at = self._task, asyncio.get_running_loop().time()
         if not await self.on_store(self.log.append, task.id, task.attempt, page):
             raise ClaimLost(f"attempt {task.attempt} of task {task.id} has been replaced", task.id)
@@ -112,6 +116,12 @@ class JournalWriter:
         if self._may_have_crashed and any("ended_at" in fields for _, fields in page):
             self._may_have_crashed = False
             await self.on_store(self._forgive_crashes)
+
+    def _store_kind(self, kind: str) -> None:
+        task = self._task
+        known = self.tasks._tasks.last_known(task.id)
+        if known is None or known[0].journal_kind != kind:
+            self.tasks._change(task.id, TaskRecord.begin_journal, task.assigned_to, task.attempt, kind)
 
     def _forgive_crashes(self) -> None:
         task = self._task

@@ -66,7 +66,8 @@ class MovePlanner:
             return False if is_answer else result
         record = result.record
         if isinstance(move, ClaimMove):
-            if record.assigned_to != move.agent_id or not record.is_assigned:
+            is_held = record.assigned_to == move.agent_id and record.is_assigned
+            if not is_held or (not result.stored and self._terms.is_of_other_kind(record, move.agent_id)):
                 return False
             claim = self._cache.claims.get(move.agent_id, record.id) if result.stored else None
             return claim if claim is not None and claim.attempt == record.attempt else record.to_claim()
@@ -132,6 +133,8 @@ class MovePlanner:
         """Return the transition of `claim`, which depends on what this manager holds and on other tasks."""
         self._cache.confirm(record)
         if record.assigned_to == agent_id and self._cache.claims.holds(record):
+            return record
+        if self._terms.is_of_other_kind(record, agent_id):
             return record
         if record.depends_on and record.is_pending and (record.blocked or record.token is None):  # None: not migrated
             needed = [each for each, _ in self._tasks.read_many(record.depends_on).values()]

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from converge.coordination._tasks.store import TaskStore
     from converge.core.store import LaneEntry
 
-__all__ = ["ANYTHING", "HOLD_SEC", "Filter", "ReadyTasks"]
+__all__ = ["ANYTHING", "HOLD_SEC", "AgentFilter", "Filter", "ReadyTasks"]
 
 HOLD_SEC = 1.0
 """How long a task that was offered to one worker is not offered to another."""
@@ -38,6 +38,7 @@ class _Route(NamedTuple):
     pool_id: str | None
     required_capabilities: frozenset[str]
     topic: dict[str, Any] | None
+    journal_kind: str | None = None
 
 
 def _names(names: Collection[str] | None) -> frozenset[str] | None:
@@ -71,6 +72,17 @@ class Filter:
     def matching(self, records: Iterable[TaskRecord]) -> Iterator[TaskRecord]:
         """Yield those of `records` whose topic fits; their pools and capabilities are not checked."""
         return filter(self._takes_topic, records)
+
+
+@frozen
+class AgentFilter(Filter):
+    """A filter that also leaves out the tasks which another kind of worker has begun."""
+
+    journal_kind: str | None = None
+
+    def takes(self, record: TaskRecord | _Route) -> bool:
+        """Return whether the kind fits too."""
+        return record.journal_kind in (None, self.journal_kind) and super().takes(record)
 
 
 ANYTHING = Filter()
@@ -199,7 +211,7 @@ class ReadyTasks:
 @lru_cache(4096)
 def _named_route(lane: str) -> _Route | None:
     route = route_of(lane)
-    return None if route is None else _Route(route[0], frozenset(route[1]), route[2])
+    return None if route is None else _Route(route[0], frozenset(route[1]), *route[2:4])
 
 
 def _rotated(entries: list[LaneEntry], offset: int) -> Iterator[LaneEntry]:

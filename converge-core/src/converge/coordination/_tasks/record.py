@@ -75,7 +75,7 @@ _STATES = frozenset(state.value for state in TaskState if state is not TaskState
 _SHAPE: dict[str, tuple[type, ...]] = {
     **dict.fromkeys(("id", "evaluator", "state"), (str,)),
     **dict.fromkeys(("pool_id", "assigned_to", "error", "idempotency_key"), (str, NoneType)),
-    **dict.fromkeys(("traceparent", "submitted_by", "token", "waits_for", "queue"), (str, NoneType)),
+    **dict.fromkeys(("traceparent", "submitted_by", "token", "waits_for", "queue", "journal_kind"), (str, NoneType)),
     "blocked": (bool, NoneType),
     **dict.fromkeys(("retried", "admitted"), (int, NoneType)),
     **dict.fromkeys(("inputs", "constraints"), (dict,)),
@@ -197,6 +197,8 @@ class TaskRecord:
     """The latest attempt that those limits have allowed."""
     adopted: list[str] | None = None
     """The constraints that came from a claimant, not from the submitter."""
+    journal_kind: str | None = None
+    """The kind of worker that has begun its journal. No other agent can claim it."""
     retried: int | None = None
     """For a task that was requeued, the version at which it failed; True if that is not known."""
     stamp: list[Plain] | None = field(default=None, eq=False)
@@ -530,7 +532,7 @@ class TaskRecord:
         if again and attempt in (None, self.attempt) and same(self.result, result):
             return self
         self._check_claimant(agent_id, attempt)
-        return self._end(_COMPLETED, "completed", now, result=result)
+        return self._end(_COMPLETED, "completed", now, result=result)._with(journal_kind=None)
 
     def fail(self, agent_id: str, attempt: int | None, reason: str, now: float, *, retry: bool = True) -> TaskRecord:
         """Fail the claimant's attempt: PENDING again while `retry` and `max_retries` allow, else FAILED."""
@@ -583,6 +585,10 @@ class TaskRecord:
         return self.renew(agent_id, attempt, now)._with(
             not_started=self.not_started + self.lost_attempts, history=event
         )
+
+    def begin_journal(self, agent_id: str, attempt: int, kind: str, now: float) -> TaskRecord:
+        """Renew the lease, and keep the task for workers of this `kind`."""
+        return self.renew(agent_id, attempt, now)._with(journal_kind=kind)
 
     def revoke(self, by: str, attempt: int | None, now: float) -> TaskRecord:
         """Revoke the claim for an operator: PENDING at once; the attempt does not count."""

@@ -30,18 +30,25 @@ class Terms:
 
     def __init__(self) -> None:
         self._functions: dict[str, dict[str, dict[str, Any]]] = {}  # their constraints, by agent and name
+        self.journal_kinds: dict[str, str | None] = {}
         self.app_agents: set[str] = set()
         self.version = 0
 
-    def add(self, agent_id: str, capabilities: Iterable[Capability]) -> None:
+    def add(self, agent_id: str, capabilities: Iterable[Capability], journal_kind: str | None = None) -> None:
         """Note an agent that starts."""
+        self.journal_kinds[agent_id] = journal_kind
         self._functions[agent_id] = {each.name: function_constraints(each.constraints) for each in capabilities}
         self.version += 1
 
     def remove(self, agent_id: str) -> None:
         """Undo `add`."""
         self._functions.pop(agent_id, None)
+        self.journal_kinds.pop(agent_id, None)
         self.version += 1
+
+    def is_of_other_kind(self, record: TaskRecord, agent_id: str) -> bool:
+        """Return whether a worker of another kind than this agent has begun the task."""
+        return record.journal_kind is not None and record.journal_kind != self.journal_kinds.get(agent_id)
 
     def limits(self) -> dict[str, Limits]:
         """Return the limits, possibly none, of each capability that an agent here has."""

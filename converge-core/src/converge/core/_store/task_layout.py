@@ -4,7 +4,7 @@
 
 | lane             | holds                                          | rank                         |
 |------------------|------------------------------------------------|------------------------------|
-| `ready/<route>`  | what can be claimed, by pool, needs and topic  | higher priority first        |
+| `ready/<route>`  | what can be claimed; see `route_of`            | higher priority first        |
 | `waiting/later`  | tasks in a pause                               | its end, Unix ms             |
 | `waiting/needs`  | tasks with an open dependency                  |                              |
 | `waiting/award`  | tasks that wait for an award                   |                              |
@@ -69,7 +69,8 @@ def label(task: dict[str, Any]) -> list[Any]:
     if "queue" in task and task.get("admitted") != task.get("attempt", 0) + 1:
         return [task["queue"], _place_in_queue(task)]
     topic = json.dumps(task["topic"], sort_keys=True) if task.get("topic") else "null"
-    return [_ready_lane(task.get("pool_id"), topic, *task.get("required_capabilities", ())), ~task.get("priority", 0)]
+    lane = _ready_lane(task.get("pool_id"), topic, task.get("journal_kind"), *task.get("required_capabilities", ()))
+    return [lane, ~task.get("priority", 0)]
 
 
 def held_lane(agent_id: str) -> str:
@@ -78,7 +79,7 @@ def held_lane(agent_id: str) -> str:
 
 
 def route_of(lane: str) -> list[Any] | None:
-    """Return the pool, required capabilities and topic of a ready lane; None if they did not fit into its name."""
+    """Return a ready lane's pool, required capabilities, topic and any journal kind; None if its name is a hash."""
     return json.loads(lane[len(READY) :]) if lane.startswith(READY + "[") else None
 
 
@@ -151,8 +152,9 @@ def milliseconds(seconds: float) -> int:
 
 
 @lru_cache(1024)
-def _ready_lane(pool_id: str | None, topic: str, *required: str) -> str:
-    route = f"[{json.dumps(pool_id)},{json.dumps(sorted({*required}))},{topic}]"
+def _ready_lane(pool_id: str | None, topic: str, journal_kind: str | None, *required: str) -> str:
+    kind = "" if journal_kind is None else f",{json.dumps(journal_kind)}"
+    route = f"[{json.dumps(pool_id)},{json.dumps(sorted({*required}))},{topic}{kind}]"
     return READY + (route if len(route) <= _MAX_NAME_LENGTH else hashlib.sha256(route.encode()).hexdigest())
 
 

@@ -99,7 +99,7 @@ class HeldTasks:
     def open(self) -> None:
         """Use offers instead of lists if the agent, which is bound by now, is a worker that takes them."""
         if self._tasks is not None:
-            self._tasks._terms.add(self._agent.id, self._agent.capabilities)
+            self._tasks._terms.add(self._agent.id, self._agent.capabilities, self._agent._journal_kind)
         slots = getattr(self._agent, "_task_slots", None)
         if self._tasks is not None and isinstance(slots, Slots) and slots.takes_offers:
             self._offers = Offers(

@@ -175,7 +175,8 @@ class Offers:
     def _wanted(self) -> Filter:
         if self._pools is not None:  # each claim of a task in a pool has brought them up to date
             self.pool_ids = self._pools._last_known_pools(self._agent.id)
-        return Filter(self.pool_ids, self._agent.capabilities.names(), self._agent.topics or None)
+        agent = self._agent
+        return self._tasks._filter(agent.id, self.pool_ids, agent.capabilities.names(), agent.topics or None)
 
     def _read_pools(self, now: float) -> bool:
         """Return whether the pools of the agent have changed."""

@@ -153,6 +153,8 @@ class LLMAgent(Host):
         self._prompt_bytes, self._timeout = max_prompt_bytes, timeout_sec
         self._corrections = corrections
         self._check_arguments()
+        if self._overrides_decide:  # it reads no journal, so it must not claim what another agent has begun
+            self.durable = False
         clock = SystemClock() if clock is None else clock
         if budget is None or budget is _DEFAULT_BUDGET:
             budget = Budget(requests_per_minute=(_DEFAULT_BUDGET.requests_per_minute or 1) * self.concurrency)
