@@ -8,6 +8,7 @@ from converge.app import App, GiveUp, Member, Retry, Worker, current_journal, re
 from converge.app._worker import _kind_of
 from converge.coordination._events import send_event
 from converge.coordination._tasks.record import TaskRecord
+from converge.coordination.pool_manager import PoolManager
 from converge.core.identity import Identity
 from converge.core.task import Task, TaskState
 from converge.extensions.llm import LLMAgent, ScriptedProvider
@@ -153,9 +154,10 @@ async def test_a_task_with_nothing_recorded_is_free_for_any_kind(app, paid):
 async def test_an_award_to_another_kind_lapses(app, paid):
     async def award(deploy):
         async with deploy.workers():
-            await asyncio.sleep(0.1)
-            (agent,) = [each for node in StoreView(app.tasks.store).nodes() for each in node.agents]
-            app.tasks.award(task, agent.id, start_within_sec=2)
+            (agent_id,) = {
+                *PoolManager(app.tasks.store).get_pool("desk").agents
+            } & deploy.tasks._terms.journal_kinds.keys()
+            app.tasks.award(task, agent_id, start_within_sec=2)
             await asyncio.sleep(10)
 
     task = app.tasks.submit(Task(objective="park", constraints={"award_only": True, "max_attempts": 1}))

@@ -336,8 +336,9 @@ def awaiting(task: Task) -> Iterator[None]:
 
 def _kind_of(worker: Worker) -> str:
     """Return the kind that a worker states, or else the name of the Converge package that its class derives from."""
-    if (kind := worker.journal_kind) is not None:
-        if not isinstance(kind, str) or not kind:
+    kind: object = worker.journal_kind
+    if kind is not None:
+        if type(kind) is not str or not kind:
             raise TypeError(f"the journal_kind of {type(worker).__name__} must be a non-empty str, not {kind!r}")
         return kind
     modules = (each.__module__ for each in type(worker).__mro__ if issubclass(each, Worker))
