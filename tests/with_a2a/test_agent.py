@@ -12,6 +12,7 @@ from starlette.responses import JSONResponse, RedirectResponse, Response
 
 from converge.a2a import A2AOptions, _agent, _turn
 from converge.app import App, TaskFailed, Worker
+from converge.coordination._events import send_event
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import StoreUnavailable
 from converge.core.task import Task, TaskState
@@ -157,10 +158,11 @@ async def test_a_parked_task_is_left_to_the_agent_with_its_url(remote, monkeypat
         handle = await far.submit(order).stored()
         await until(lambda: remote.started and is_parked(store, handle))
     async with serving() as elsewhere:
-        rivals, far = app_for(elsewhere.url, store)
+        rivals = App(store)
+        rivals.add("elsewhere", "a2a", url=elsewhere.url, capabilities=["far"])
         rivals.add("other", Other)
         async with rivals.workers():
-            await far.handle(handle.id).send("input", "S") if order == "ask" else remote.go.set()
+            send_event(rivals.tasks, handle.id, "input", "S") if order == "ask" else remote.go.set()
             await asyncio.sleep(0.1)
             async with app_for(remote.url + "/", store)[0].workers():
                 assert (await ended(store, handle.id)).result == ("size S" if order == "ask" else "slow")
