@@ -63,7 +63,7 @@ async def test_leaving_waits_for_the_clean_up_of_a_cancelled_task_but_not_foreve
 
 async def test_what_a_task_logs_reaches_the_handlers_of_the_program_once(tmp_path, monkeypatch, caplog):
     caplog.set_level(logging.INFO, tasks.log.name)
-    caplog.handler.setFormatter(JsonFormatter())
+    monkeypatch.setattr(caplog.handler, "formatter", JsonFormatter())  # later tests share this handler
     monkeypatch.setenv("AUDIT_FILE", str(tmp_path / "audit"))
     monkeypatch.setattr(tasks.audit, "handlers", [audit := logging.FileHandler(tmp_path / "audit")])
     async with app:
