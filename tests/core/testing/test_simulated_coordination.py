@@ -23,7 +23,12 @@ def in_another_process(expression: str, hash_seed: int) -> str:
     return subprocess.check_output([sys.executable, "-c", code], cwd=root, env=environment, text=True)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 300))])
+QUICK_SEEDS = 0, 232  # in the second, a worker claims a task again while its earlier result waits for the store
+
+
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=() if seed in QUICK_SEEDS else pytest.mark.soak) for seed in range(300)]
+)
 def test_no_fault_breaks_a_guarantee(seed: int) -> None:
     simulate(seed)
 

@@ -68,6 +68,7 @@ class DecisionRunner:
         self._on_store = on_store
         self._tell_agent = tell_agent
         self._unsaved: list[Decision] = []  # decisions that could not be stored yet
+        self._ending_attempts: dict[str, int | None] = {}  # the attempt that each unsaved ending belongs to, by task
         self._save_failures = 0
         self.save_at: float | None = None  # when they are tried again
         self._was_told = False  # the agent has just been called to hear of a task that cannot be submitted
@@ -84,6 +85,7 @@ class DecisionRunner:
             await self._end_unreported(outcomes)
         if not self._unsaved:
             self.save_at, self._save_failures = None, 0
+            self._ending_attempts.clear()
         is_told = have_failed and has_outcome(outcomes, SubmitTask, status="failed")
         if is_told and not self._was_told:
             self._tell_agent()  # tell the agent immediately, but only once
@@ -149,6 +151,12 @@ class DecisionRunner:
         """Retry the decisions that could not be stored."""
         decisions, self._unsaved, self.save_at = self._unsaved, [], None
         known = [one for one in self._agent.outcomes if one.decision not in decisions]
+        if stale := [one for one in decisions if self._is_stale(one)]:
+            decisions = [one for one in decisions if one not in stale]
+            for decision in stale:
+                known.append(Outcome(decision, "refused", error="its claim was lost, and a new attempt has begun"))
+                self._log_outcome(known[-1])
+            self._tell_agent()
         try:
             self._agent.outcomes = (*known, *await self.carry_out(decisions))
         except asyncio.CancelledError:
@@ -193,9 +201,21 @@ class DecisionRunner:
     def _save_later(self, decision: Decision) -> None:
         """Queue `decision` for the next retry, without postponing that retry."""
         self._unsaved.append(decision)
+        if isinstance(decision, _ENDINGS):
+            self._ending_attempts[decision.task_id] = self._attempt_at(decision.task_id)
         if self.save_at is None:
             self._save_failures += 1
             self.save_at = loop_time() + backoff(self._save_failures, _MAX_PAUSE_SEC, first=1.0)
+
+    def _is_stale(self, decision: Decision) -> bool:
+        """Return whether the agent has claimed a task again since this ending, which would then end the new attempt."""
+        if not isinstance(decision, _ENDINGS) or (attempt := self._ending_attempts.pop(decision.task_id, None)) is None:
+            return False
+        return (self._attempt_at(decision.task_id) or 0) > attempt
+
+    def _attempt_at(self, task_id: str) -> int | None:
+        claim = None if self._tasks is None else self._tasks._cache.claims.get(self._agent.id, task_id)
+        return None if claim is None else claim.attempt
 
     async def _end_unreported(self, outcomes: Iterable[Outcome]) -> None:
         """Fail the tasks that the agent could not end: the result is not plain data, or somebody does not allow it."""
