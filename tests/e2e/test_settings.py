@@ -107,7 +107,7 @@ def ends_with_the_probe(run):
 def waits_at_the_stop(run):
     if (task := TaskManager(run.store).get_task("long")) is None:
         TaskManager(run.store).submit(Task("long", required_capabilities=["helper"]))
-    elif task.assigned_to and not run.process.stdin.is_closing():
+    elif task.assigned_to and [*run.folder.rglob("began")] and not run.process.stdin.is_closing():
         run.stop()
     return "did not finish within [run] grace_sec, 0.1 s" in run.log
 

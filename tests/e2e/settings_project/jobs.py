@@ -3,6 +3,7 @@
 import asyncio
 import sys
 import time
+from pathlib import Path
 
 from probes import Probe
 
@@ -14,6 +15,7 @@ probe = app.add("probe", Probe)
 
 @app.task
 def helper() -> None:
+    Path(__file__).with_name("began").touch()
     time.sleep(600)
 
 
