@@ -95,5 +95,5 @@ class _PortableLockFile(LockFile):
 
 
 def _keep_waiting(_attempts: int) -> bool:
-    time.sleep(_POLL_INTERVAL_SEC)  # SQLite's own pauses grow to 100 ms, which starves whoever has waited longest
+    time.sleep(_POLL_INTERVAL_SEC)  # SQLite's own pauses grow to 100 ms, which starves the longest waiter
     return True
