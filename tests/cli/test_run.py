@@ -236,6 +236,15 @@ def test_debug_shows_the_traceback(project: Path) -> None:
     assert "Traceback" in run(project, "--debug", "--set", "store.use=sqlit").stderr
 
 
+def test_an_error_without_a_text_is_named(converge, monkeypatch):
+    def time_out(**options):
+        raise TimeoutError
+
+    monkeypatch.setattr("converge.cli.main.cli", time_out)
+    done = converge("run")
+    assert (done.code, done.err) == (1, "Error: TimeoutError; --debug shows where\n")
+
+
 POSTMEN = """
 from converge.core.agent import Agent, AgentState
 from converge.core.decisions import SendMessage

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import signal
 import time
 import urllib.error
 import urllib.request
@@ -117,6 +118,15 @@ async def test_a_process_that_is_blocked_says_where_and_is_started_again_at_last
     (killed,) = [error for error in errors if "mortals.py" in error]  # a busy machine may take long to end the others
     assert killed.startswith("process 0 has not answered for 0 s; it is at ")
     assert "process 0 ended with signal SIGKILL and starts again in 0.1 s" in caplog.messages
+
+
+async def test_a_stop_ends_the_other_processes_when_one_has_just_exited():
+    exited = await asyncio.create_subprocess_exec("true")
+    await exited.wait()
+    await asyncio.sleep(0)  # asyncio lets go of the process
+    living = await asyncio.create_subprocess_exec("sleep", "60")
+    await _supervisor._stop([exited, living])
+    assert (exited.returncode, living.returncode) == (0, -signal.SIGTERM)
 
 
 async def test_the_only_process_of_a_run_logs_what_blocks_it(caplog: pytest.LogCaptureFixture) -> None:

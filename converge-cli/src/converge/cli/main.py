@@ -148,7 +148,7 @@ def main() -> None:
             raise
         from converge.cli._output import fail
 
-        fail(str(error), code)
+        fail(str(error) or f"{type(error).__name__}; --debug shows where", code)
 
 
 def _ignore_locale() -> None:

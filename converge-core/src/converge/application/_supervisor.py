@@ -372,7 +372,7 @@ class _Process:
         _log.error(
             "process %d %s; killing it. An agent that works for so long needs `blocking = True`", self.number, problem
         )
-        child.kill()
+        _send_signal(child, signal.SIGKILL)
 
     async def _blocked(self, child: asyncio.subprocess.Process, lifeline: socket.socket, checks: int) -> str:
         """Record where the process is blocked. Return a summary line, followed by the stack."""
@@ -405,7 +405,7 @@ async def _stack(child: asyncio.subprocess.Process, lifeline: socket.socket) -> 
 async def _stop(children: Sequence[asyncio.subprocess.Process], grace_sec: float = 0.0) -> None:
     """Send SIGTERM to all, and SIGKILL to those that do not end in time."""
     for child in children:
-        child.send_signal(signal.SIGTERM)
+        _send_signal(child, signal.SIGTERM)
     if not children:
         return
     timeout = grace_sec + _STOP_TIMEOUT_SEC
@@ -413,5 +413,10 @@ async def _stop(children: Sequence[asyncio.subprocess.Process], grace_sec: float
     for child in children:
         if late and child.returncode is None:
             _log.error("process %d did not stop within %s s; killing it", child.pid, timeout)
-            child.kill()
+            _send_signal(child, signal.SIGKILL)
             await child.wait()
+
+
+def _send_signal(child: asyncio.subprocess.Process, number: signal.Signals) -> None:
+    with suppress(ProcessLookupError):  # it has exited, and its last output is still being read
+        child.send_signal(number)
