@@ -10,6 +10,7 @@ import pytest
 
 from converge.extensions.llm import (
     AnthropicProvider,
+    BadReply,
     ChatMessage,
     ContextFull,
     FallbackProvider,
@@ -114,6 +115,40 @@ async def test_an_option_that_the_server_rejects_is_left_out(name: str) -> None:
     assert texts == ["One.", "Two."]
     assert [name in body for body in sent] == [True, False, name == "response_format"]  # it may accept another schema
     assert all("max_tokens" in body or "max_completion_tokens" in body for body in sent)
+
+
+UNPARSED = {"error": {"code": 500, "message": "Failed to parse input at pos 22: Hello", "type": "server_error"}}
+
+
+def unparsed_in_stream(content=None):
+    """How llama.cpp ends a stream when it cannot parse what the model wrote."""
+    events = {"choices": [{"index": 0, "delta": {"role": "assistant", "content": content}}]}, UNPARSED
+    return Raw("".join(f"data: {json.dumps(event)}\n\n" for event in events).encode(), content_type="text/event-stream")
+
+
+@pytest.mark.parametrize("failure", [error(500, UNPARSED), unparsed_in_stream()])
+async def test_a_schema_that_llama_cpp_cannot_compile_is_left_out(failure):
+    with LoopbackVendor("openai") as vendor:
+        provider = OpenAIProvider(base_url=vendor.url)
+        vendor.will(failure, Answer("One."), Answer("Two."))
+        texts = [(await provider.complete(HELLO, schema={"type": "object"})).text for _ in range(2)]
+        await provider.aclose()
+    assert texts == ["One.", "Two."]
+    assert ["response_format" in seen.body for seen in vendor.seen] == [True, False, True]
+
+
+@pytest.mark.parametrize(
+    ("failure", "schema"),
+    [(error(500, UNPARSED), None), (unparsed_in_stream(), None), (unparsed_in_stream("{"), {"type": "object"})],
+)
+async def test_what_llama_cpp_cannot_parse_otherwise_is_a_bad_reply_and_no_overload(failure, schema):
+    with LoopbackVendor("openai") as vendor:
+        provider = OpenAIProvider(base_url=vendor.url)
+        vendor.will(failure)
+        with pytest.raises(BadReply, match="Failed to parse input"):
+            await provider.complete(HELLO, schema=schema)
+        await provider.aclose()
+    assert len(vendor.seen) == 1
 
 
 async def test_a_model_that_takes_functions_only_without_reasoning_is_given_none() -> None:

@@ -25,6 +25,7 @@ from converge.extensions.llm._providers.turns import turns_at
 from converge.extensions.llm._providers.vendor_errors import (
     SCHEMA_ARGUMENTS,
     error_in_reply,
+    is_unparsed_reply,
     provider_error,
     refused_argument,
     without_refused,
@@ -266,6 +267,23 @@ class VendorProvider(Provider):
         raise BadReply(f"{self._asked}: the stream has no reply")
 
     async def _pieces(self, request: Request) -> AsyncGenerator[str | Reply, None]:
+        """Yield the text and then the reply. A schema that the server fails on before any text is left out."""
+        while True:
+            has_text = False
+            try:
+                async with aclosing(self._read_stream(request)) as pieces:
+                    async for piece in pieces:
+                        has_text = True
+                        yield piece
+            except Exception as error:
+                if has_text or request.schema is None or not is_unparsed_reply(error):
+                    raise
+                _log.info("%s does not follow the schema; asking without it", self._asked)
+                request = evolve(request, schema=None)
+            else:
+                return
+
+    async def _read_stream(self, request: Request) -> AsyncGenerator[str | Reply, None]:
         parser = self._stream_parser()
         async with await self._send(request, stream=True) as events:
             whole = await _unstreamed(events)

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 __all__ = [
     "SCHEMA_ARGUMENTS",
     "error_in_reply",
+    "is_unparsed_reply",
     "provider_error",
     "refused_argument",
     "retry_after_of",
@@ -67,6 +68,7 @@ _UNSUPPORTED: Final = re.compile(
     r"unsupported|n[o']t support|n[o']t permitted|n[o']t allowed|unknown|unrecogni[sz]ed|unexpected|extra|deprecated",
     re.IGNORECASE,
 )
+_UNPARSED: Final = "Failed to parse input at pos"
 _NO_CREDIT: Final = re.compile(
     r"credit balance|insufficient[_ ](quota|credit|balance)|billing[_ ](error|hard)|API usage limits?\b", re.IGNORECASE
 )
@@ -135,6 +137,8 @@ def error_in_reply(error: object, *, asked: str, key: str | None) -> ProviderErr
 
 def refused_argument(error: Exception, arguments: Mapping[str, Any]) -> str | None:
     """Return the optional argument that `error` reports as unsupported, or None."""
+    if is_unparsed_reply(error):
+        return next((name for name in SCHEMA_ARGUMENTS if name in arguments), None)
     if _status(error) not in (400, 422):
         return None
     said = f"{error} {getattr(error, 'body', '')}"
@@ -148,6 +152,14 @@ def refused_argument(error: Exception, arguments: Mapping[str, Any]) -> str | No
     if not _UNSUPPORTED.search(said):
         return None
     return next((name for name in _OPTIONAL if name in given and re.search(rf"\b{name}\b", said)), None)
+
+
+def is_unparsed_reply(error: Exception) -> bool:
+    """Whether llama.cpp could not parse what its model wrote.
+
+    That is also its only sign of a schema that it cannot compile: it lets the model write freely, and then fails.
+    """
+    return _UNPARSED in str(error)
 
 
 def without_refused(arguments: dict[str, Any], refused: Collection[str]) -> dict[str, Any]:
@@ -209,6 +221,8 @@ def _by_status(status: int, error: Exception | None, text: str) -> ProviderError
     has_no_credit = status == 402 or (status < 500 and _NO_CREDIT.search(f"{text} {getattr(error, 'body', '')}"))
     if status == 429 or has_no_credit:
         return RateLimited(text, retry_after=retry_after_of(headers), status=status)
+    if _UNPARSED in text:  # the server is well, although it says 500
+        return BadReply(text, status=status)
     if status >= 500 or status in _RETRY_STATUS:
         return Overloaded(text, retry_after=retry_after_of(headers), status=status)
     if status in (400, 413, 422) and _CONTEXT_FULL.search(text):
