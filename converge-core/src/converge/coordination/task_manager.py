@@ -521,7 +521,7 @@ class TaskManager:
         """Release the tasks held by a dead process of this agent, without waiting for their leases to expire.
 
         Returns the ids. One of the tasks may have killed the process, so each comes back after a pause of its own, and
-        the others get done in between. The pauses grow from 0.1 s to a minute, until `max_attempts` is reached.
+        the others get done in between. The pauses double from about 0.1 s, and the fifth death fails the task.
 
         For one agent in one process at a time: if the earlier process is still alive, it loses its claims.
         """
