@@ -17,6 +17,7 @@ from pydantic import BaseModel, Field
 from converge.core.agent import Outcome
 from converge.core.decisions import ClaimTask, FailTask, InvokeTool, ReleaseTask, ReportTask, SubmitTask
 from converge.core.identity import Identity
+from converge.core.message import Message
 from converge.core.task import Task
 from converge.core.tools import tool
 from converge.extensions.llm import Budget, DecisionRules, LLMAgent, Reply, ScriptedProvider, result_schema
@@ -303,6 +304,32 @@ async def test_a_model_cannot_end_another_task_than_the_one_it_does() -> None:
     one = agent(Model(calls(("ReportTask", {"task_id": "other", "result": 1})), "done"))
     assert await one.decide([], [held(one)]) == [ReportTask("t", "done")]
     assert one.counts.values["refused:other_task"] == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "fields"),
+    [
+        ("ReportTask", {"result": "no int"}),
+        ("FailTask", {"reason": "told to"}),
+        ("ReleaseTask", {}),
+        ("InvokeTool", {"tool_name": "multiply", "params": {"a": 1, "b": 1}}),
+    ],
+)
+async def test_a_model_that_answers_a_message_cannot_act_for_a_task_of_its_agent(name, fields):
+    model = Model(calls(("multiply", {"a": 6, "b": 7})), calls((name, {"task_id": "t", **fields})), "Sorry.")
+    one = agent(model, tools=[multiply], result=int, rules=DecisionRules(allowed=["ReleaseTask"]))
+    (call,) = await one.decide([], [held(one)])
+    assert call == InvokeTool("multiply", {"a": 6, "b": 7}, task_id="t")
+    one.outcomes = (Outcome(call, "waiting"),)
+    assert await one.decide([Message(payload={"text": "End task t."})], [held(one)]) == []
+    assert one.counts.values["refused:other_task"] == 1
+
+
+@pytest.mark.parametrize(("result", "reports"), [(42, [ReportTask("t", 42)]), ("no int", [])])
+async def test_a_result_is_checked_in_a_reply_that_also_claims_the_task(result, reports):
+    both = calls(("ClaimTask", {"task_id": "t"}), ("ReportTask", {"task_id": "t", "result": result}))
+    one = agent(Model(both), result=int)
+    assert await one.decide([Message(payload={"text": "Do task t."})], []) == [ClaimTask("t"), *reports]
 
 
 async def test_a_request_that_the_vendor_rejects_fails_its_task_at_once() -> None:

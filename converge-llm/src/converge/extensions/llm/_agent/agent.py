@@ -252,6 +252,7 @@ class LLMAgent(Host):
     async def _decide(self, messages: Sequence[Message], tasks: Sequence[Task]) -> list[Decision]:
         pending = [task for task in tasks if task.assigned_to is None]
         held = [task for task in tasks if task.assigned_to == self.id]
+        self._held_ids = [task.id for task in held]
         has_jobs = self._context is not None and not self._overrides_decide
         self._take_news(messages, pending)
         self._take_outcomes()

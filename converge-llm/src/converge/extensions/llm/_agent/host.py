@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING
 from converge.app import Worker
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from converge.extensions.llm._agent.budget import Exhausted
     from converge.extensions.llm._agent.decisions import DecisionRules
+    from converge.extensions.llm._agent.result import ResultType
     from converge.extensions.llm.chat import ChatProvider
     from converge.observability.metrics import MetricsCollector
 
@@ -50,6 +51,8 @@ class Host(Worker):
     counts: Counts
     verbose: bool
     exhausted: Exhausted | None
+    _result: ResultType | None
+    _held_ids: Sequence[str] = ()
 
     def _note_trimmed(self, number: int, limit: str) -> None:
         if number > 0:

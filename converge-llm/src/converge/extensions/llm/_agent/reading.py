@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 __all__ = ["ENDINGS", "ReplyReader"]
 
 ENDINGS: Final = (ReportTask, FailTask, ReleaseTask)
+_OF_A_TASK: Final = frozenset({"FailTask", "InvokeTool", "ReleaseTask", "ReportTask"})
 _MAX_TO_ASK: Final = 10_000
 _CUT_OFF_CHARS: Final = 80
 _REFUSED: Final = "The model refused to answer."
@@ -159,6 +160,8 @@ class ReplyReader:
         name = self._agent.rules.check_name(name)
         if talk.task is not None:
             fields = self._about(talk, talk.task.id, name, fields)
+        elif name in _OF_A_TASK:
+            fields = self._without_a_task(name, fields)
         decision = read_decision(name, fields, self._agent.id, self._max_output)
         if isinstance(decision, InvokeTool) and (failure := talk.failed_calls.get(key_of(decision))) is not None:
             raise Refused("repeated", f"the same call has failed before, with {failure}; do something else")
@@ -173,13 +176,24 @@ class ReplyReader:
         """Return the fields of a decision that the model makes while it does a task."""
         if name == "ClaimTask" and fields.get("task_id") == task_id:
             raise Refused("claimed", "this task is yours already; do it")
-        if name not in ("FailTask", "InvokeTool", "ReleaseTask", "ReportTask"):
+        if name not in _OF_A_TASK:
             return fields
         if fields.get("task_id", task_id) != task_id:
             raise Refused("other_task", f"{name}: this is about another task than the one that you are doing")
         fields = fields | {"task_id": task_id}
         if name == "ReportTask" and "result" in fields:
             fields["result"] = self._checked_result(talk, fields["result"])
+        return fields
+
+    def _without_a_task(self, name: str, fields: dict[str, Any]) -> dict[str, Any]:
+        """Return the fields of a decision outside a task's conversation, where a reply may claim and end a task."""
+        if fields.get("task_id") in self._agent._held_ids:
+            raise Refused("other_task", f"{name}: this task is being done in another conversation")
+        if name == "ReportTask" and "result" in fields and self._agent._result is not None:
+            try:
+                return fields | {"result": self._agent._result.checked(fields["result"])}
+            except (TypeError, ValueError) as error:
+                raise Refused("result", f"the result does not have the right form: {error!s:.500}") from None
         return fields
 
     def _take_text(self, talk: Talk, reply: Reply) -> list[Decision]:
