@@ -242,12 +242,49 @@ async def test_what_has_expired_and_who_has_gone_is_swept_from_the_store(village
     await alice.send(village.to(BOB, 2))
     store = village.store()
     assert len(store.list("mail:")) == len(store.list("read:")) == 1
-    village.clock.time += 3700
+    village.clock.time += 5500
     await until(lambda: not (store.list("mail:") + store.list("read:") + store.list(f"mailbox:{BOB.fingerprint}")))
     assert store.list() == [f"mailbox:{ALICE.fingerprint}"], "who is here keeps its mailbox"
     assert alice.counters == {"expired": 1}
     with pytest.raises(Undeliverable):
         await alice.send(village.to(BOB, 3))
+
+
+async def cleaned(village, transport, seconds):
+    """Let `seconds` pass, and the mailboxes of `transport` be cleaned up then."""
+    await mailboxes(transport).catch_up()
+    village.clock.time += seconds
+    await mailboxes(transport)._clean()
+    await mailboxes(transport).write({}, ())  # behind the renewals
+    await mailboxes(transport).catch_up()
+
+
+@pytest.mark.parametrize("lived_sec", [0, 1700, 1790, 1900])
+async def test_a_mailbox_outlives_its_agent_by_the_retention(village, lived_sec):
+    alice, bob = await village.start(ALICE), await village.start(BOB)
+    await cleaned(village, bob, lived_sec)
+    await bob.stop()
+    await cleaned(village, alice, 3599)
+    await alice.send(village.to(BOB, 1))
+    assert await numbers(await village.start(BOB), 1) == [1]
+
+
+async def test_a_message_outlives_the_mailbox_that_accepted_it(village):
+    alice, bob = await village.start(ALICE), await village.start(BOB)
+    await bob.stop()
+    await cleaned(village, alice, 3500)
+    await alice.send(village.to(BOB, 1))
+    await cleaned(village, alice, 3500)
+    assert village.store().list("mailbox:") == [f"mailbox:{ALICE.fingerprint}"]
+    assert await numbers(await village.start(BOB), 1) == [1]
+
+
+async def test_a_running_agent_keeps_its_mailbox_between_cleanups_however_short_the_retention(village):
+    alice, bob = await village.start(ALICE), await village.start(BOB, retention_sec=5)
+    village.clock.time += 29
+    assert mailboxes(alice).has_box(BOB.fingerprint)
+    await alice.send(village.to(BOB, 1))
+    assert await numbers(bob, 1) == [1]
 
 
 async def test_what_waits_comes_before_what_comes_while_the_transport_starts(village: Village) -> None:

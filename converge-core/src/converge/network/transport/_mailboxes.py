@@ -57,7 +57,7 @@ class Receiver(Protocol):
         """Accept an item. Items arrive in the order they were stored, possibly more than once."""
 
     def box(self) -> tuple[Iterable[Topic], float]:
-        """Return the mailbox's subscriptions and expiry time."""
+        """Return the mailbox's subscriptions, and until when it has to be kept if its agent goes now."""
 
     def forget_read(self, now: float) -> list[tuple[str, float]]:
         """Remove the digests of messages that were read too long ago, and return them with their expiry times."""
@@ -171,7 +171,7 @@ class StoreMailboxes:
 
     async def keep_box(self, receiver: Receiver) -> None:
         """Create or renew the mailbox of `receiver`, with its subscriptions, and update the local view."""
-        await self.write(_box_record(receiver), ())
+        await self.write(_box_record(receiver, self._now()), ())
         await self.catch_up()
 
     def post(self, frame: bytes, sender: str, recipients: Iterable[str], expires_at: float) -> asyncio.Future[None]:
@@ -350,19 +350,18 @@ class StoreMailboxes:
         for agent_id, box in [*self._boxes.items()]:
             if box.until > now or agent_id in self._receivers:  # those read here have just been renewed
                 continue
-            if box.until:
+            if box.until:  # its messages stay until they expire themselves
                 old.append(_BOX + agent_id)
                 old += await self._call(self.store.list, f"{_READ}{agent_id}:")
-            old += box.items
         if old:
             await self._call(self.store.delete_many, list(dict.fromkeys(old)))
 
     def _renew(self, now: float) -> None:
-        """Renew the mailboxes that are read here, when half of their time is over."""
+        """Renew the mailboxes that are read here, unless their time lasts beyond the next cleanup."""
         for agent_id, receiver in self._receivers.items():
             until = self._boxes[agent_id].until if agent_id in self._boxes else 0.0
-            if until - now < (receiver.box()[1] - now) / 2:
-                self.write(_box_record(receiver), ()).add_done_callback(_note_failure)
+            if until < receiver.box()[1] + _CLEAN_SEC:
+                self.write(_box_record(receiver, now), ()).add_done_callback(_note_failure)
 
     async def _call(self, call: Callable[..., _T], *args: object) -> _T:
         if self._executor is None:
@@ -370,8 +369,9 @@ class StoreMailboxes:
         return await asyncio.get_running_loop().run_in_executor(self._executor, call, *args)
 
 
-def _box_record(receiver: Receiver) -> dict[str, Plain]:
+def _box_record(receiver: Receiver, now: float) -> dict[str, Plain]:
     topics, until = receiver.box()
+    until += max((until - now) / 2, 2 * _CLEAN_SEC)  # the agent may live until just before the next renewal
     return {_BOX + receiver.agent_id: {"topics": [topic.wire_fields for topic in topics], "until": until}}
 
 

@@ -49,8 +49,8 @@ class StoreTransport(Transport):
     message is redelivered. Acknowledged messages are remembered for `retention_sec` to prevent replays. So a message is
     handled twice only after a crash.
 
-    A mailbox is created by the first `start` of its agent and kept for `retention_sec` after the last, so an agent that
-    was offline finds its messages at the next start. A message older than `retention_sec`, or than its `ttl_ms`, is
+    A mailbox is created by the first `start` of its agent, and outlives it by at least `retention_sec`, so an agent
+    that was offline finds its messages when it starts. A message older than `retention_sec`, or than its `ttl_ms`, is
     dropped and counted as `expired`. A mailbox holds `maxsize` messages and `max_bytes` bytes, and a little more when
     several processes send at the same instant; beyond that, a direct message is `Undeliverable`, and a copy of a topic
     message or broadcast is dropped and counted as `dropped_mailbox_full`. A full mailbox has a reserve of the same size
@@ -140,7 +140,7 @@ class StoreTransport(Transport):
             self._items.put(item, item.sender)
 
     def box(self) -> tuple[set[Topic], float]:
-        """Return the mailbox's subscriptions and expiry time."""
+        """Return the mailbox's subscriptions, and until when it has to be kept if the agent goes now."""
         return self.subscriptions, self._now() + self._retention
 
     def forget_read(self, now: float) -> list[tuple[str, float]]:
