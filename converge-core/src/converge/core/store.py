@@ -192,7 +192,10 @@ class Store(ABC):
 
         Damaged bytes are kept, never destroyed. This default raises `StoreError`.
         """
-        raise StoreError(f"{self!r} cannot repair itself; copy what can be read to a new store, or restore a backup")
+        raise StoreError(
+            f"{self!r} cannot repair itself; copy what can be read to a new store, or restore a backup "
+            "(`converge store copy --skip-damaged` makes such a copy)"
+        )
 
     def compact(self) -> int:
         """Free unused disk space and return the number of bytes freed. Others may use the store meanwhile.
