@@ -19,7 +19,8 @@ if TYPE_CHECKING:
     from xdist.remote import Producer
 
 # How long an example takes is up to the machine and to what runs beside it: no test is timed.
-settings.register_profile("converge", deadline=None, max_examples=examples(100))
+# `make test` tries the same examples each time, `make soak` new ones.
+settings.register_profile("converge", deadline=None, max_examples=examples(100), derandomize=not THOROUGH)
 settings.load_profile("converge")
 
 MEMORY = Path("/dev/shm")

@@ -21,7 +21,7 @@ from converge.coordination.bidding import AuctionType, BiddingProtocol
 from converge.coordination.errors import AuctionRefused
 from tests.core.coordination.conftest import ManualClock
 from tests.core.coordination.crashing import Crashed, CrashingStore
-from tests.thorough import examples
+from tests.thorough import THOROUGH, examples
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -182,7 +182,7 @@ def check(examples: int, *, of_mutant: bool = False) -> None:
             stateful_step_count=30,
             database=None,
             phases=(Phase.generate,) if of_mutant else tuple(Phase),
-            derandomize=of_mutant,  # so that a mutant that is caught once is caught always
+            derandomize=of_mutant or not THOROUGH,  # so that a mutant that is caught once is caught always
             report_multiple_bugs=False,
             suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
         ),

@@ -17,7 +17,7 @@ from converge.coordination.delegation import DelegationProtocol
 from converge.coordination.errors import DelegationRefused, UnknownDelegation
 from tests.core.coordination.conftest import ManualClock
 from tests.core.coordination.crashing import Crashed, CrashingStore
-from tests.thorough import examples
+from tests.thorough import THOROUGH, examples
 
 if TYPE_CHECKING:
     from tests.core.coordination.crashing import Crash
@@ -191,7 +191,7 @@ def check(examples: int, *, of_mutant: bool = False) -> None:
             stateful_step_count=30,
             database=None,
             phases=(Phase.generate,) if of_mutant else tuple(Phase),
-            derandomize=of_mutant,  # so that a mutant that is caught once is caught always
+            derandomize=of_mutant or not THOROUGH,  # so that a mutant that is caught once is caught always
             report_multiple_bugs=False,
             suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
         ),

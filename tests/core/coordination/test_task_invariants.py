@@ -22,7 +22,7 @@ from converge.core.store import Write
 from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
 from tests.core.coordination.conftest import ManualClock
-from tests.thorough import examples
+from tests.thorough import THOROUGH, examples
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -263,7 +263,7 @@ def check(examples: int, steps: int, *, of_mutant: bool = False) -> None:
             stateful_step_count=steps,
             database=None,
             phases=(Phase.generate,) if of_mutant else tuple(Phase),
-            derandomize=of_mutant,
+            derandomize=of_mutant or not THOROUGH,
             report_multiple_bugs=False,
             suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
         ),

@@ -20,7 +20,7 @@ from converge.coordination.errors import ClaimLost, InvalidTransition
 from converge.coordination.task_manager import Claim, TaskManager
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
-from tests.thorough import examples
+from tests.thorough import THOROUGH, examples
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -45,12 +45,15 @@ class Modelled:
     holder: str | None = None
     attempt: int = 0
     failures: int = 0
+    stops: int = 0
+    deaths: int = 0
     ends_at: float = 0.0
     ready_at: float = 0.0
     result: Plain = None
 
     def requeue(self, *, failed: bool = False) -> None:
-        over = self.attempt >= self.max_attempts or (failed and self.failures > self.max_retries)
+        is_exhausted = self.attempt - self.stops >= self.max_attempts or self.deaths >= 5
+        over = is_exhausted or (failed and self.failures > self.max_retries)
         self.state = FAILED if over else PENDING
         if not over:
             self.holder = None
@@ -232,6 +235,7 @@ class TaskLife(RuleBasedStateMachine):
         }
         assert set(self.managers[number].release_orphans(agent)) == orphaned
         for task_id in orphaned:
+            self.model[task_id].deaths += 1
             self.model[task_id].requeue()
             self.moved(task_id)
             record: Any = self.store.get("task:" + task_id)
@@ -249,6 +253,7 @@ class TaskLife(RuleBasedStateMachine):
         }
         assert set(self.managers[number].release_claims(agent)) == held
         for task_id in held:
+            self.model[task_id].stops += 1
             self.model[task_id].requeue()
             self.moved(task_id)
 
@@ -326,7 +331,7 @@ def check(clock: type[ManualClock], examples: int, *, of_mutant: bool = False) -
             stateful_step_count=40,
             database=None,
             phases=(Phase.generate,) if of_mutant else tuple(Phase),
-            derandomize=of_mutant,  # so that a mutant that is caught once is caught always
+            derandomize=of_mutant or not THOROUGH,  # so that a mutant that is caught once is caught always
             report_multiple_bugs=False,
             suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
         ),
