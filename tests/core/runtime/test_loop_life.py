@@ -56,6 +56,12 @@ def ignoring(released: asyncio.Event) -> Any:
     return hang()
 
 
+async def test_an_agent_in_the_grace_period_of_a_stop_is_healthy_and_not_ready(world):
+    runtime = await world.started(Scripted())
+    runtime._drain()
+    assert (runtime.is_healthy(), runtime.is_ready()) == (True, False)
+
+
 async def test_a_started_agent_runs_is_healthy_ready_and_discoverable_and_a_stopped_one_is_not(world: World) -> None:
     agent, discovery = Scripted(), DiscoveryService()
     runtime = world.runtime(agent, discovery_service=discovery)

@@ -303,7 +303,7 @@ class AgentRuntime:
 
     def is_ready(self) -> bool:
         """Return whether the agent accepts work and `ready_check` agrees. A check that raises counts as False."""
-        return self.is_receiving and self._agrees(self._options.ready_check)
+        return self.is_receiving and not self._held.is_draining and self._agrees(self._options.ready_check)
 
     def status(self) -> AgentStatus:
         """Return the agent's current status. Call it on the event loop."""

@@ -94,7 +94,7 @@ class HeldTasks:
         self._offers: Offers | None = None
         self._needs_listing = True  # a worker may hold tasks that it did not claim here, such as awards
         self._last_results: Sequence[Decision] = ()
-        self._is_draining = False
+        self.is_draining = False
 
     def open(self) -> None:
         """Use offers instead of lists if the agent, which is bound by now, is a worker that takes them."""
@@ -115,7 +115,7 @@ class HeldTasks:
 
     def drain(self) -> None:
         """Show the agent no more pending tasks."""
-        self._is_draining = True
+        self.is_draining = True
         if isinstance(slots := getattr(self._agent, "_task_slots", None), Slots):
             slots.is_draining = True
         if (context := getattr(self._agent, "_context", None)) is not None:
@@ -156,7 +156,7 @@ class HeldTasks:
         self._note_listed(self._tasks, held)
         if held:
             await self._take_idle_tasks()
-        if self._is_draining:
+        if self.is_draining:
             return self.view.look(self._held, [])
         return self.view.look(self._held, pending, place)
 
