@@ -225,6 +225,15 @@ def test_a_whitelist_that_does_not_name_an_agent_keeps_it_out(rejected: Callable
     assert "pool 'walkers' does not admit walker, whose id is " in error
 
 
+def test_agents_join_with_the_token_of_their_configuration_if_it_is_the_pools(project):
+    admission = "--set", 'pools.0.admission={use="token", token={env="POOL_TOKEN"}}'
+    right = run(project, *admission, environment={"POOL_TOKEN": "the right one"})
+    assert (right.returncode, right.stdout.splitlines()[-1]) == (0, "2 steps, pools ['walkers']"), right.stderr
+    wrong = run(project, *admission, "--set", "run.state=other", environment={"POOL_TOKEN": "a wrong one"})
+    assert wrong.returncode == 2
+    assert "pool 'walkers' does not admit walker" in wrong.stderr
+
+
 def test_other_settings_for_a_pool_that_exists_are_refused(project: Path) -> None:
     assert run(project).returncode == 0
     failed = run(project, "--set", 'pools.0.governance={use="veto", veto_agent_id="x"}')

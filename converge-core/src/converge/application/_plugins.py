@@ -27,7 +27,8 @@ from converge.core.store import Store
 from converge.core.tools import Tool, ToolRegistry, ToolSource
 from converge.network.transport.base import Transport
 from converge.plugins import PluginError, PluginManager, default_manager
-from converge.plugins._building import takes
+from converge.plugins._building import check_options, read_table, takes
+from converge.policy.admission import TokenOptions
 from converge.policy.approval import ApprovalPolicy
 from converge.policy.errors import PolicyOptionError
 from converge.runtime._agent.agent_tools import AgentTools
@@ -104,6 +105,15 @@ class ConfiguredPlugins:
         if store is None:
             store = self._find("store", self._config.store, self._config.place("[store]"))
         return bool(getattr(store, what, False))
+
+    def pool_token(self, pool_id: str) -> str | None:
+        """Return the token that the configuration gives to a pool's admission, for its own agents to join with."""
+        table = next((pool.admission for pool in self._config.pools if pool.id == pool_id), None)
+        if table is None:
+            return None
+        name, given = read_table("admission", table)
+        options = check_options("admission", name, self.manager.find("admission", name), given)
+        return options.token.reveal() if isinstance(options, TokenOptions) and options.token is not None else None
 
     def transport_table(self) -> dict[str, object]:
         """Return `[transport]`; by default the store, if it connects several machines or the processes of an app."""

@@ -258,7 +258,7 @@ class Application:
 
     def _join_pools(self, pools: PoolManager, member: Member) -> None:
         for pool in member.config.pools:
-            if not pools.join_pool(member.identity.fingerprint, pool):
+            if not pools.join_pool(member.identity.fingerprint, pool, token=self._plugins.pool_token(pool)):
                 raise ConfigError(
                     f"{member.config.place} pools",
                     f"pool {pool!r} does not admit {member.name}, whose id is {member.identity.fingerprint}",

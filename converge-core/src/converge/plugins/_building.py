@@ -101,13 +101,14 @@ def _described(value: object, kind: str, describe: Callable[[object, str], dict[
     return None if None in tables else tables
 
 
-def check_options(kind: str, name: str, driver: object, table: Mapping[str, object]) -> None:
-    """Raise what `prepare` would raise for the options in `table`; those of a plugin inside them are not looked at."""
+def check_options(kind: str, name: str, driver: object, table: Mapping[str, object]) -> object:
+    """Return the options in `table`, or raise what `prepare` would. None if there are none, or a plugin among them."""
     options_class = _options_class(kind, name, driver)
     if options_class is None:
         _check_none(kind, name, table)
     elif not _plugin_kinds(options_class):
-        _structure(kind, name, options_class, table, _not_built)
+        return _structure(kind, name, options_class, table, _not_built)
+    return None
 
 
 def _check_none(kind: str, name: str, table: Mapping[str, object]) -> None:
