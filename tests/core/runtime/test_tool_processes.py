@@ -405,6 +405,7 @@ async def test_the_clock_of_a_call_starts_when_its_tool_does(tmp_path: Path, mon
         "import time\ntime.sleep(1.0)\nfrom converge.core.tools import tool\n@tool\ndef quick() -> int:\n    return 1\n"
     )
     monkeypatch.syspath_prepend(str(tmp_path))
+    sys.modules.pop("slow_to_import", None)  # that of the other backend's test
     begun = time.monotonic()
     import slow_to_import  # type: ignore[import-not-found]  # made above
 
