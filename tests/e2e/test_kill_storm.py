@@ -88,8 +88,9 @@ def test_no_task_is_lost_or_completed_twice(kind, released_python, tmp_path):
         store = stack.enter_context(named_store(name).open(create=False))
         keys, results = store.list("task:"), Results(store)
 
-        def start():
-            command = [sys.executable, "-m", "converge.cli", "run", "storm.py"]
+        def start(side=0):
+            """Each side has keys of its own, or one run would wait for the other to end."""
+            command = [sys.executable, "-m", "converge.cli", "run", "storm.py", "--set", f"run.state=side-{side}"]
             run = subprocess.Popen(command, start_new_session=True, **place)
             stack.callback(kill, run)
             return run
@@ -111,7 +112,7 @@ def test_no_task_is_lost_or_completed_twice(kind, released_python, tmp_path):
             formats.append(format_of(store))
         assert formats[0] < FORMAT, "the migration was over before the kill"
 
-        runs = [start(), start()]
+        runs = [start(0), start(1)]
         for number in range(KILLS):
             wanted = min(TASKS, results.count() + chance.randrange(1, TASKS // KILLS // 2))
             wait_for(lambda wanted=wanted: results.count() >= wanted, "more results")
@@ -121,10 +122,11 @@ def test_no_task_is_lost_or_completed_twice(kind, released_python, tmp_path):
                     lambda: runs[0].pid in {node.process_id for node in NodeDirectory(store).nodes()}, "the other run"
                 )
                 restart_server()
-            runs.append(start())
+            runs.append(start(number % 2))
         wait_for(lambda: results.count() == TASKS, "all results", 300)
 
         assert sorted(results.tasks) == keys
+        assert len({task["assigned_to"] for task in results.tasks.values()}) == 4, "two functions on two sides"
         assert {key: task for key, task, _ in store.changes(0, "task:")[1]} == results.tasks
         assert store.lanes("task:").counts("") == {"ended/completed": TASKS}
         assert [*store.check()] == []
