@@ -139,6 +139,8 @@ def handles_more(agent: Busy, than: int) -> Callable[[], bool]:
 
 async def cycles(setup: Setup, count: int, *, anew: bool) -> None:
     """Start and stop two agents `count` times under traffic, and see what is left after each."""
+    gc.collect()
+    gc.freeze()  # or each cycle's collections go through all that earlier tests have imported
     agents = [Busy(), Busy()]
     sender = Identity.generate()
     held = {str(n) for n in range(4)}
