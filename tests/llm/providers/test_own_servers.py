@@ -151,6 +151,17 @@ async def test_what_llama_cpp_cannot_parse_otherwise_is_a_bad_reply_and_no_overl
     assert len(vendor.seen) == 1
 
 
+@pytest.mark.parametrize("failure", [error(500, UNPARSED), unparsed_in_stream()])
+async def test_a_reply_that_llama_cpp_cannot_parse_without_the_schema_either_is_not_asked_for_again(failure):
+    with LoopbackVendor("openai") as vendor:
+        provider = OpenAIProvider(base_url=vendor.url)
+        vendor.will(failure, failure, failure)
+        with pytest.raises(BadReply, match="Failed to parse input"):
+            await provider.complete(HELLO, schema={"type": "object"})
+        await provider.aclose()
+    assert ["response_format" in seen.body for seen in vendor.seen] == [True, False]
+
+
 async def test_a_model_that_takes_functions_only_without_reasoning_is_given_none() -> None:
     text = "Function tools with reasoning_effort are not supported. Set reasoning_effort to 'none'."
     tools = [ToolSpec("look_up", "Looks it up.", {"type": "object", "properties": {}})]

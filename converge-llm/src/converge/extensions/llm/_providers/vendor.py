@@ -268,23 +268,7 @@ class VendorProvider(Provider):
 
     async def _pieces(self, request: Request) -> AsyncGenerator[str | Reply, None]:
         """Yield the text and then the reply. A schema that the server fails on before any text is left out."""
-        while True:
-            has_text = False
-            try:
-                async with aclosing(self._read_stream(request)) as pieces:
-                    async for piece in pieces:
-                        has_text = True
-                        yield piece
-            except Exception as error:
-                if has_text or request.schema is None or not is_unparsed_reply(error):
-                    raise
-                _log.info("%s does not follow the schema; asking without it", self._asked)
-                request = evolve(request, schema=None)
-            else:
-                return
-
-    async def _read_stream(self, request: Request) -> AsyncGenerator[str | Reply, None]:
-        parser = self._stream_parser()
+        parser, has_text, needs_retry = self._stream_parser(), False, False
         async with await self._send(request, stream=True) as events:
             whole = await _unstreamed(events)
             if whole is not None:
@@ -293,11 +277,23 @@ class VendorProvider(Provider):
                     yield reply.text
                 yield self._with_server(request, reply)
                 return
-            async for event in events:
-                piece = parser.add(self._body(event))
-                if piece:
-                    yield piece
-        yield self._with_server(request, parser.reply())
+            try:
+                async for event in events:
+                    piece = parser.add(self._body(event))
+                    if piece:
+                        has_text = True
+                        yield piece
+            except Exception as error:
+                needs_retry = not has_text and request.schema is not None and is_unparsed_reply(error)
+                if not needs_retry:
+                    raise
+        if not needs_retry:
+            yield self._with_server(request, parser.reply())
+            return
+        _log.info("%s does not follow the schema; asking without it", self._asked)
+        async with aclosing(self._pieces(evolve(request, schema=None))) as pieces:
+            async for again in pieces:
+                yield again
 
     async def _send(self, request: Request, *, stream: bool) -> Any:  # noqa: ANN401  # a response of the library
         """Send `request` and return the response. Options that the server rejects are dropped, now and later."""
