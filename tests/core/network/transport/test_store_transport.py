@@ -242,7 +242,10 @@ async def test_what_has_expired_and_who_has_gone_is_swept_from_the_store(village
     await alice.send(village.to(BOB, 2))
     store = village.store()
     assert len(store.list("mail:")) == len(store.list("read:")) == 1
-    village.clock.time += 5500
+    village.clock.time += 3700
+    await until(lambda: not store.list("mail:"))
+    assert alice.counters == {"expired": 1}
+    village.clock.time += 1800  # the mailbox has half a retention more
     await until(lambda: not (store.list("mail:") + store.list("read:") + store.list(f"mailbox:{BOB.fingerprint}")))
     assert store.list() == [f"mailbox:{ALICE.fingerprint}"], "who is here keeps its mailbox"
     assert alice.counters == {"expired": 1}
