@@ -56,7 +56,7 @@ class StoreTransport(Transport):
     message or broadcast is dropped and counted as `dropped_mailbox_full`. A full mailbox has a reserve of the same size
     for senders that have little in it, and when many messages wait, their senders take turns.
 
-    `send` returns when the message is committed to the store. Agents of other processes see it within about 5 ms.
+    `send` returns when the message is committed to the store. Agents of other processes see it at their next poll.
     Anyone who can write to the store can write into mailboxes: `receive_verified` checks authenticity.
 
     Transports of one event loop should share `mailboxes`, a `StoreMailboxes` of the same store: then they commit
