@@ -114,6 +114,9 @@ async def test_tasks_behind_a_slow_one_are_released_without_using_an_attempt(end
             await asyncio.sleep(MAX_WAIT_SEC)
             assert states(tasks, behind) == {"pending": 3}
     assert [tasks.history(each)[-1].event for each in behind] == ["released"] * 3
+    assert tasks.claim("other", behind[0])
+    tasks.release_task("other", behind[0])
+    assert tasks.claim("other", behind[0]), "its first release by a claimant has no pause"
 
 
 @simulated

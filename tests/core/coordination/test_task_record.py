@@ -99,7 +99,17 @@ def test_a_release_is_no_attempt_and_pauses_longer_each_time() -> None:
     assert (current.state, current.failures) == ("pending", 0)
     assert pauses == [0, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 30, 30, 30]
     assert current.claim("a", NOW).release("a", 14, 5.0, NOW).not_before == NOW + 5
-    assert current.claim("a", NOW).expire(NOW).error == "lease expired at attempt 14 of 1"
+    assert current.claim("a", NOW).expire(NOW).error == "lease expired at attempt 1 of 1"
+
+
+def test_a_record_without_a_count_of_releases_begins_with_no_pause() -> None:
+    stored = TaskRecord.from_plain(record().to_plain() | {"attempt": 12, "not_started": 12})
+    assert stored.claim("a", NOW).release("a", 13, 0.0, NOW).not_before is None
+
+
+def test_a_long_pause_is_logged_in_whole_seconds() -> None:
+    failed = record(max_retries=1, retry_backoff_sec=86_400).claim("a", NOW).fail("a", 1, "quota", NOW)
+    assert str(failed.failed_attempt()).endswith("quota; again in 86400 s")
 
 
 @pytest.mark.parametrize(

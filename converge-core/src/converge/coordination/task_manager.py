@@ -51,7 +51,7 @@ from converge.observability.metrics import Sample
 from converge.observability.tracing import get_current_traceparent
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 
     from converge.coordination._tasks.timers import TimedTask
     from converge.core.plain import Plain
@@ -411,7 +411,7 @@ class TaskManager:
     def release_task(self, agent_id: str, task_id: str, *, after_sec: float = 0.0, claim: Claim | None = None) -> None:
         """Release a task that the agent holds: it is PENDING again after `after_sec` seconds.
 
-        This counts as neither an attempt nor a failure. Without `after_sec` the first release has no pause and each
+        This counts as neither an attempt nor a failure. The first release without `after_sec` has no pause and each
         further one a longer pause, up to 30 s. Raises `ClaimLost` when the agent does not hold the task.
         """
         self._move(ReleaseMove(agent_id, task_id, after_sec, claim))
@@ -490,6 +490,10 @@ class TaskManager:
     def release_claims(self, agent_id: str) -> list[str]:
         """Release the tasks that a stopping agent holds through this manager, and return their ids."""
         return self._release([held.record for held in self._held_here(agent_id)], TaskRecord.stop)
+
+    def _put_back(self, agent_id: str, task_ids: Container[str]) -> None:
+        """Release tasks that the agent has claimed here and has not started."""
+        self._release([each for each in self._own_records(agent_id) if each.id in task_ids], TaskRecord.put_back)
 
     def _release(self, held: Iterable[TaskRecord], transition: Callable[..., TaskRecord]) -> list[str]:
         released: list[str] = []
@@ -652,6 +656,8 @@ class TaskManager:
         may need them.
         `converge.coordination.retention` calls this regularly.
         """
+        if math.isnan(older_than_sec):
+            raise ValueError("older_than_sec must be a number of seconds, not nan")
         return self._forget_ended(-math.inf, older_than_sec, state, limit)
 
     def _forget_ended(self, after: float, older_than_sec: float, state: TaskState | None, limit: int | None) -> int:

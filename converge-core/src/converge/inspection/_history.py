@@ -6,8 +6,6 @@ from converge.coordination._tasks.record import MAX_HISTORY, TaskEvent, TaskReco
 
 __all__ = ["readable_attempt", "readable_events"]
 
-_INTERRUPTIONS = ("waiting", "stopped")
-
 
 def readable_events(task: TaskRecord) -> list[TaskEvent]:
     """Return the events, with a clean stop named as such, and one attempt number across stops and waits."""
@@ -19,12 +17,13 @@ def readable_events(task: TaskRecord) -> list[TaskEvent]:
     ]
     skipped = 0
     if len(events) >= MAX_HISTORY:  # the earlier interruptions are no longer listed
-        listed = sum(each.event in (*_INTERRUPTIONS, "released", "not started") for each in events)
+        listed = sum(each.event in ("waiting", "stopped", "released", "not started") for each in events)
         skipped = max(0, task.not_started - listed)
-    last = ""
+    is_interrupted = False
     for index, each in enumerate(events):
-        skipped += last in _INTERRUPTIONS and each.event in ("claimed", "awarded")
-        last = each.event
+        skipped += is_interrupted and each.event in ("claimed", "awarded")
+        # a release has a reason only if an operator has taken the task away
+        is_interrupted = each.event in ("waiting", "stopped") or (each.event == "released" and each.reason is None)
         if each.attempt:
             events[index] = each._replace(attempt=max(1, each.attempt - skipped))
     return events

@@ -93,7 +93,7 @@ class BlockedLoopWatch:
                         if checks >= MAX_CHECKS:
                             tasks.fail_task(record.id, blocker.text(checks), agent_id=agent_id)
                     elif record.id in slots.ahead.queue and checks > 1:  # it is overdue, and will not start here
-                        tasks.release_task(agent_id, record.id)
+                        tasks._put_back(agent_id, [record.id])
                     elif blocker.is_known:
                         claims = tasks._cache.claims
                         claims.begin(record.to_claim(), claims.begun_at(record) + blocked_sec)

@@ -46,13 +46,14 @@ DEFAULT_MAX_ATTEMPTS = 20
 """The number of claims before an unfinished task fails; the delivery limit of RabbitMQ's quorum queues."""
 
 MAX_RETRY_PAUSE_SEC = 3600.0
-"""The longest pause before a retry."""
+"""Where the pause before a retry stops doubling. A longer first pause is kept."""
 
 MAX_HISTORY = 100
 """The number of events kept per task: the first and the latest ones."""
 
 _MAX_REASON_IN_HISTORY = 500
 _MAX_REASON_IN_LOG = 300
+_WHOLE_SEC = 100  # a longer pause is logged in whole seconds
 _PROCESS_DIED = "its process died"
 _RETRY_ID = re.compile(r"(?P<base>.*)~(?P<number>[1-9][0-9]*)", re.DOTALL)
 _MAX_DEATHS = 5  # a task that kills its process takes the work of others with it each time
@@ -77,7 +78,7 @@ _SHAPE: dict[str, tuple[type, ...]] = {
     **dict.fromkeys(("pool_id", "assigned_to", "error", "idempotency_key"), (str, NoneType)),
     **dict.fromkeys(("traceparent", "submitted_by", "token", "waits_for", "queue", "journal_kind"), (str, NoneType)),
     "blocked": (bool, NoneType),
-    **dict.fromkeys(("retried", "admitted"), (int, NoneType)),
+    **dict.fromkeys(("retried", "admitted", "releases"), (int, NoneType)),
     **dict.fromkeys(("inputs", "constraints"), (dict,)),
     **dict.fromkeys(("outputs", "topic"), (dict, NoneType)),
     **dict.fromkeys(("stamp", "adopted"), (list, NoneType)),
@@ -147,7 +148,8 @@ class FailedAttempt(NamedTuple):
         which = f"attempt {self.failures} of {self.allowed} of " if self.allowed > 1 else ""
         text = f"{which}{self.task} failed: {self.reason}"
         if self.retry_in_sec is not None:
-            return f"{text}; again {f'in {self.retry_in_sec:.3g} s' if self.retry_in_sec else 'at once'}"
+            seconds = format(self.retry_in_sec, ".3g" if self.retry_in_sec < _WHOLE_SEC else ".0f")
+            return f"{text}; again {f'in {seconds} s' if self.retry_in_sec else 'at once'}"
         return text if self.failures >= self.allowed else f"{text}; it is not tried again"
 
 
@@ -178,6 +180,8 @@ class TaskRecord:
     attempt: int = 0
     failures: int = 0
     not_started: int = 0
+    releases: int | None = None
+    """How often a claimant has released it without naming a pause."""
     claimed_at: float | None = None
     lease_expires_at: float | None = None
     not_before: float | None = None
@@ -548,7 +552,8 @@ class TaskRecord:
         failed = self._with(failures=self.failures + 1)
         if not retry or failed.failures > self._number("max_retries", 0) or self.is_exhausted:
             return failed._end(_FAILED, event, now, error=reason)
-        pause = backoff(self.failures + 1, MAX_RETRY_PAUSE_SEC, first=self._number("retry_backoff_sec", 0.0))
+        first = self._number("retry_backoff_sec", 0.0)
+        pause = backoff(self.failures + 1, max(first, MAX_RETRY_PAUSE_SEC), first=first)
         return failed._requeue(event, reason, now, now + pause if pause else None)
 
     def release(self, agent_id: str, attempt: int | None, after_sec: float, now: float) -> TaskRecord:
@@ -556,10 +561,16 @@ class TaskRecord:
 
         Without `after_sec` each release pauses longer, so that agents which pass a task around do not spin.
         """
+        if after_sec:
+            return self.put_back(agent_id, attempt, now)._with(not_before=now + after_sec)
+        earlier = self.releases or 0
+        not_before = now + backoff(earlier, 30.0) if earlier else None
+        return self.put_back(agent_id, attempt, now)._with(not_before=not_before, releases=earlier + 1)
+
+    def put_back(self, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
+        """Release the claim without a pause, and without making later pauses longer; the attempt does not count."""
         self._check_claimant(agent_id, attempt)
-        pause = after_sec or (backoff(self.not_started, 30.0) if self.not_started else 0.0)
-        released = self._with(not_started=self.not_started + 1)
-        return released._requeue("released", None, now, now + pause if pause else None)
+        return self._with(not_started=self.not_started + 1)._requeue("released", None, now)
 
     def park(self, agent_id: str, attempt: int | None, after_sec: float, waits_for: str, now: float) -> TaskRecord:
         """Release the claim until `wake`, for at most `after_sec`; the attempt does not count."""
@@ -622,7 +633,7 @@ class TaskRecord:
         if self.is_awarded:
             return self._with(not_started=self.not_started + 1)._requeue("not started", reason, now)
         if self.is_exhausted:
-            error = f"{reason} at attempt {self.attempt} of {self.max_attempts}"
+            error = f"{reason} at attempt {self.attempt - self.not_started} of {self.max_attempts}"
             return self._end(_FAILED, "expired", now, error=error)
         return self._requeue("expired", reason, now, now + pause if pause else None)
 

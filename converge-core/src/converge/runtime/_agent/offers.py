@@ -8,8 +8,6 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 from converge.coordination._tasks.ready import HOLD_SEC
-from converge.coordination.errors import TaskError
-from converge.coordination.task_manager import Filter, ReleaseMove
 from converge.runtime._agent.ahead import can_wait
 from converge.runtime._inbox import loop_time
 
@@ -18,12 +16,13 @@ if TYPE_CHECKING:
 
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination.pool_manager import PoolManager
-    from converge.coordination.task_manager import TaskManager
+    from converge.coordination.task_manager import Filter, TaskManager
     from converge.core.agent import Agent
     from converge.core.task import Task
     from converge.runtime._agent.slots import Slots
     from converge.runtime.node import Node
 
+_MAX_OFFERED = 2**31  # in one turn; `concurrency` may be infinite
 _MAX_LIMITED_SEC = 60.0  # an operator may reset a budget that would never refill
 _log = logging.getLogger("converge.runtime.loop")  # the public name that users configure
 
@@ -116,7 +115,7 @@ class Offers:
         self._asks_again = True
         if not (free or ahead) or not may_find or now < self._limited_until:
             return []
-        free = self.slots.reserve(free)
+        free = self.slots.reserve(min(free, _MAX_OFFERED))
         most = int(min(free + ahead, self._allowance))
         tasks = [] if self._spare else await self._ask(free, most)
         if self._spare and not tasks:
@@ -184,7 +183,7 @@ class Offers:
         return self._pools is not None and self._pools.get_pools_for_agent(self._agent.id) != self.pool_ids
 
     def _release(self, task_ids: Container[str]) -> None:
-        claims = [claim for claim in self._tasks.claims_of(self._agent.id) if claim.task_id in task_ids]
-        results = self._tasks.carry_out(ReleaseMove(each.agent_id, each.task_id, claim=each) for each in claims)
-        if errors := [each for each in results if isinstance(each, Exception) and not isinstance(each, TaskError)]:
-            _log.warning("%s: %d waiting tasks could not be released: %s", self._agent.name, len(errors), errors[0])
+        try:
+            self._tasks._put_back(self._agent.id, task_ids)
+        except Exception as error:  # noqa: BLE001  # the store may be down
+            _log.warning("%s: waiting tasks could not be released: %s", self._agent.name, error)
