@@ -109,6 +109,12 @@ class AwakeClock:
         self.monotonic()
         self._ticked = self._clock.monotonic()
 
+    def _stop_ticking(self) -> None:
+        """Let all time count again, until the next tick."""
+        self.monotonic()
+        with self._lock:
+            self._ticked = None
+
 
 def backoff(failures: int, most: float, *, first: float = 0.1) -> float:
     """Return the seconds to wait after that many failures in a row: `first`, doubled each time, at most `most`."""

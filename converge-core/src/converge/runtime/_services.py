@@ -119,6 +119,7 @@ class TaskService:
             job.cancel()
         if self._jobs:
             await asyncio.wait(self._jobs)
+        self._tasks._clock._stop_ticking()  # or the time until the next run would be added to every pause
         self._sweeper._log_deleted()
 
     def add(self, agent: Agent, wake: Callable[[], None], renewal_failed: Callable[[], None]) -> None:
