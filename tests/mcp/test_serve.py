@@ -145,6 +145,7 @@ async def test_what_a_client_may_not_have_is_refused_with_a_reason(config: Path,
         assert "wait_sec is 0 to 600" in await refusal(client, "task_result", task_id="mcp-none", wait_sec=601)
         assert "wait_sec is 0 to 600" in await refusal(client, "submit_task", objective="x", wait_sec=-1)
         assert "at most 1048576 are allowed" in await refusal(client, "submit_task", objective="x" * 1_100_000)
+        assert "empty name" in await refusal(client, "submit_task", objective="x", required_capabilities=[""])
         assert "there is no tool 'shell'" in await refusal(client, "shell")
         assert "objective" in await refusal(client, "submit_task", inputs={})
         assert (await call(client, "list_tasks"))["tasks"] == []

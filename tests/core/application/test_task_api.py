@@ -136,7 +136,7 @@ async def test_wrong_requests_submit_nothing(url: str, tasks: TaskManager) -> No
             assert (await call(url, request, Authorization=token))[0] == 401
     for body in ("a=1", "[1]", "[" * 100_000, f'{{"a": {10**30}}}', '{"a": "\\ud800"}'):
         assert (await call(url, "POST /tasks/add", body))[0] == 400, body[:20]
-    for query in ("wait=nan", "wait=-1", "wait=301", "wait=", "wiat=1", "priority=high", f"priority={10**30}"):
+    for query in ("wait=nan", "wait=-1", "wait=301", "wait=", "wiat=1", "priority=high", f"priority={10**30}", "pool="):
         assert (await call(url, f"POST /tasks/add?{query}"))[0] == 400, query
     for request in ("GET /tasks/x", "GET /tasks/x?wait=1", "POST /tasks/"):
         assert (await call(url, request))[0] == 404

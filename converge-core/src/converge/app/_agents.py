@@ -8,6 +8,7 @@ import logging
 import random
 from contextlib import suppress
 from functools import partial
+from numbers import Real
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack, cast
 from weakref import WeakValueDictionary
 
@@ -60,6 +61,8 @@ class AgentFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
 
     def __init__(self, client: Client, function: Callable[P, C_co], *, timeout: float | None) -> None:
         super().__init__(function)
+        if timeout is not None and not (isinstance(timeout, Real) and timeout >= 0):
+            raise ValueError(f"{self.name}: timeout must be a number of seconds from 0 up, or None, not {timeout!r}")
         self._client, self._timeout = client, timeout
         self._here: FunctionAgent | None = None
         self._key: str | None = None

@@ -1,6 +1,7 @@
 """The exceptions that end an attempt, and how an error is reported."""
 
-import math
+import sys
+from typing import SupportsFloat
 
 from converge.app._handle import AnswerFailed, StepFailed, TaskFailed
 from converge.core._user_code import describe, traceback_of
@@ -19,13 +20,15 @@ class GiveUp(Exception):
 class Retry(Exception):
     """Raise this from a task that has to wait. It is requeued for any worker, without using up an attempt.
 
-    `after` is the pause in seconds. Without it, a task that is requeued repeatedly waits longer each time, up to 30 s.
-    Raises `ValueError` if `after` is negative or not finite.
+    `after` is the pause in seconds. Without it, the first `Retry` has no pause and each further one a longer one, up to
+    30 s. Raises `ValueError` if `after` is negative or not finite.
     """
 
     def __init__(self, after: float = 0.0) -> None:
-        if not 0 <= after < math.inf:
-            raise ValueError(f"after must be a number of seconds, not {after!r}")
+        if not isinstance(after, SupportsFloat):
+            raise TypeError(f"after must be a number of seconds, not {after!r}")
+        if not 0 <= after <= sys.float_info.max:
+            raise ValueError(f"after must be a number of seconds, not {after!r}; it must be finite and at least 0")
         super().__init__(after)
         self.after = after
 

@@ -42,7 +42,7 @@ from converge.core._budgets import check_budget
 from converge.core._shapes import PARAMETERS
 from converge.core._user_code import call_in_thread
 from converge.core.capability import Capability
-from converge.core.plain import check_text
+from converge.core.plain import MAX_INT, check, check_text
 from converge.core.task import Task
 from converge.core.tools import ToolCall, calling, current_call
 
@@ -82,7 +82,7 @@ class TaskOptions(TypedDict, total=False):
     retries: int
     """How many times to retry a failed task. Default: 0."""
     backoff: float
-    """Seconds before the first retry, doubled for each further one. Default: 1."""
+    """Seconds before the first retry, doubled for each further one up to an hour, but never less. Default: 1."""
     timeout: float | timedelta | None
     """How long an attempt may take, in seconds or as a timedelta. Default: no limit."""
     concurrency: int | None
@@ -139,8 +139,10 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         self._check("retries", retries, 0, int)
         self._check("backoff", backoff, 0)
         if retries:  # only failures use up retries; attempts lost with their worker, as in a deploy, do not
-            attempts = retries + DEFAULT_MAX_ATTEMPTS
+            attempts = min(retries + DEFAULT_MAX_ATTEMPTS, MAX_INT)
             self._constraints |= {"max_retries": retries, "max_attempts": attempts, "retry_backoff_sec": backoff}
+        elif backoff != 1.0:  # for a task that is submitted with retries of its own
+            self._constraints["retry_backoff_sec"] = backoff
         if timeout is not None:
             seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
             self._check("timeout", seconds, 0.1)
@@ -153,6 +155,7 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         if schedule is not None and concurrency == 1:
             limits = [*limits, Limit(running=1)]
         self._constraints |= limit_constraints(self.name, self.typed, limits)
+        check(self._constraints, self.name)
         self._timetable = None
         if schedule is not None:
             self.typed.to_inputs((), {})  # raises when it needs arguments

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import math
+import sys
 from datetime import timedelta
 from typing import TYPE_CHECKING, TypedDict
 
 from attrs import evolve
 
 from converge.core._exact_form import plain_inputs
-from converge.core.plain import Plain, check_text
+from converge.core.plain import MAX_INT, Plain, check_text
 from converge.core.text import did_you_mean
 
 if TYPE_CHECKING:
@@ -40,6 +40,8 @@ def checked(name: str, options: CallOptions) -> CallOptions:
     for option, kind in (("priority", int), ("detached", bool)):
         if type(value := options.get(option, kind())) is not kind:
             raise TypeError(f"{name}: {option} must be of type {kind.__name__}, not {value!r}")
+    if not -MAX_INT - 1 <= options.get("priority", 0) <= MAX_INT:
+        raise TypeError(f"{name}: priority must fit in 64 bits")
     if (key := options.get("key")) is not None:
         check_text(key, f"{name}: the key")
     if seconds_of(options.get("delay", 0), f"{name}: delay") < 0:
@@ -72,6 +74,6 @@ def seconds_of(duration: object, what: str) -> float:
     """Return a duration in seconds. Raises `ValueError` unless it is a finite number or a timedelta."""
     if isinstance(duration, timedelta):
         return duration.total_seconds()
-    if isinstance(duration, bool) or not isinstance(duration, int | float) or not math.isfinite(duration):
+    if isinstance(duration, bool) or not isinstance(duration, int | float) or not abs(duration) <= sys.float_info.max:
         raise ValueError(f"{what} must be a finite number of seconds or a timedelta, not {duration!r}")
     return float(duration)

@@ -9,6 +9,7 @@ import math
 from contextlib import contextmanager
 from contextvars import ContextVar
 from itertools import islice
+from numbers import Integral
 from typing import TYPE_CHECKING, Any
 
 from converge.app._attempt import Attempt, current_attempt
@@ -144,6 +145,7 @@ class Worker(BackgroundAgent):
         if context is not None and self.durable and not inspect.iscoroutinefunction(self.work):
             raise TypeError(f"{type(self).__name__} is durable, so its work must be a coroutine function: async def")
         if context is not None:
+            _check_concurrency(self)
             self._journal_kind = _kind_of(self) if self.durable else None
         super().bind(context)
         methods = [getattr(method, "__func__", None) for method in (self.decide, self.on_tick)]
@@ -332,6 +334,15 @@ def awaiting(task: Task) -> Iterator[None]:
             del awaited[job]
         if slots is not None:
             slots.count_processes()
+
+
+def _check_concurrency(worker: Worker) -> None:
+    """Raise `ValueError` for a value that would leave tasks waiting. A worker may begin with 0 and raise it later."""
+    count: Any = worker.concurrency
+    if count == 0:
+        _log.warning("%s takes no tasks while its concurrency is 0", worker.name)
+    elif count != math.inf and not (isinstance(count, Integral) and int(count) >= 1):
+        raise ValueError(f"the concurrency of {type(worker).__name__} must be an int of at least 1, not {count!r}")
 
 
 def _kind_of(worker: Worker) -> str:

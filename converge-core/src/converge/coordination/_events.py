@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.store import Store, VersionedStore
 
-__all__ = ["check_event", "read_event", "send_event", "store_event"]
+__all__ = ["check_event", "check_event_name", "read_event", "send_event", "store_event"]
 
 MAX_EVENTS: Final = 10_000
 MAX_NAME_LENGTH: Final = 200
@@ -78,10 +78,15 @@ def read_event(store: Store, journal_id: str, name: str, index: int) -> tuple[Pl
     return None if event is None else (event["value"], event["at"])
 
 
-def check_event(name: object, value: object, key: object) -> None:
-    """Raise `TypeError` or `ValueError` for an event that cannot be sent."""
+def check_event_name(name: object) -> None:
+    """Raise `ValueError` for a name that no event can have."""
     if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_LENGTH:
         raise ValueError(f"the name of an event must be a str of 1 to {MAX_NAME_LENGTH} characters, not {name!r:.80}")
+
+
+def check_event(name: object, value: object, key: object) -> None:
+    """Raise `TypeError` or `ValueError` for an event that cannot be sent."""
+    check_event_name(name)
     if key is not None and (not isinstance(key, str) or not key):
         raise ValueError(f"the key of an event must be a str that is not empty, not {key!r:.80}")
     checked_size(value, f"the event {name!r}")

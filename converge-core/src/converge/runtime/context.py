@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from typing import TYPE_CHECKING, ParamSpec, TypeVar
 
 from converge.core._store.notices import as_of_now
@@ -73,6 +74,8 @@ class AgentContext:
 
         Call it from `decide` or a hook to postpone work, for example until a budget allows it or a service is back.
         """
+        if math.isnan(after_sec):  # it would hide all later requests
+            raise ValueError("after_sec must be a number of seconds, not nan")
         self._call_again(after_sec)
 
     def wake(self) -> None:

@@ -111,6 +111,8 @@ class TaskTools:
                 f"the task takes too many bytes in memory, where at most {MAX_TASK_BYTES} are allowed; "
                 "put large data into a file, and pass its name"
             )
+        if "" in required_capabilities:
+            raise TaskRefused("no agent has a capability with an empty name; leave it out of required_capabilities")
         constraints: dict[str, Plain] = {} if timeout_sec is None else {"timeout_sec": timeout_sec}
         pool_id = await self._pool(pool)
         task = Task(

@@ -243,8 +243,13 @@ def receive(name: str, kind: object = object, *, timeout: float | timedelta | No
     """In a durable task, wait without a worker for the next event `name`, and return its value as a `kind`.
 
     Events that were sent earlier are kept. One of another type is logged and skipped. Awaiting this raises
-    `TimeoutError` if none is sent within `timeout` (seconds or a timedelta).
+    `TimeoutError` if none is sent within `timeout` (seconds or a timedelta). A `name` of over 200 characters raises
+    `ValueError` at once.
     """
+    from converge.coordination._events import check_event_name  # as above
+
+    if isinstance(name, str) and name:  # first, because its limit is the lower one
+        check_event_name(name)
     check_text(name, "the name of an event")
     seconds, journal = None if timeout is None else seconds_of(timeout, f"the timeout of {name!r}"), current_journal()
     return journal._receive(journal._replay.identify("event", name, None), ValueType(kind), seconds)

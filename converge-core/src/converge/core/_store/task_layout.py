@@ -51,6 +51,7 @@ SUBMITTING_SEC: Final = 3_600.0
 
 _REQUEST = ("objective", "inputs", "outputs")
 _MAX_NAME_LENGTH = 400
+_MAX_TIMED_PRIORITY = 2**18
 
 
 def label(task: dict[str, Any]) -> list[Any]:
@@ -159,9 +160,16 @@ def _ready_lane(pool_id: str | None, topic: str, journal_kind: str | None, *requ
 
 
 def _place_in_queue(task: dict[str, Any]) -> int:
-    """Return a rank that a task keeps across attempts. Within a millisecond, one that has already run comes first."""
-    priority: int = max(-(2**18), min(task.get("priority", 0), 2**18))
-    return 2 * milliseconds(task["submitted_at"]) + (not task.get("attempt")) - priority * 2**44
+    """Return a rank that a task keeps across attempts. Within a millisecond, one that has already run comes first.
+
+    A very high or low priority leaves no bits for the time, so its tasks are in the order of their last write.
+    """
+    priority: int = task.get("priority", 0)
+    is_new = not task.get("attempt")
+    if (excess := abs(priority) - _MAX_TIMED_PRIORITY) <= 0:
+        return 2 * milliseconds(task["submitted_at"]) + is_new - priority * 2**44
+    distance = min((_MAX_TIMED_PRIORITY + 1) * 2**44 + 2 * excess, MAX_INT - 1)
+    return is_new + (-distance if priority > 0 else distance)
 
 
 def _last_event_at(task: dict[str, Any]) -> float:
