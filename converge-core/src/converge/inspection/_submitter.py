@@ -9,7 +9,8 @@ from converge.coordination._tasks.terms import FUNCTION_CONSTRAINTS, function_co
 from converge.core._exact_form import refuse_exact
 from converge.core._shapes import PARAMETERS
 from converge.core._task_text import current_user
-from converge.core.plain import unpack_own
+from converge.core.plain import MAX_INT, unpack_own
+from converge.core.store import MAX_KEY_BYTES
 from converge.core.task import Task
 
 if TYPE_CHECKING:
@@ -23,6 +24,7 @@ __all__ = ["TaskSubmitter"]
 _BATCH_ROWS: Final = 1_000
 _BATCH_BYTES: Final = 4 * 2**20
 _LENGTH_BYTES: Final = 8
+_MAX_POOL_BYTES: Final = MAX_KEY_BYTES - len("pool:")
 
 
 class TaskSubmitter:
@@ -77,6 +79,7 @@ class TaskSubmitter:
             idempotency_key=key,
             submitted_by=by or current_user(),
         )
+        _check_route(name, pool)
         self._set_constraints(task, retries, timeout_sec, delay_sec)
         if session is not None:
             task.constraints["session"] = session
@@ -98,6 +101,15 @@ class TaskSubmitter:
             each: {inner for inner, _ in detail} if kind == "union" else {kind}
             for each, ((kind, detail), _) in published[PARAMETERS].items()
         }
+
+    def choices(self, name: str) -> dict[str, list[Plain]]:
+        """Return the values of each parameter of the function `name` that is an enum or a `Literal`, if a worker runs."""
+        found: dict[str, list[Plain]] = {}
+        for each, (shape, _) in (self._published(name).get(PARAMETERS) or {}).items():
+            for kind, values in shape[1] if shape[0] == "union" else [shape]:
+                if kind == "choice":
+                    found.setdefault(each, []).extend(values)
+        return found
 
     def submit_many(
         self,
@@ -139,6 +151,7 @@ class TaskSubmitter:
                 submitted_by=by or current_user(),
             )
 
+        _check_route(name, pool)
         first, count = task_of(0, {}, {}), 0
         self._set_constraints(first, retries, timeout_sec, delay_sec)
         TaskRecord.of(first, 0.0)  # raises for an invalid option
@@ -167,7 +180,7 @@ class TaskSubmitter:
             task.constraints = {name: value for name, value in published.items() if name in FUNCTION_CONSTRAINTS}
             task.constraints |= function_constraints(published)
         if retries is not None:
-            task.constraints |= {"max_retries": retries, "max_attempts": retries + DEFAULT_MAX_ATTEMPTS}
+            task.constraints |= {"max_retries": retries, "max_attempts": min(retries + DEFAULT_MAX_ATTEMPTS, MAX_INT)}
         if delay_sec is not None:
             task.constraints["delay_sec"] = delay_sec
         if timeout_sec is not None:
@@ -181,6 +194,14 @@ class TaskSubmitter:
 
         agents = self._discovery.query(DiscoveryQuery(capabilities=[name]), refresh_from_store=True)
         return [each.constraints for agent in agents for each in agent.capabilities if each.name == name]
+
+
+def _check_route(name: str, pool: str | None) -> None:
+    """Raise `ValueError` for a name that no agent can offer, or that no pool can have."""
+    if name == "":
+        raise ValueError("the name of a function or capability cannot be empty")
+    if isinstance(pool, str) and not 0 < len(pool.encode(errors="replace")) <= _MAX_POOL_BYTES:
+        raise ValueError(f"the name of a pool must have 1 to {_MAX_POOL_BYTES} bytes, not {pool!r:.80}")
 
 
 def _batches(file: IO[bytes]) -> Iterator[list[dict[str, Plain]]]:
