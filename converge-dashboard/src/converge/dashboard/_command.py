@@ -68,7 +68,8 @@ def dashboard(store: str | None, address: Address, hosts: tuple[str, ...], with_
         server = Dashboard(opened, key=key, user=current_user(), hosts=[host, *hosts], names=named.agent_names())
         click.echo(f"Dashboard: http://{Address(host, listener.getsockname()[1])}/#key={key}", err=with_run)
         gc.freeze()  # a full collection would add 0.2 s to a page with 10,000 open tasks (benchmarks/dashboard.py)
-        os.nice(_NICENESS)
+        if hasattr(os, "nice"):  # not on Windows
+            os.nice(_NICENESS)
         with suppress(KeyboardInterrupt):
             server.serve(listener)
 

@@ -37,7 +37,12 @@ __all__ = ["Dashboard"]
 
 _POLL_SEC = 0.3
 _MAX_BODY_BYTES = 2 * 1024 * 1024  # room for 1,000 of the longest ids
-_FILES = {"/": "index.html", **{f"/{name}": name for name in ("dashboard.css", "dashboard.js", "icon.svg")}}
+_FILES = {  # with their types: the registry of Windows may call a script text/plain, which browsers refuse to run
+    "/": ("index.html", "text/html"),
+    "/dashboard.css": ("dashboard.css", "text/css"),
+    "/dashboard.js": ("dashboard.js", "text/javascript"),
+    "/icon.svg": ("icon.svg", "image/svg+xml"),
+}
 _HEADERS = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
@@ -116,7 +121,8 @@ class Dashboard:
         return None
 
     async def _file(self, request: Request) -> Response:
-        return FileResponse(Path(__file__).with_name(_FILES[request.scope["path"]]))
+        name, media_type = _FILES[request.scope["path"]]
+        return FileResponse(Path(__file__).with_name(name), media_type=media_type)
 
     async def _events(self, request: Request) -> Response:
         events = self._stream(request.path_params["page"], dict(request.query_params))
