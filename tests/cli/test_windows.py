@@ -16,7 +16,7 @@ WITHOUT_UNIX = """
 import asyncio, faulthandler, os, random, signal, socket, sys, zoneinfo  # first: they know that this is not Windows
 sys.modules.update(dict.fromkeys(["fcntl", "grp", "pwd", "resource", "termios"]))
 for module, names in {
-    os: "fork register_at_fork getuid geteuid getegid getpgrp tcgetpgrp killpg setsid pread pwrite fchmod "
+    os: "fork register_at_fork getuid geteuid getegid getpgrp tcgetpgrp killpg setsid pread pwrite fchmod nice "
         "O_CLOEXEC O_NONBLOCK O_DIRECTORY O_NOFOLLOW WNOHANG",
     signal: "SIGURG SIGKILL SIGHUP SIGCHLD SIGPIPE SIGALRM SIGUSR1 pthread_sigmask",
     socket: "send_fds recv_fds",
@@ -123,3 +123,32 @@ converge("mcp", "serve", "--store", "sqlite:x.db", "--pool", "p")
     assert printed == ["exit 2"] * 3
     assert ["Linux or macOS" in line for line in errors] == [True] * 3, errors
     assert "reinstall" not in "".join(errors)
+
+
+def test_the_dashboard_starts(tmp_path: Path) -> None:
+    code = """
+import _thread, mimetypes, threading, urllib.request
+mimetypes.add_type("text/plain", ".js")  # as some registries have it
+listen = socket.create_server
+def listen_and_fetch(*arguments, **options):
+    listener = listen(*arguments, **options)
+    def fetch():
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}/dashboard.js"
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url) as script:
+            print(script.headers.get_content_type())
+        _thread.interrupt_main()
+    threading.Thread(target=fetch, daemon=True).start()
+    return listener
+socket.create_server = listen_and_fetch
+converge("dashboard", "--store", "sqlite:x.db", "--listen", "127.0.0.1:0")
+"""
+    SQLiteStore(tmp_path / "x.db").close()
+    printed, errors = without_unix(tmp_path, code)
+    assert printed[1:] == ["text/javascript", "exit 0"], errors
+
+
+def test_a_backslash_that_toml_refuses_is_explained(converge, tmp_path: Path) -> None:
+    for path in (r"C:\Users\x.db", r"C:\data\x.db"):
+        (tmp_path / "converge.toml").write_text(f'[store]\nuse = "sqlite"\npath = "{path}"\n')
+        done = converge("tasks")
+        assert (done.code, "if that is a Windows path, put it in single quotes" in done.err) == (2, True), done.err

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import shlex
 import signal
 import sys
 import threading
@@ -14,7 +13,15 @@ from typing import IO, TYPE_CHECKING, Final
 
 import click
 
-from converge.cli._output import EXIT_INTERRUPTED, EXIT_TIMED_OUT, counted, fail, is_in_foreground, printable
+from converge.cli._output import (
+    EXIT_INTERRUPTED,
+    EXIT_TIMED_OUT,
+    counted,
+    fail,
+    is_in_foreground,
+    printable,
+    shell_quoted,
+)
 from converge.coordination.errors import TaskConflict
 from converge.core.errors import ConvergeError
 from converge.core.plain import to_json
@@ -60,6 +67,8 @@ class BulkSubmission:
             text = str(error) if str(error).endswith((".", "?")) else f"{error}."
             if self._reader.line and not self._is_storing:
                 text = f"{self._source}, line {self._reader.line}: {text}"
+                if "add --" not in text or self._reader.is_total(self._reader.line):
+                    text += self._reader.advice()
             if isinstance(error, TaskConflict):
                 fail(f"--key {self._key} was used for other rows or options; stopped at row {self._stored + 1}")
             fail(f"{text} {self._state('At least the')}")
@@ -77,7 +86,7 @@ class BulkSubmission:
         if self._ids.isatty():
             self._clear()
         click.echo("\n".join(task_ids), self._ids)
-        self._show(f"Stored {self._stored:,} of {self._checked:,} rows (--key {printable(shlex.quote(self._key))})")
+        self._show(f"Stored {self._stored:,} of {self._checked:,} rows (--key {printable(shell_quoted(self._key))})")
         if self._should_stop and self._stored < self._checked:
             raise _Stopped
 
@@ -92,7 +101,7 @@ class BulkSubmission:
             return "No task was stored."
         return (
             f"{start} first {self._stored:,} of {self._checked:,} rows are stored; "
-            f"to add the rest, repeat the command with --key {shlex.quote(self._key)}"
+            f"to add the rest, repeat the command with --key {shell_quoted(self._key)}"
         )
 
     def _show(self, text: str) -> None:

@@ -12,7 +12,7 @@ from typing import IO, TYPE_CHECKING, Final
 import click
 
 from converge.application import NamedStore, find_config, named_store
-from converge.cli._output import fail, printable
+from converge.cli._output import fail, printable, shell_quoted
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import ConvergeError
 from converge.core.plain import parse_json, to_json
@@ -66,9 +66,10 @@ wait_option = click.option(
 def chosen_store(name: str | None) -> NamedStore:
     """Return the store named by `--store`, or else by the project's config file."""
     if not name and find_config() is None:
+        verb = "set" if sys.platform == "win32" else "export"
         raise click.UsageError(
             "Which store? Name the one that your workers use, for instance with\n"
-            "  export CONVERGE_STORE=sqlite:converge.db\n"
+            f"  {verb} CONVERGE_STORE=sqlite:converge.db\n"
             "or start a new project with `converge init`."
         )
     return named_store(name)
@@ -134,7 +135,10 @@ def standard_input() -> IO[bytes]:
 
 def json_object(texts: tuple[str, ...], command: str) -> dict[str, Plain]:
     """Parse a JSON object from the single argument, from a file for `@FILE`, or from standard input for `-`."""
-    example = f"""write them as one JSON object, with their names: converge {command} '{{"a": 2, "b": 3}}'"""
+    inputs = shell_quoted('{"a": 2, "b": 3}')
+    example = f"write them as one JSON object, with their names: converge {command} {inputs}"
+    if sys.platform == "win32":
+        example += '\nThat is for cmd.exe. In any shell, "@FILE" reads them from a file.'
     if len(texts) > 1:
         raise click.UsageError(f"These are {len(texts)} inputs; {example}")
     rows = "\nFor a task for each row, add --format jsonl or --format csv." if command.startswith("submit ") else ""

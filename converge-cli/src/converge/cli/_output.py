@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import logging
 import os
+import re
+import shlex
 import shutil
 import sys
 import textwrap
@@ -30,6 +32,7 @@ __all__ = [
     "print_json",
     "printable",
     "readable_json",
+    "shell_quoted",
     "table",
 ]
 
@@ -63,6 +66,16 @@ def is_in_foreground() -> bool:
         return os.tcgetpgrp(2) == os.getpgrp()
     except OSError:
         return False
+
+
+def shell_quoted(argument: str) -> str:
+    """Return `argument` as it is typed in a shell: on Windows in cmd.exe, which knows only double quotes."""
+    if sys.platform != "win32":
+        return shlex.quote(argument)
+    if re.fullmatch(r"[\w.:/\\~+-]+", argument):
+        return argument
+    escaped = re.sub(r'(\\+)(?="|\Z)', r"\1\1", argument).replace('"', '\\"')  # backslashes only count before a quote
+    return f'"{escaped}"'
 
 
 class _PrintableFormatter(logging.Formatter):

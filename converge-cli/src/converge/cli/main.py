@@ -138,8 +138,10 @@ def main() -> None:
         gc.set_threshold(500_000)
         atexit.register(gc.freeze)
     _ignore_locale()
+    if sys.platform == "win32":  # its shells leave ~ to the program
+        sys.argv[1:] = [os.path.expanduser(each) if each[:2] in ("~/", "~\\") else each for each in sys.argv[1:]]  # noqa: PTH111  # keeps the rest as typed
     try:
-        cli(prog_name="converge")
+        cli(prog_name="converge", windows_expand_args=False)  # or click replaces $NAME, %NAME% and * in JSON and ids
     except Exception as error:
         if debug:
             raise

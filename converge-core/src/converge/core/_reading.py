@@ -156,6 +156,8 @@ def _odd_character(text: str, error: str) -> str:
     """Name the character at the place of a TOML error if it is not ASCII: it may only look like a space or a quote."""
     if (place := re.search(r"line (\d+), column (\d+)\)$", error)) is None:
         return ""
+    if error.startswith(("Invalid hex value", "Unescaped '\\'")):
+        return r"; if that is a Windows path, put it in single quotes: 'C:\data'"
     found = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :][:1]
     return "" if found.isascii() else f"; that is {unicodedata.name(found, ascii(found))}, so type it again in ASCII"
 

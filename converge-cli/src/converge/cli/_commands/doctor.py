@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import shutil
 from collections import Counter
 from importlib.metadata import version
@@ -15,7 +14,7 @@ from converge.application import NamedStore, find_config, named_store
 from converge.application.application import check
 from converge.application.config import load_config
 from converge.cli._options import json_option, store_option
-from converge.cli._output import counted, print_json, table
+from converge.cli._output import counted, print_json, shell_quoted, table
 from converge.cli._upgrade import LEFTOVER, REPAIR, has_old_distribution
 from converge.core.errors import ConvergeError
 from converge.core.identity import Identity
@@ -178,7 +177,7 @@ def _tasks(view: StoreView) -> Iterator[_Finding]:
         if each.level is Level.STUCK and each.code not in ("approval", "subtask") and each.blocker not in asking
     )
     for reason, count in stuck.most_common(_MAX_FINDINGS):
-        example = shlex.quote(next(task_id for task_id, each in reasons.items() if each == reason))
+        example = shell_quoted(next(task_id for task_id, each in reasons.items() if each == reason))
         first = "start an agent that can do it" if reason.code == "nobody" else "release or cancel what is in the way"
         text = f"{counted(count, 'task')} stuck: {reason.text(view.now)}"
         yield _Finding("problem", "tasks", text, f"{first}; see `converge task {example}`")

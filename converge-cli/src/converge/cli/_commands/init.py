@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
 from pathlib import Path
 
 import click
+
+from converge.cli._output import shell_quoted
 
 __all__ = ["init"]
 
@@ -47,7 +48,7 @@ async def add(a: int, b: int) -> int:
 @app.task(retries=1, timeout=60)
 def count(path: str) -> int:
     """Count the words in a file. A plain function runs in a process of its own, so it may block."""
-    return len(Path(path).read_text().split())
+    return len(Path(path).read_text("utf-8").split())
 
 
 @app.task
@@ -87,6 +88,7 @@ def init(folder: Path) -> None:
         present = file.read().splitlines()
         file.write("\n" if present else "")
         file.writelines(f"{line}\n" for line in _IGNORED if line not in present)
-    enter = "" if folder == Path() else f"cd {shlex.quote(str(folder))} && "
+    enter = "" if folder == Path() else f"cd {shell_quoted(str(folder))} && "
     click.echo(f"Created {', '.join(_FILES)}. Start the workers:\n  {enter}converge run")
-    click.echo("""Then, in another terminal in that folder:\n  converge submit add '{"a": 2, "b": 3}' --wait""")
+    inputs = shell_quoted('{"a": 2, "b": 3}')
+    click.echo(f"Then, in another terminal in that folder:\n  converge submit add {inputs} --wait")

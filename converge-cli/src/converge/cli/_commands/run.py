@@ -112,7 +112,8 @@ def _first_line(config: Config) -> str:
     names = [*dict.fromkeys(agent.name for agent in config.agents)]
     more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
     processes = "" if config.run.processes == 1 else f" in {config.run.processes} processes"
-    how = "Ctrl-C" if is_in_foreground() else f"kill {os.getpid()}"
+    kill = "taskkill /F /PID" if sys.platform == "win32" else "kill"
+    how = "Ctrl-C" if is_in_foreground() else f"{kill} {os.getpid()}"
     return f"{', '.join(names[:_MAX_NAMES])}{more}: running{processes} on {_store_name(config)}; stop with {how}"
 
 
