@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import os
 import sys
 from typing import TYPE_CHECKING
 
@@ -114,7 +115,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     site = Site(tmp_path / "site")
     site.store("shelf", SHELF)
     monkeypatch.syspath_prepend(str(site.folder))
-    monkeypatch.setenv("PYTHONPATH", str(site.folder), prepend=":")
+    monkeypatch.setenv("PYTHONPATH", str(site.folder), prepend=os.pathsep)
     yield site
     for name, module in list(sys.modules.items()):
         if str(site.folder) in str(getattr(module, "__file__", None)):

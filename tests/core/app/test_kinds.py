@@ -14,8 +14,6 @@ from converge.core.task import Task, TaskState
 from converge.extensions.llm import LLMAgent, ScriptedProvider
 from converge.extensions.storage.memory import MemoryStore
 from converge.inspection import StoreView
-from converge.langgraph import LangGraphAgent
-from converge.pydantic_ai import PydanticAIAgent
 from tests.core.app.test_durable import virtual, work
 
 
@@ -181,6 +179,9 @@ async def test_a_function_stores_no_kind(app, monkeypatch):
 
 
 def test_the_stored_names_of_the_kinds_do_not_change():
+    from converge.langgraph import LangGraphAgent
+    from converge.pydantic_ai import PydanticAIAgent
+
     kinds = {Renamed: "worker", LLMAgent: "llm", LangGraphAgent: "langgraph", PydanticAIAgent: "pydantic-ai"}
     assert {each: _kind_of(object.__new__(type("Mine", (each,), {}))) for each in kinds} == kinds
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -236,9 +237,11 @@ def test_a_mistake_in_the_environment_names_the_variable(load: Callable[..., Con
 
 
 def test_a_file_that_is_missing_or_cannot_be_read_is_named(tmp_path: Path) -> None:
-    with pytest.raises(FileNotFoundError, match=r"config file not found: '.*/nowhere\.toml'"):
+    with pytest.raises(FileNotFoundError, match=r"config file not found: '.*[/\\]nowhere\.toml'"):
         load_config(tmp_path / "nowhere.toml")
-    with pytest.raises(ConfigError, match="it cannot be read: Is a directory"):
+    with pytest.raises(
+        ConfigError, match=f"it cannot be read: {'Permission denied' if os.name == 'nt' else 'Is a directory'}"
+    ):
         load_config(tmp_path)
     (tmp_path / "binary.toml").write_bytes(b"\n\xff\xfe")
     with pytest.raises(ConfigError, match=r"^binary\.toml: invalid TOML: the file, line 2: .* save it as UTF-8"):

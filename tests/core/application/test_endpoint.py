@@ -186,8 +186,9 @@ async def test_a_task_is_counted_once_however_many_processes_there_are(tmp_path:
         assert metric(text, 'converge_task_oldest_pending_seconds{kind="wait"}') > 0
 
 
-@pytest.mark.parametrize(("number", "problem"), [(signal.SIGSTOP, "does not answer"), (signal.SIGKILL, "")])
-async def test_a_process_that_hangs_or_dies_is_not_well(tmp_path: Path, number: int, problem: str) -> None:
+@pytest.mark.parametrize(("name", "problem"), [("SIGSTOP", "does not answer"), ("SIGKILL", "")])
+async def test_a_process_that_hangs_or_dies_is_not_well(tmp_path: Path, name: str, problem: str) -> None:
+    number = signal.Signals[name]
     async with running(tmp_path, "run.processes=2") as site:
         await site.becomes("/ready", 200, '"agents": 3')
         await until(lambda: len(pids(tmp_path)) == 2)

@@ -150,7 +150,7 @@ def test_a_second_run_is_refused_without_flock_too(tmp_path: Path, monkeypatch: 
             pass
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to another user")
+@pytest.mark.skipif(os.name != "posix" or os.geteuid() != 0, reason="only root can give a file to another user")
 @pytest.mark.parametrize("theirs", ["keys", "keys/a-1.pem", "keys/b-1.pem", "linked.pem"])
 def test_a_key_or_link_or_key_folder_of_another_user_is_refused(config: Config, theirs: str) -> None:
     members(config)

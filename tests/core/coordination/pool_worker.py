@@ -13,7 +13,6 @@ from converge.coordination.ballots import PoolBallots
 from converge.coordination.errors import VoteRefused
 from converge.coordination.pool_manager import PoolManager
 from converge.core.errors import VersionConflict
-from converge.extensions.storage.file import FileStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.policy.trust import TrustModel
 
@@ -41,6 +40,8 @@ class ReadCheckPut(SQLiteStore):
 
 def opened(kind: str, path: str) -> VersionedStore:
     if kind == "file":
+        from converge.extensions.storage.file import FileStore  # not on Windows
+
         return FileStore(path)
     return (ReadCheckPut if kind == "mutant" else SQLiteStore)(path, durability="process")
 

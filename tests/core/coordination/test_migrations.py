@@ -26,10 +26,10 @@ from converge.core.decisions import JoinPool
 from converge.core.errors import StoreError
 from converge.core.message import Message
 from converge.core.task import Task, TaskState
-from converge.extensions.storage.file import FileStore
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import repair_records, unreadable_records
+from converge.plugins import default_manager
 from converge.policy.trust import TrustModel
 from converge.runtime.dead_letters import DeadLetterQueue
 from tests.core.coordination.conftest import ManualClock
@@ -160,8 +160,9 @@ migrate(Killed(sys.argv[3]))
 """
 
 
-@pytest.mark.parametrize("kind", [SQLiteStore, FileStore])
-def test_the_next_process_finishes_after_a_kill(kind, tmp_path):
+@pytest.mark.parametrize("name", ["sqlite", "file"])
+def test_the_next_process_finishes_after_a_kill(name, tmp_path):
+    kind = default_manager().find("store", name)
     with old(kind(tmp_path / "s")) as store:
         command = [sys.executable, "-c", KILLED, kind.__module__, kind.__name__, tmp_path / "s"]
         assert subprocess.run(command, check=False).returncode == -signal.SIGKILL

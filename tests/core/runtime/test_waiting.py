@@ -29,9 +29,8 @@ from converge.core.errors import CallFailed
 from converge.core.identity import Identity
 from converge.core.message import Message
 from converge.core.task import Task
-from converge.extensions.storage.file import FileStore
 from converge.extensions.storage.memory import MemoryStore
-from converge.extensions.storage.sqlite import SQLiteStore
+from converge.plugins import default_manager
 from converge.runtime._inbox import DEFAULT_INBOX_SIZE, Inbox
 from converge.runtime.loop import Inbox as InboxOfLoop
 from converge.runtime.node import Node
@@ -261,7 +260,7 @@ def stores(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Ver
         store = MemoryStore()
         yield store, store
         return
-    make = SQLiteStore if request.param == "sqlite" else FileStore
+    make = default_manager().find("store", request.param)
     with make(tmp_path / "store") as one, make(tmp_path / "store") as other:
         yield one, other
 

@@ -8,7 +8,6 @@ from typing import Any
 from converge.core.identity import Identity
 from converge.core.message import Message
 from converge.core.store import Store
-from converge.extensions.storage.file import FileStore
 from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.network.transport.local import LocalTransport, LocalTransportRegistry
@@ -48,7 +47,11 @@ class Stored:
     def open(self) -> Store:
         if self.kind == "memory":
             return MemoryStore()
-        return FileStore(self.path) if self.kind == "file" else SQLiteStore(self.path, durability="process")
+        if self.kind == "file":
+            from converge.extensions.storage.file import FileStore  # not on Windows
+
+            return FileStore(self.path)
+        return SQLiteStore(self.path, durability="process")
 
     def close(self) -> None:
         if self._store is not None:

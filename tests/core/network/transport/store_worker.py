@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 
 from converge.core.identity import Identity
 from converge.core.message import Message
-from converge.extensions.storage.file import FileStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.network.transport.store import StoreTransport
 
@@ -29,7 +28,11 @@ def identity_of(name: str) -> Identity:
 
 
 def opened(kind: str, path: str) -> Store:
-    return FileStore(path) if kind == "file" else SQLiteStore(path, durability="process")
+    if kind == "file":
+        from converge.extensions.storage.file import FileStore  # not on Windows
+
+        return FileStore(path)
+    return SQLiteStore(path, durability="process")
 
 
 def say(what: object) -> None:
