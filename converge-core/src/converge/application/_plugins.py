@@ -21,7 +21,7 @@ from converge.core._user_code import call_with_timeout
 from converge.core.agent import Agent
 from converge.core.capability import Capability
 from converge.core.decisions import Decision
-from converge.core.errors import ToolNotImportable
+from converge.core.errors import StoreUnavailable, ToolNotImportable
 from converge.core.identity import Identity
 from converge.core.store import Store
 from converge.core.tools import Tool, ToolRegistry, ToolSource
@@ -36,6 +36,7 @@ from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
+    from contextlib import AbstractContextManager
 
     from converge.application.config import AgentConfig, ApprovalsConfig, Config
     from converge.network.transport.store import StoreMailboxes
@@ -72,6 +73,7 @@ class ConfiguredPlugins:
     def __init__(self, config: Config, plugins: PluginManager | None = None) -> None:
         self._config = config
         self._given_store = config.given_store if isinstance(config, ProgramConfig) else None
+        self._open_stores: list[Store] = []  # the first one is closed last
         self.manager = (default_manager() if plugins is None else plugins).copy()
         self.manager.disable(config.plugins.disabled, source=config.place("[plugins] disabled"))
 
@@ -124,16 +126,31 @@ class ConfiguredPlugins:
     @contextmanager
     def open_store(self) -> Iterator[Store]:
         """Open the store for a run, and migrate it. Raises `StoreError` for a newer format."""
-        with self.build_store() if self._given_store is None else nullcontext(self._given_store) as store:
+        with self._store_for_run() as store:
             migrate(store)
-            yield store
+            self._open_stores.append(store)
+            try:
+                yield store
+            finally:
+                self._open_stores.remove(store)
 
-    def build_store(self) -> Store:
+    def _store_for_run(self) -> AbstractContextManager[Store]:
+        if self._given_store is not None:
+            return nullcontext(self._given_store)
+        try:
+            return self.build_store()
+        except StoreUnavailable as error:
+            if not self._open_stores:
+                raise
+            _log.warning("no further connection; the agents share that of the run's lease: %s", error)
+            return nullcontext(self._open_stores[0])
+
+    def build_store(self, **context: object) -> Store:
         """Open the store of `[store]`; a relative `path` is relative to the folder of the config file."""
         table, place = dict(self._config.store), self._config.place("[store]")
         if isinstance(table.get("path"), str):
             table["path"] = str(self._config.folder / str(table["path"]))
-        store = self.manager.build("store", table, where=place)
+        store = self.manager.build("store", table, where=place, **context)
         if not isinstance(store, Store):
             raise ConfigError(place, f"the plugin {table['use']!r} made a {type(store).__name__}, not a Store")
         return store

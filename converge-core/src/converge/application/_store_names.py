@@ -20,6 +20,7 @@ from converge.core.errors import ConvergeError, StoreError
 from converge.core.store import Store
 from converge.core.text import parse_toml
 from converge.plugins import PluginError, PluginOptionsError, PluginUnknown, default_manager
+from converge.plugins._building import takes
 from converge.runtime.errors import ConfigError
 
 __all__ = ["NamedStore", "named_store", "same_data", "without_password"]
@@ -90,17 +91,18 @@ class NamedStore:
         """Return whether both name the same data, judging by their options: the same path, or equal options."""
         return same_data(self, other)
 
-    def open(self, *, create: bool, check_format: bool = True) -> Store:
+    def open(self, *, create: bool, check_format: bool = True, read_only: bool = False) -> Store:
         """Open the store, which the caller closes. Migrates nothing.
 
         Without `create`, raises `FileNotFoundError` if `path` does not exist. With `check_format`, raises `StoreError`
         if the records have a newer format; turn it off only to handle keys and values without interpreting them.
+        With `read_only`, a plugin that declares this argument needs no write access; any other is opened as usual.
         Also raises `ConfigError`, `PluginError`, an OSError, or, for any other error of the plugin, a `StoreError`.
         """
         if not create and (path := self.path) is not None and not path.exists():
             raise FileNotFoundError(f"there is no store at {path}; check the path, or create it with `converge run`")
         try:
-            store = self._open(create=create)
+            store = self._open(create=create, read_only=read_only)
         except (ConvergeError, OSError):
             raise
         except Exception as error:
@@ -113,13 +115,14 @@ class NamedStore:
             raise
         return store
 
-    def _open(self, *, create: bool) -> Store:
+    def _open(self, *, create: bool, read_only: bool) -> Store:
         table = self.table
         if not create and table["use"] == "postgres":  # it has no path to look at
             table = {**table, "create": False}
+        context = {"read_only": True} if read_only and takes(_driver(self), "read_only", by_name=True) else {}
         if self.config is not None:
-            return ConfiguredPlugins(attrs.evolve(self.config, store=table)).build_store()
-        store = default_manager().build("store", table, where=self.where)
+            return ConfiguredPlugins(attrs.evolve(self.config, store=table)).build_store(**context)
+        store = default_manager().build("store", table, where=self.where, **context)
         if not isinstance(store, Store):
             raise StoreError(
                 f"{self.text}: the plugin {self.table['use']!r} made a {type(store).__name__}, not a Store"

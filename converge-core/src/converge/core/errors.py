@@ -84,7 +84,12 @@ class StoreError(ConvergeError):
 
 
 class StoreUnavailable(StoreError, ConnectionError):
-    """The server of a store cannot be reached. Nothing was written, so the call can be repeated."""
+    """The server of a store cannot be reached. Nothing was written, so the call can be repeated.
+
+    A store that cannot be opened yet sets `wait_sec` to its timeout: a run then keeps trying for that long.
+    """
+
+    wait_sec: float = 0.0
 
 
 class OutcomeUnknown(StoreError, ConnectionError):

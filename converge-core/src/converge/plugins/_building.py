@@ -121,13 +121,13 @@ def _not_built(kind: str, table: object) -> object:
     raise AssertionError(f"unexpected nested {kind} plugin {table!r}")
 
 
-def takes(driver: object, name: str) -> bool:
-    """Return whether `build` passes the context argument `name` to `driver`."""
+def takes(driver: object, name: str, *, by_name: bool = False) -> bool:
+    """Return whether `build` passes the context argument `name` to `driver`. `by_name` ignores `**kwargs`."""
     make = getattr(driver, "from_options", None) if getattr(driver, "converge_options", None) is not None else None
     if make is None:
         make = driver
     parameters = _parameters(make) if callable(make) else None
-    return parameters is not None and (_takes_any(parameters) or _takes(parameters, name))
+    return parameters is not None and (_takes(parameters, name) or (not by_name and _takes_any(parameters)))
 
 
 def _plugin_kinds(options_class: object) -> dict[str, str]:

@@ -43,7 +43,7 @@ def approvals() -> None:
 def _list(store: str | None, everything: bool, as_json: bool) -> None:
     """Print the decisions that are waiting for approval, in full, oldest first."""
     named = chosen_store(store)
-    with _opened(named) as approvals:
+    with _opened(named, read_only=True) as approvals:
         records = approvals.all() if everything else approvals.waiting()
     if as_json:
         print_json([_plain(record) for record in records])
@@ -62,7 +62,7 @@ def _list(store: str | None, everything: bool, as_json: bool) -> None:
 def _show(approval_id: str, store: str | None, as_json: bool) -> None:
     """Print the whole decision. The exit code is 1 when there is no approval with this ID."""
     named = chosen_store(store)
-    with _opened(named) as approvals:
+    with _opened(named, read_only=True) as approvals:
         record = approvals.get(_full_id(approvals, approval_id))
     if record is None:
         raise click.ClickException(f"there is no approval {printable(approval_id)}")
@@ -121,8 +121,8 @@ def _full_id(approvals: Approvals, start: str) -> str:
 
 
 @contextmanager
-def _opened(named: NamedStore) -> Iterator[Approvals]:
-    with named.open(create=False) as opened:
+def _opened(named: NamedStore, *, read_only: bool = False) -> Iterator[Approvals]:
+    with named.open(create=False, read_only=read_only) as opened:
         try:
             yield Approvals(opened)
         except ValueError as error:  # such as a reason that is too long

@@ -76,7 +76,7 @@ def _ls(name: str | None, prefix: str, long: bool, as_json: bool) -> None:
     With --long damaged records are marked, and the exit code is 1 if there are any. Stores without versions show a
     dash.
     """
-    with _opened(name) as opened:
+    with _opened(name, read_only=True) as opened:
         keys = opened.list(prefix)
         damaged = _print_long(opened, keys, as_json=as_json) if long else _print_keys(keys, as_json=as_json)
     if damaged:
@@ -97,7 +97,7 @@ def _get(names: tuple[str, ...], key: str, as_json: bool, raw: bool) -> None:
         raise click.UsageError("Use either --json or --raw.")
     if len(names) > 1:
         raise click.UsageError("Too many arguments: expected [STORE] KEY.")
-    with _opened(names[0] if names else None) as opened:
+    with _opened(names[0] if names else None, read_only=True) as opened:
         found = versioned(opened).get_versioned(key)
     if found is None:
         raise click.ClickException(f"key {key!r} not found")
@@ -138,7 +138,7 @@ def _copy(
         raise click.UsageError(f"{printable(one.text)} and {printable(other.text)} are the same store.")
     started = time.monotonic()
     with (
-        one.open(create=False, check_format=False) as read,
+        one.open(create=False, check_format=False, read_only=True) as read,
         other.open(create=True, check_format=False) as written,
         _bar(progress) as on_progress,
     ):
@@ -164,7 +164,7 @@ def _check(name: str | None, repair: bool, as_json: bool) -> None:
     The exit code is 0 when no record is damaged, else 1. With --repair, damaged records are moved aside and printed,
     and the store is checked again for the exit code.
     """
-    with _opened(name) as opened:
+    with _opened(name, read_only=not repair) as opened:
         moved = _print_problems(_repair(opened), "moved aside: ", quiet=as_json) if repair else []
         problems = _print_problems(_problems(opened), "", quiet=as_json)
     if as_json:
@@ -213,10 +213,10 @@ def _compact(name: str | None) -> None:
     click.echo(f"{_count(freed, 'byte')} freed")
 
 
-def _opened(name: str | None) -> Store:
+def _opened(name: str | None, *, read_only: bool = False) -> Store:
     if name == "":
         raise click.UsageError("STORE is empty; is a shell variable not set?")
-    return named_store(name).open(create=False, check_format=False)
+    return named_store(name).open(create=False, check_format=False, read_only=read_only)
 
 
 @frozen

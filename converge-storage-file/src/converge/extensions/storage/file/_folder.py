@@ -59,6 +59,8 @@ class Folder:
     A name may be that of a file in a sub-folder: `ab/x.record`. No sub-folder has to be open.
     """
 
+    is_read_only = False
+
     def __init__(self, path: Path) -> None:
         self.path = Path(os.path.abspath(path))  # noqa: PTH100  # links stay as given, `..` must go
         self._start = f"{self.path}/"
@@ -66,7 +68,8 @@ class Folder:
         self._closed = False
         self.is_replaced = False
         self._lock = threading.Lock()
-        _make(self.path)
+        if not self.is_read_only:
+            _make(self.path)
         self._descriptor = os.open(self.path, _READ_FOLDER)
         self.drop = weakref.finalize(self, os.close, self._descriptor)
         _folders.add(self)
@@ -88,12 +91,17 @@ class Folder:
                 "it, then start them again. Restore a backup only while they are stopped",
             )
 
+    def require_writable(self) -> None:
+        """Raise `StoreError` if the store was opened read-only."""
+        if self.is_read_only:
+            raise StoreError(f"{self.path}: this store was opened with read_only=True; open it again to write")
+
     def is_at_its_path(self) -> bool:
         """Return whether the path still points to the opened folder. Raises `FileNotFoundError` if it is gone."""
         return os.path.samestat(self.path.stat(), os.fstat(self._descriptor))
 
     def acquire(self) -> None:
-        """Take the exclusive lock of the folder, among all threads and processes.
+        """Take the lock of the folder, among all threads and processes. Only read-only stores share it.
 
         The kernel releases the lock of a process that dies.
         """
@@ -102,7 +110,7 @@ class Folder:
         try:
             if self._closed:
                 self.require_usable()
-            fcntl.flock(self._descriptor, fcntl.LOCK_EX)
+            fcntl.flock(self._descriptor, fcntl.LOCK_SH if self.is_read_only else fcntl.LOCK_EX)
         except BaseException:
             self._lock.release()
             raise

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-__all__ = ["Journal", "JournalDamaged", "blank", "finished_in", "newest_in"]
+__all__ = ["Journal", "JournalDamaged", "LostJournal", "blank", "finished_in", "newest_in"]
 
 _MARK = b"cvjournl"
 _HEADER = struct.Struct("<8sIQQ")
@@ -65,10 +65,10 @@ class Journal:
     Only `unchanged_at` may be called without the lock.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, read_only: bool = False) -> None:
         self.path = path
         self._path = str(path)
-        self._descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        self._descriptor = os.open(path, (os.O_RDONLY if read_only else os.O_RDWR) | os.O_CLOEXEC)
         self.close = weakref.finalize(self, os.close, self._descriptor)
         self._inode = os.fstat(self._descriptor).st_ino  # not used again while the descriptor is open
         self.floor = _floor_of(os.pread(self._descriptor, _HEADER.size, 0))
@@ -81,7 +81,8 @@ class Journal:
         try:
             self.catch_up()
         except JournalDamaged:
-            os.ftruncate(self._descriptor, self._end)
+            if not read_only:
+                os.ftruncate(self._descriptor, self._end)
 
     def __len__(self) -> int:
         return len(self._starts)
@@ -162,6 +163,24 @@ class Journal:
 
     def _note(self) -> None:
         self.seen = (self._inode, self._end, self.newest)
+
+
+class LostJournal(Journal):
+    """Stands in for the blank journal that a writer would begin after version `floor`, for a store that cannot."""
+
+    def __init__(self, path: Path, floor: int) -> None:
+        self.path = path
+        self.floor = self.newest = floor
+        self._starts = array("Q")
+        self.close = weakref.finalize(self, bool)
+
+    def catch_up(self) -> list[tuple[int, str]]:
+        """Raise `JournalDamaged`."""
+        raise JournalDamaged("it is lost")
+
+    def unchanged_at(self, version: int) -> bool:
+        """Return False, as there is no file to tell by."""
+        return False
 
 
 def _floor_of(data: bytes) -> int:

@@ -38,6 +38,7 @@ __all__ = [
     "number_in",
     "read_batch",
     "temporaries",
+    "was_completed",
 ]
 
 ROOT = ""
@@ -239,10 +240,7 @@ class Ledger:
         skipped, and so is everything below `least`. All that this process remembers of the folder is read again.
         """
         self._recovered = False
-        names = {ROOT: self._folder.names()} | self._folder.names_by_shard()
-        if self._durable and (not self._folder.is_at_its_path() or self._was_rolled_back(names)):
-            self._folder.is_replaced = True
-            self._folder.require_usable()
+        names = self._current_names()
         for place in temporaries(names):
             self._folder.remove(place)
         counter = self._counters.read(names)
@@ -259,6 +257,14 @@ class Ledger:
             self.journal.append([""])
         self._count_in_root()
         self._finish()
+
+    def _current_names(self) -> dict[str, list[str]]:
+        """Return the file names in each folder. Raises `StoreReplaced` if they are not those of this store."""
+        names = {ROOT: self._folder.names()} | self._folder.names_by_shard()
+        if self._durable and (not self._folder.is_at_its_path() or self._was_rolled_back(names)):
+            self._folder.is_replaced = True
+            self._folder.require_usable()
+        return names
 
     def remove(self, key: str, aside: str) -> None:
         """Move the record of `key` to `aside`, as a deletion. To be called within `locked`."""
@@ -405,7 +411,7 @@ class Ledger:
         steps = read_batch(self._folder)
         if steps is None:
             return
-        if counter > max((step.version for step in steps), default=0) + 1:
+        if was_completed(steps, counter):
             self._folder.remove(BATCH)
             return
         self._folder.sync()  # its writer may have been killed before it did
@@ -422,7 +428,7 @@ class Ledger:
 
     def _open_journal(self) -> None:
         former = self._journal
-        self._journal = Journal(self._folder.path / JOURNAL)
+        self._journal = Journal(self._folder.path / JOURNAL, read_only=self._folder.is_read_only)
         if former is not None:
             former.close()
 
@@ -488,6 +494,11 @@ def read_batch(folder: Folder) -> list[_Step] | None:
             f"the list of an unfinished write to several keys is damaged ({error}); restore it from a backup, "
             "or repair the store to continue with the keys already written",
         ) from error
+
+
+def was_completed(steps: Sequence[_Step], counter: int) -> bool:
+    """Return whether a write has followed this batch; `counter` is the greatest one of all."""
+    return counter > max((step.version for step in steps), default=0) + 1
 
 
 def temporaries(names: Mapping[str, Sequence[str]]) -> list[str]:

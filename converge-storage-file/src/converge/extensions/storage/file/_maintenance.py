@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -58,12 +58,14 @@ class Maintenance:
         Each is checked again under the lock before it is moved, so that a record that was just rewritten stays. When
         the process is killed, the next repair does the rest.
         """
+        self._folder.require_writable()
         for finding in self._findings():
             if finding.fix():
                 yield finding.error
 
     def compact(self) -> int:
         """Remove temporary files, shards without records and old journal entries. Return the bytes freed."""
+        self._folder.require_writable()
         with self._ledger.locked() as journal:
             names = self._names()
             left = temporaries(names)
@@ -90,6 +92,9 @@ class Maintenance:
                 newest, newest_place = max((newest, newest_place), (version, place))
         with self._locked():
             missing = newest and newest >= max(map(greatest, self._names().values()))
+        if missing and self._folder.is_read_only:  # as in `_own_files`
+            with suppress(StoreFolderError), self._ledger.locked() as journal:
+                missing = newest > journal.newest
         if missing:
             reason = f"its version {newest} is above all counters (.next-…); has one been removed? repair the store"
             yield self._found(newest_place, reason, partial(self._recover, newest + 1))
@@ -103,6 +108,9 @@ class Maintenance:
             read_batch(self._folder)
         except StoreFolderError as error:
             yield _Finding(error, self._remove_batch)
+        else:
+            if self._folder.is_read_only:  # the rest is no damage: opening the store for writing restores it
+                return
         counter = max(map(greatest, names.values()))
         if not counter:
             reason = "the version counters are missing; repair the store to continue after its newest record"

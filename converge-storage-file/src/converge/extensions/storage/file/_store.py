@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar, Self
@@ -16,6 +17,7 @@ from converge.core.store import DELETED, Change, FileNotices, VersionedStore, Wr
 from converge.extensions.storage.file._folder import Folder
 from converge.extensions.storage.file._ledger import Ledger
 from converge.extensions.storage.file._maintenance import Maintenance
+from converge.extensions.storage.file._read_only import ReadOnlyFolder, ReadOnlyLedger
 from converge.extensions.storage.file._records import Records, place_of
 
 if TYPE_CHECKING:
@@ -44,6 +46,9 @@ class FileStore(VersionedStore):
     writes, unless the journal is lost in a power cut. The records are stored in up to 256 sub-folders. Other files in
     the folder are left alone.
 
+    With `read_only`, the folder has to exist. The store then needs no write access, creates and changes no file, sees
+    what others write, and raises `StoreError` for every write.
+
     Raises `OSError` for system errors, `StoreCorruption` for a damaged record, `StoreFolderError` (a ValueError) when
     an unfinished batch is damaged, and plain `StoreError` after `close()` or in a forked child. A write that raised has
     changed nothing. With a damaged batch the store still opens, so that `check` and `repair` can be called; a folder
@@ -61,15 +66,17 @@ class FileStore(VersionedStore):
     converge_options: ClassVar[type[FileOptions]] = FileOptions
     remembered_writes: ClassVar[int] = 10_000
 
-    def __init__(self, base_path: str | PathLike[str]) -> None:
+    def __init__(self, base_path: str | PathLike[str], *, read_only: bool = False) -> None:
         if not str(base_path):
             raise ValueError("the path is empty; give the path of a folder")
+        self._is_read_only = read_only
         self._open(Path(base_path))
 
     def _open(self, path: Path) -> None:
-        self._folder, self._process = Folder(path), os.getpid()
+        self._folder, self._process = (ReadOnlyFolder if self._is_read_only else Folder)(path), os.getpid()
         self._records = Records(self._folder)
-        self._ledger = Ledger(self._folder, self._records, self.remembered_writes)
+        ledger = ReadOnlyLedger if self._is_read_only else Ledger
+        self._ledger = ledger(self._folder, self._records, self.remembered_writes)
         self._maintenance = Maintenance(self._folder, self._ledger, self._records)
 
     def _reopened(self) -> Self:
@@ -81,8 +88,10 @@ class FileStore(VersionedStore):
         return other
 
     @classmethod
-    def from_options(cls, options: FileOptions) -> Self:
+    def from_options(cls, options: FileOptions, *, read_only: bool = False) -> Self:
         """Create the store from configuration options."""
+        if read_only and "read_only" in inspect.signature(cls).parameters:  # that of a subclass may not have it
+            return cls(options.path, read_only=True)
         return cls(options.path)
 
     def __repr__(self) -> str:

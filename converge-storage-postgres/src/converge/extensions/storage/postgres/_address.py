@@ -41,6 +41,7 @@ class Address(NamedTuple):
 
     parameters: dict[str, str]
     schema: str
+    accepts_standby: bool = False  # if no host is the primary
 
     def __repr__(self) -> str:
         user, host, port, database = (self.parameters.get(name, "") for name in ("user", "host", "port", "dbname"))
@@ -49,7 +50,7 @@ class Address(NamedTuple):
         return f"postgresql://{user and user + '@'}{hosts}/{database}{query}"
 
 
-def parse(url: str, password: str | None, schema: str | None) -> Address:
+def parse(url: str, password: str | None, schema: str | None, *, read_only: bool = False) -> Address:
     """The address in a libpq URL or connection string; a `ValueError` does not quote it, as it may have a password."""
     if schema is None:
         schema = found[1] if (found := _SCHEMA_IN_URL.search(url)) else _SCHEMA
@@ -67,7 +68,10 @@ def parse(url: str, password: str | None, schema: str | None) -> Address:
         )
     if password is not None:
         given["password"] = password
-    return Address(_DEFAULTS | given | _tls_defaults(given), schema)
+    parameters = _DEFAULTS | given | _tls_defaults(given)
+    if read_only and "target_session_attrs" not in given:
+        return Address(parameters | {"target_session_attrs": "primary"}, schema, accepts_standby=True)
+    return Address(parameters, schema)
 
 
 def _for_libpq(url: str) -> str:

@@ -57,8 +57,8 @@ class Connection:
     Behind a pooler each transaction may get another backend, so nothing is prepared or set beyond a transaction.
     """
 
-    def __init__(self, parameters: dict[str, str], timeout_sec: float) -> None:
-        self.timeout_sec: float | None = timeout_sec  # TCP does not notice a server that hangs
+    def __init__(self, parameters: dict[str, str], timeout_sec: float, first_answer_sec: float | None = None) -> None:
+        self.timeout_sec: float | None = first_answer_sec or timeout_sec  # TCP does not notice a server that hangs
         self._owner = psycopg.connect(make_conninfo(**parameters), autocommit=True)
         self._libpq, self._process = self._owner.pgconn, os.getpid()
         self._loader = Transformer(self._owner)
@@ -73,6 +73,7 @@ class Connection:
             ((backend, self.server_started_at),) = self.script(
                 b"SELECT pg_backend_pid(), extract(epoch FROM pg_postmaster_start_time())::text"
             )
+            self.timeout_sec = timeout_sec
             self.is_pooled: bool = backend != self._libpq.backend_pid  # a pooler makes up the one that it announces
             settings = _SETTINGS | {"lock_timeout": str(lock_timeout_ms(timeout_sec))}
             calls = (f"set_config('{name}', '{value}', {self.is_pooled})" for name, value in settings.items())

@@ -19,7 +19,16 @@ if TYPE_CHECKING:
 
     from converge.extensions.storage.postgres._address import Address
 
-__all__ = ["MAX_PAUSE_SEC", "is_outage", "retry_pauses", "store_error", "was_rolled_back"]
+__all__ = [
+    "MAX_PAUSE_SEC",
+    "found_standby",
+    "is_full",
+    "is_not_ready",
+    "is_outage",
+    "retry_pauses",
+    "store_error",
+    "was_rolled_back",
+]
 
 _FIRST_PAUSE_SEC, MAX_PAUSE_SEC = 0.02, 1.0
 _HINTS = {
@@ -32,6 +41,18 @@ _HINTS = {
 }
 _NOT_CONNECTED = ("connection failed", "connection is bad", "connection timeout", "failed to resolve")
 _ATTEMPT = re.compile(r"^- host: '?(.*?)'?, port: '?(.*?)'?, hostaddr: (?:None|'.*?'): (.*)", re.MULTILINE)
+# libpq gives no SQLSTATE for a connection that failed, only words: its own, the system's, the server's or a pooler's.
+_FULL = re.compile(
+    "too many clients|too many connections|remaining connection slots|no more connections allowed|max client",
+    re.IGNORECASE,
+)
+_NOT_READY = re.compile(
+    "connection refused|is the server running|failed to resolve|could not translate host|timeout expired|timed out"
+    "|the database system is|closed the connection|connection reset|SSL SYSCALL|unexpected eof"
+    "|terminating connection|login has been failing|cannot connect to server|client_login_timeout",
+    re.IGNORECASE,
+)
+_STANDBY = re.compile("server is in hot standby mode|session is read-only")
 
 
 def store_error(address: Address, error: psycopg.Error) -> StoreError:
@@ -70,9 +91,29 @@ def is_outage(error: psycopg.Error) -> bool:
     """Whether a new connection may succeed. Class 08 is a connection error, 57 an intervention such as a shutdown."""
     if error.sqlstate is None:
         return isinstance(error, psycopg.OperationalError)
-    return error.sqlstate[:2] in ("08", "57") or isinstance(
-        error, errors.LockNotAvailable | errors.ReadOnlySqlTransaction
+    return (
+        error.sqlstate[:2] in ("08", "57")
+        or isinstance(error, errors.LockNotAvailable | errors.ReadOnlySqlTransaction)
+        or "conflict with recovery" in str(error)  # a standby has cancelled a read
     )
+
+
+def is_full(error: Exception) -> bool:
+    """Whether a server, a role, a database or a pooler has reached its limit of connections."""
+    return _FULL.search(str(error)) is not None
+
+
+def found_standby(error: psycopg.Error) -> bool:
+    """Whether a host was passed over only because it is not the primary."""
+    return _STANDBY.search(str(error)) is not None
+
+
+def is_not_ready(error: psycopg.Error) -> bool:
+    """Whether opening failed for reasons that pass by themselves, unlike a wrong password, certificate or name."""
+    text = str(error)
+    attempts = re.split(r"^- host: ", text, flags=re.MULTILINE)[1:] or [text]
+    reasons = [each for each in attempts if not _STANDBY.search(each)]  # the primary may be the one that is down
+    return bool(reasons) and all(_NOT_READY.search(each) or _FULL.search(each) for each in reasons)
 
 
 def was_rolled_back(error: psycopg.Error) -> bool:

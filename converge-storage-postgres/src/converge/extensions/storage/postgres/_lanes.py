@@ -62,6 +62,7 @@ class PostgresLanes(Lanes):
         return sorted(LaneEntry(rank, version, key.decode(), lane.decode()) for rank, version, key, lane in rows)
 
     def take(self, lanes: Sequence[str], limit: int, hold_sec: float) -> dict[str, tuple[Plain, int]]:
+        self._server.require_writable()
         rows = self._rows(_TAKE, _array(lanes), limit, int(min(hold_sec, _MAX_HOLD_SEC) * 1e6)) if lanes else ()
         return {key.decode(): (self._unpack(key, packed), version) for key, packed, version in rows}
 

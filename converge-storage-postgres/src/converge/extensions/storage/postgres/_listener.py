@@ -14,11 +14,11 @@ import psycopg
 
 from converge.core.store import Notifier
 from converge.extensions.storage.postgres._connection import Connection
-from converge.extensions.storage.postgres._failures import MAX_PAUSE_SEC, retry_pauses, store_error
+from converge.extensions.storage.postgres._failures import MAX_PAUSE_SEC, is_full, retry_pauses, store_error
 from converge.extensions.storage.postgres._schema import FAMILY_BYTES, statement
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from converge.core.store import Notices
     from converge.extensions.storage.postgres._address import Address
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 __all__ = ["Listener", "payload"]
 
 _MAX_FAMILIES = 100  # a payload has at most 8,000 bytes
+_FULL_PAUSE_SEC = 5.0  # before it asks a full server again
+_POLL_SEC = 0.05
 _log = logging.getLogger(__name__)
 
 
@@ -36,10 +38,15 @@ def payload(keys: Iterable[bytes]) -> bytes:
 
 
 class Listener:
-    """Listens at `address` from the first call of `notices` until `close`. Thread-safe."""
+    """Listens at `address` from the first call of `notices` until `close`. Thread-safe.
 
-    def __init__(self, address: Address, timeout_sec: float) -> None:
+    While the server has no connection for it, it calls `on_refused` and signals at short intervals instead.
+    """
+
+    def __init__(self, address: Address, timeout_sec: float, on_refused: Callable[[psycopg.Error], None]) -> None:
         self._address, self._timeout_sec = address, timeout_sec
+        self._on_refused = on_refused
+        self._is_listening = False
         self._lock, self._process = threading.Lock(), os.getpid()
         self._notifiers: dict[bytes, Notifier] = {}
         self._stop: socket.socket | None = None
@@ -54,6 +61,13 @@ class Listener:
                 threading.Thread(target=self._run, args=(stop,), name="converge-postgres", daemon=True).start()
         self._has_tried.wait(MAX_PAUSE_SEC)  # if it takes longer, it signals once it has connected
         return notifier.notices()
+
+    def give_way(self) -> None:
+        """Disconnect for a while, because calls need the place on the server."""
+        with self._lock, suppress(OSError):
+            if self._is_listening and self._stop is not None:
+                self._is_listening = False
+                self._stop.send(b"!")
 
     def close(self) -> None:
         """Stop listening."""
@@ -72,7 +86,13 @@ class Listener:
                         connection.script(statement("LISTEN {schema}", self._address.schema))
                         pauses = retry_pauses()
                         self._listen(connection, stop)
+                    self._poll()
                 except (psycopg.Error, OSError) as error:
+                    if isinstance(error, psycopg.Error) and is_full(error):
+                        self._on_refused(error)
+                        self._has_tried.set()
+                        self._poll()
+                        continue
                     level = logging.INFO if self._has_tried.is_set() else logging.WARNING  # the URL may be wrong
                     reason = store_error(self._address, error) if isinstance(error, psycopg.Error) else error
                     _log.log(level, "not listening for writes, trying again: %s", reason)
@@ -83,13 +103,26 @@ class Listener:
 
     def _listen(self, connection: Connection, stop: socket.socket) -> None:
         self._signal(b"")  # for the writes while nobody listened
+        self._is_listening = True
         self._has_tried.set()
         with selectors.DefaultSelector() as selector:
             selector.register(stop, selectors.EVENT_READ)
             selector.register(connection.fileno(), selectors.EVENT_READ)
-            while selector.select() and self._is_wanted():
-                for tags in {*connection.notifications()}:
-                    self._signal(tags)
+            try:
+                while (ready := selector.select()) and self._is_wanted():
+                    if any(key.fileobj is stop for key, _ in ready):
+                        stop.recv(1024)
+                        return
+                    for tags in {*connection.notifications()}:
+                        self._signal(tags)
+            finally:
+                self._is_listening = False
+
+    def _poll(self) -> None:
+        for _ in range(int(_FULL_PAUSE_SEC / _POLL_SEC)):
+            if not self._is_wanted() or self._closed.wait(_POLL_SEC):
+                return
+            self._signal(b"")
 
     def _is_wanted(self) -> bool:
         return not self._closed.is_set() and os.getpid() == self._process  # under gevent, this thread survives a fork

@@ -8,19 +8,28 @@ import queue
 import secrets
 import threading
 import time
-from contextlib import closing
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeVar
 
 import psycopg
 
 from converge.core.errors import OutcomeUnknown, StoreError, StoreUnavailable
 from converge.extensions.storage.postgres._connection import Connection, Row, lock_timeout_ms
-from converge.extensions.storage.postgres._failures import is_outage, retry_pauses, store_error, was_rolled_back
+from converge.extensions.storage.postgres._failures import (
+    found_standby,
+    is_full,
+    is_not_ready,
+    is_outage,
+    retry_pauses,
+    store_error,
+    was_rolled_back,
+)
 from converge.extensions.storage.postgres._listener import Listener
+from converge.extensions.storage.postgres._pool import Pool
 from converge.extensions.storage.postgres._schema import MIGRATIONS, format_of, migrate, statement
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from converge.core.store import Notices
     from converge.extensions.storage.postgres._address import Address
@@ -33,41 +42,40 @@ _log = logging.getLogger(__name__)
 
 
 class _Session:
-    """Makes one call at a time, on one connection after the other. Its id and a number name each of its writes."""
+    """Makes one call at a time, on any connection. Its id and a number name each of its writes."""
 
     def __init__(self) -> None:
         self.id, self.number = secrets.randbits(63), 0
-        self.connection: Connection | None = None
-
-    def disconnect(self) -> None:
-        connection, self.connection = self.connection, None
-        if connection is not None:
-            connection.close()
 
 
 class Server:
     """The server at `address`. With `create`, a missing store is created in format 1. Thread-safe."""
 
-    def __init__(self, address: Address, listen_at: Address | None, timeout_sec: float, *, create: bool) -> None:
+    def __init__(
+        self, address: Address, listen_at: Address | None, timeout_sec: float, *, create: bool, read_only: bool
+    ) -> None:
         self._address, self._timeout_sec = address, timeout_sec
+        self._is_read_only = read_only
         self._process, self._closed = os.getpid(), threading.Event()
         self._lock = threading.Lock()
         self.reconnects = 0
         self._has_warned_of_polling = False
+        self._has_warned_of_refusal = False
         self._primary: tuple[str, str] | None = None  # its host, and when it started
-        self._idle: queue.LifoQueue[_Session] = queue.LifoQueue()  # so that only overlapping calls connect again
+        self._idle: queue.LifoQueue[_Session] = queue.LifoQueue()  # so that few sessions leave a receipt
         for _ in range(_SESSIONS):
-            self._idle.put(session := _Session())
+            self._idle.put(_Session())
+        self._pool = Pool(self._connect, timeout_sec, self._report_refusal)
         try:
-            session.connection = self._connect()
-            self.format = migrate(session.connection, address, 1 if create else 0)  # as last seen
-        except BaseException as error:
-            session.disconnect()
-            if isinstance(error, psycopg.Error):
-                raise store_error(address, error) from error
-            raise
-        can_listen = listen_at is not None or not session.connection.is_pooled
-        self._listener = Listener(listen_at or address, timeout_sec) if can_listen else None
+            with self._connection() as connection:
+                self.format = migrate(connection, address, 1 if create and not read_only else 0)  # as last seen
+        except psycopg.Error as error:
+            failure = store_error(address, error)
+            if isinstance(failure, StoreUnavailable) and is_not_ready(error):
+                failure.wait_sec = timeout_sec
+            raise failure from error
+        can_listen = listen_at is not None or not connection.is_pooled
+        self._listener = Listener(listen_at or address, timeout_sec, self._report_refusal) if can_listen else None
         if not self.format:
             _log.warning("%s: there is no store here yet; it is empty until the first write", address)
 
@@ -90,6 +98,7 @@ class Server:
 
         It gets three more values: the lock timeout, and the session's id and a number, which identify a repeat.
         """
+        self.require_writable()
         if self.format < len(MIGRATIONS):
             self.format = self._call(lambda connection, _: migrate(connection, self._address, len(MIGRATIONS)))
         text, values = statement(query, self._address.schema), (*values, lock_timeout_ms(self._timeout_sec))
@@ -107,24 +116,20 @@ class Server:
         try:
             session.number += 1
             return self._retry(session, work, writes=writes)
-        except BaseException:
-            session.disconnect()  # after a Ctrl-C, it may be in the middle of the statement
-            raise
         finally:
             self._idle.put(session)
-            if self._closed.is_set():
-                self.close()
 
     def _retry(self, session: _Session, work: Callable[[Connection, _Session], _T], *, writes: bool) -> _T:
         pauses, may_be_stored, deadline = retry_pauses(), False, None
         while True:
+            connection = None
             try:
-                if session.connection is None:
-                    session.connection = self._connect()
-                return work(session.connection, session)
+                with self._connection() as connection:
+                    return work(connection, session)
             except psycopg.Error as error:
-                may_be_stored |= writes and session.connection is not None and not was_rolled_back(error)
-                session.disconnect()
+                may_be_stored |= writes and connection is not None and not was_rolled_back(error)
+                if self._listener is not None and is_full(error):
+                    self._listener.give_way()
                 self.reconnects += is_outage(error)
                 deadline = deadline or time.monotonic() + self._timeout_sec
                 if is_outage(error) and time.monotonic() < deadline and not self._closed.wait(next(pauses)):
@@ -136,19 +141,35 @@ class Server:
                     ) from error
                 raise store_error(self._address, error) from error
 
-    def maintain(self, command: str) -> None:
-        """Run a command that may take long, on a connection of its own."""
-        self.require_usable()
+    @contextmanager
+    def _connection(self) -> Iterator[Connection]:
+        connection = self._pool.take()
         try:
-            with closing(self._connect()) as connection:
+            yield connection
+        except BaseException:
+            self._pool.discard(connection)  # after a Ctrl-C, it may be in the middle of the statement
+            raise
+        self._pool.give_back(connection)
+        if self._closed.is_set():
+            self._pool.close_idle()
+
+    def maintain(self, command: str) -> None:
+        """Run a command that may take long, without a timeout."""
+        self.require_usable()
+        self.require_writable()
+        try:
+            with self._connection() as connection:
                 connection.timeout_sec = None
                 connection.script(statement(command, self._address.schema))
+                connection.timeout_sec = self._timeout_sec
         except psycopg.Error as error:
             raise store_error(self._address, error) from error
 
     def notices(self, prefix: bytes) -> Notices | None:
         """Signals of the writes from now on; None behind a pooler, where LISTEN would stay on a shared backend."""
         self.require_usable()
+        if self._is_read_only:  # a standby refuses LISTEN
+            return None
         if self._listener is not None:
             return self._listener.notices(prefix)
         if not self._has_warned_of_polling:
@@ -163,11 +184,7 @@ class Server:
         self._closed.set()
         if self._listener is not None:
             self._listener.close()
-        while True:
-            try:
-                self._idle.get_nowait().disconnect()
-            except queue.Empty:
-                return
+        self._pool.close_idle()
 
     def require_usable(self) -> None:
         """Raise `StoreError` after `close`, and in a forked child."""
@@ -176,8 +193,28 @@ class Server:
         if self._closed.is_set():
             raise StoreError(f"{self._address}: this store is closed; open it again")
 
-    def _connect(self) -> Connection:
-        connection = Connection(self._address.parameters, self._timeout_sec)
+    def require_writable(self) -> None:
+        """Raise `StoreError` if the store was opened read-only."""
+        if self._is_read_only:
+            raise StoreError(f"{self._address}: this store was opened with read_only=True; open it again to write")
+
+    def _report_refusal(self, error: psycopg.Error) -> None:
+        with self._lock:
+            level = logging.DEBUG if self._has_warned_of_refusal else logging.WARNING
+            self._has_warned_of_refusal = True
+        reason = store_error(self._address, error)
+        _log.log(level, "no further connection; going on with those that are open, and asking again later: %s", reason)
+
+    def _connect(self, first_answer_sec: float) -> Connection:
+        parameters = self._address.parameters
+        try:
+            connection = Connection(parameters, self._timeout_sec, first_answer_sec)
+        except psycopg.OperationalError as error:
+            if not (self._address.accepts_standby and found_standby(error)):
+                raise
+            connection = Connection(parameters | {"target_session_attrs": "any"}, self._timeout_sec, first_answer_sec)
+            if "," in parameters.get("host", ""):
+                _log.warning("%s: no primary found; reading from %s, which may lag", self._address, connection.host)
         with self._lock:
             before, self._primary = self._primary, (connection.host, connection.server_started_at)
         if before is not None and before[1] != connection.server_started_at:

@@ -69,7 +69,8 @@ class PostgresStore(VersionedStore):
     otherwise. `schema` is "converge" by default, and can also be given as `?schema=NAME` in the URL.
 
     Behind a pooler such as PgBouncer there are no notices, unless `listen_url` names the same database directly. With
-    `create=False`, a missing store reads as empty until the first write creates it.
+    `create=False`, a missing store reads as empty until the first write creates it. With `read_only`, it needs only
+    the SELECT privilege, reads from a standby if no host is the primary, and raises `StoreError` for every write.
 
     Any number of threads, processes and machines may use it at once. Each call is one round trip. A write that returned
     is on the server's disk. A `changes` cursor is valid for `remembered_writes` writes, or until the server restarts.
@@ -95,13 +96,14 @@ class PostgresStore(VersionedStore):
         *,
         listen_url: str | Secret | None = None,
         create: bool = True,
+        read_only: bool = False,
     ) -> None:
         if not 0 < timeout_sec <= _MAX_TIMEOUT_SEC:
             raise ValueError(f"timeout_sec must be above 0 and at most {_MAX_TIMEOUT_SEC:g}, not {timeout_sec!r}")
         password = None if password is None else _revealed(password)
-        self._address = parse(_revealed(url), password, schema)
+        self._address = parse(_revealed(url), password, schema, read_only=read_only)
         listen_at = None if listen_url is None else parse(_revealed(listen_url), password, self._address.schema)
-        self._make_server = partial(Server, self._address, listen_at, timeout_sec, create=create)
+        self._make_server = partial(Server, self._address, listen_at, timeout_sec, create=create, read_only=read_only)
         self._open()
 
     def _open(self) -> None:

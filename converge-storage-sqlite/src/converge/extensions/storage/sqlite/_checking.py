@@ -24,7 +24,7 @@ from converge.extensions.storage.sqlite._schema import has_sound_tables
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from converge.extensions.storage.sqlite._database import Database
+    from converge.extensions.storage.sqlite._base import BaseDatabase
 
 __all__ = ["back_up", "problems"]
 
@@ -35,7 +35,7 @@ _ROWS = "SELECT key, version, crc, value FROM kv WHERE key > ? ORDER BY key LIMI
 _LABELLED_ROWS = "SELECT key, version, crc, value, lane, rank FROM kv WHERE key > ? ORDER BY key LIMIT ?"
 
 
-def problems(database: Database) -> Iterator[StoreError]:
+def problems(database: BaseDatabase) -> Iterator[StoreError]:
     """Yield an error for each problem in the file's structure, indexes, metadata and records.
 
     Others may write meanwhile: no transaction spans more than one query. Raises `StoreFileError` on a disk read error.
@@ -59,7 +59,7 @@ def problems(database: Database) -> Iterator[StoreError]:
             yield _as_store_error(translation(error, database.path))
 
 
-def _structure(database: Database) -> list[str]:
+def _structure(database: BaseDatabase) -> list[str]:
     """Run SQLite's integrity check on a new connection with an empty cache. Return `["ok"]` if it passes."""
     with database.apart() as connection:
         try:
@@ -68,16 +68,17 @@ def _structure(database: Database) -> list[str]:
             return [str(error)]
 
 
-def back_up(database: Database, target: Path) -> None:
+def back_up(database: BaseDatabase, target: Path) -> None:
     """Write a consistent snapshot of the database. `target` appears only when it is complete and on disk.
 
     Raises `StoreFileError` if `target` already exists or the copy cannot be written.
     """
     temporary = target.with_name(f".{target.name}.{os.getpid()}-{os.urandom(4).hex()}.new")
-    with database.apart() as source, translated(target):
+    with translated(target):
         try:
             os.close(os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
-            _copy(source, temporary)
+            with database.apart() as source, translated(target):
+                _copy(source, temporary)
             _name(temporary, target)
         finally:
             for left in (temporary, Path(f"{temporary}-journal")):

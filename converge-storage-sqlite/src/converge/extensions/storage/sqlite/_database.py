@@ -4,37 +4,35 @@ from __future__ import annotations
 
 import os
 import threading
-import time
-import weakref
 from contextlib import contextmanager, suppress
-from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Literal, TypeVar
 
 import apsw
 
-from converge.core.errors import StoreError, StoreReplaced
+from converge.extensions.storage.sqlite._base import FORK_WAIT_SEC, BaseDatabase, databases
 from converge.extensions.storage.sqlite._errors import FAILURES, again_if_corrupt, translated, translation
 from converge.extensions.storage.sqlite._files import OpenFiles, require_own_log
 from converge.extensions.storage.sqlite._holds import Holds
 from converge.extensions.storage.sqlite._lock_file import lock_file_of
 from converge.extensions.storage.sqlite._notices import PrefixNotifier
 from converge.extensions.storage.sqlite._opening import connect, make_folder, prepare, require_sound_wal
+from converge.extensions.storage.sqlite._read_only import readers_disconnected
 from converge.extensions.storage.sqlite._rows import Writer, newest_of
 from converge.extensions.storage.sqlite._schema import SCHEMA_VERSION, schema_of, upgrade
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+    from pathlib import Path
+
+    from converge.core.store import Notices
 
 __all__ = ["Database"]
 
 _T = TypeVar("_T")
 _TOKEN_BYTES = 16
-_CHECK_INTERVAL_SEC = 0.1
-_FORK_WAIT_SEC = 5.0
 
 
-class Database:
+class Database(BaseDatabase):
     """Three connections to one file, each with its lock: one writes, one reads, one reads the newest version only.
 
     So a read never waits for a commit, and `newest_version` never waits for a long read. Writers of all objects and
@@ -44,25 +42,20 @@ class Database:
     """
 
     def __init__(self, path: Path, durability: Literal["power", "process"], remembered: int) -> None:
-        self.path = path
-        self._process = os.getpid()
-        self._closed = False
+        super().__init__(path)
         self._write_lock, self._read_lock, self._newest_lock = threading.Lock(), threading.Lock(), threading.Lock()
         self._paused: dict[int, list[threading.Lock]] = {}  # the locks that each forking thread holds
         self._token = os.urandom(_TOKEN_BYTES)
         self._interrupted = False  # whether a write did not finish, for example because of a KeyboardInterrupt
-        self._check_at = 0.0  # when all files are checked next, in monotonic seconds
-        self._is_read_upgraded = False  # apart from `_is_upgraded`: a snapshot may be older than the upgrade
         self._seen = 0  # a version that is known to be committed
         require_sound_wal(apsw.sqlite_lib_version())
         with translated(path):
-            self._real = Path(os.path.realpath(path))  # one lock file, whatever links lead to the database
             make_folder(self._real.parent)
             self._lock_file = lock_file_of(self._real)
             opened: list[apsw.Connection] = []
             try:
-                with self._lock_file:
-                    require_own_log(self._real, self._lock_file)
+                with readers_disconnected(self._real), self._lock_file:
+                    require_own_log(self._real, self._lock_file.read)
                     opened.append(again_if_corrupt(lambda: prepare(self._real, path, durability)))
                     self._is_upgraded = schema_of(opened[0], path) == SCHEMA_VERSION
                     self._files = OpenFiles(self._real, self._lock_file)
@@ -75,7 +68,7 @@ class Database:
         self._writer = Writer(opened[0], remembered)
         self._reader, self._newest = opened[1:]
         self.notifier = PrefixNotifier(self._real)
-        _databases.add(self)
+        databases.add(self)
 
     def write(self, act: Callable[[Writer], _T], key: str | None = None, *, single: bool = False) -> _T:
         """Run `act` in a transaction and return its result. Commits on success, and rolls back on an error.
@@ -119,20 +112,6 @@ class Database:
             except FAILURES as error:
                 raise translation(error, self.path) from error
 
-    def has_lanes(self, reader: apsw.Connection | None = None) -> bool:
-        """Return whether any process has upgraded the schema. Inside `read_at_once`, pass its `reader`."""
-        if reader is None:
-            return self._is_read_upgraded or self.query(self.has_lanes)
-        if not self._is_read_upgraded:
-            self._is_read_upgraded = schema_of(reader, self.path) == SCHEMA_VERSION
-        return self._is_read_upgraded
-
-    def read(
-        self, sql: str, parameters: tuple[apsw.SQLiteValue, ...], key: str | None = None
-    ) -> list[tuple[apsw.SQLiteValue, ...]]:
-        """Return all rows of one query."""
-        return self.query(lambda reader: reader.execute(sql, parameters).fetchall(), key)
-
     def query(self, act: Callable[[apsw.Connection], _T], key: str | None = None) -> _T:
         """Run `act`, which reads all rows of one query, and return its result."""
         self._require_usable()
@@ -141,18 +120,6 @@ class Database:
                 return again_if_corrupt(lambda: act(self._reader))
             except FAILURES as error:
                 raise translation(error, self.path, key) from error
-
-    def read_at_once(self, act: Callable[[apsw.Connection], _T]) -> _T:
-        """Run `act` in one read transaction, so that it sees a consistent snapshot, and return its result."""
-
-        def in_transaction(reader: apsw.Connection) -> _T:
-            reader.execute("BEGIN")
-            try:
-                return act(reader)
-            finally:
-                reader.execute("ROLLBACK")
-
-        return self.query(in_transaction)
 
     @contextmanager
     def apart(self) -> Iterator[apsw.Connection]:
@@ -165,10 +132,9 @@ class Database:
             finally:
                 connection.close()
 
-    def log(self) -> Path:
-        """Return the file that every commit is written to first."""
-        self._require_usable()
-        return self._log
+    def notices(self, initial: int) -> Notices | None:
+        """Return signals for the keys that start with the byte `initial`, or None if that is not possible."""
+        return self.notifier.notices(initial)
 
     def newest_version(self) -> int:
         """Return the version of the latest commit by any process. Takes about 4 µs."""
@@ -213,7 +179,7 @@ class Database:
         """Before a fork: let running operations finish, so that the child can close the connections."""
         if not self._closed and os.getpid() == self._process:
             locks = self._write_lock, self._read_lock, self._newest_lock
-            self._paused[threading.get_ident()] = [lock for lock in locks if lock.acquire(timeout=_FORK_WAIT_SEC)]
+            self._paused[threading.get_ident()] = [lock for lock in locks if lock.acquire(timeout=FORK_WAIT_SEC)]
 
     def _resume(self) -> None:
         for lock in self._paused.pop(threading.get_ident(), ()):
@@ -257,26 +223,14 @@ class Database:
             self._writer.newest = None
             self._lock_file.write(self._token, 0)
 
-    @property
-    def _log(self) -> Path:
-        return Path(f"{self._real}-wal")
-
     def _size(self) -> int:
         log = self._log
         return self._real.stat().st_size + (log.stat().st_size if log.exists() else 0)
 
-    def _require_usable(self) -> None:
-        if self._closed:
-            raise StoreError(f"{self.path}: this store is closed; open it again")
-        if os.getpid() != self._process:
-            raise StoreError(f"{self.path}: this store was opened before a fork; open it in the child, after the fork")
-        if self._files.problem is not None:
-            raise StoreReplaced(str(self._real), self._files.problem)
-        if (now := time.monotonic()) >= self._check_at:
-            self._check_at = now + _CHECK_INTERVAL_SEC
-            with self._newest_lock, translated(self.path):
-                if not self._closed:
-                    self._check_files()
+    def _check_regularly(self) -> None:
+        with self._newest_lock, translated(self.path):
+            if not self._closed:
+                self._check_files()
 
     def _check_files(self) -> None:
         self._files.check_all()
@@ -290,19 +244,3 @@ class Database:
             self._files.fail(f"the data went back from version {seen} to {newest}")
         self._seen = newest
         return newest
-
-
-_databases: weakref.WeakSet[Database] = weakref.WeakSet()
-
-
-def _for_each(call: Callable[[Database], None]) -> None:
-    for database in list(_databases):
-        call(database)
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(
-        before=partial(_for_each, Database._pause),
-        after_in_parent=partial(_for_each, Database._resume),
-        after_in_child=partial(_for_each, Database._drop_in_child),
-    )

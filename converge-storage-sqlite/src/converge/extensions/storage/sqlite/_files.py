@@ -13,11 +13,12 @@ from converge.core.errors import StoreReplaced
 from converge.extensions.storage.sqlite._opening import sqlite_name
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
     from converge.extensions.storage.sqlite._lock_file import LockFile
 
-__all__ = ["OpenFiles", "require_own_log"]
+__all__ = ["OpenFiles", "open_main_file", "require_own_log"]
 
 _SUFFIXES = ("", "-wal", "-shm", ".lock")
 _INODES = struct.Struct("<4Q")
@@ -26,9 +27,9 @@ _HEADER = struct.Struct(">24xII8xI")  # change counter, pages, schema cookie (sq
 
 
 class OpenFiles:
-    """The files of a database that has just been opened. Create it under the lock. Thread-safe."""
+    """The files of a database that has just been opened. A writer creates it under the lock. Thread-safe."""
 
-    def __init__(self, path: Path, lock_file: LockFile) -> None:
+    def __init__(self, path: Path, lock_file: LockFile | None) -> None:
         self.problem: str | None = None
         """Why the database must not be used any more."""
         self.is_overwritten = False
@@ -37,7 +38,8 @@ class OpenFiles:
         self._lock = threading.Lock()
         self._modified = (0, 0, 0)
         self._header = self._read_header()
-        lock_file.write(_INODES.pack(*self._inodes.values()), _INODES_AT)
+        if lock_file is not None:
+            lock_file.write(_INODES.pack(*self._inodes.values()), _INODES_AT)
 
     def check_data(self) -> None:
         """Raise `StoreReplaced` unless the database is still the one that was opened; usually one stat."""
@@ -47,7 +49,8 @@ class OpenFiles:
             with self._lock:
                 if not (self._advance() or self._advance()):  # twice: a checkpoint may be writing the header
                     self.is_overwritten = True
-                    self._lock_file.write(bytes(8), _INODES_AT)  # for `require_own_log`, it is another file now
+                    if self._lock_file is not None:
+                        self._lock_file.write(bytes(8), _INODES_AT)  # for `require_own_log`, it is another file now
                     self.fail("the file was overwritten")
                 self._modified = modified
 
@@ -81,8 +84,7 @@ class OpenFiles:
         return True
 
     def _read_header(self) -> tuple[int, ...]:
-        # Through SQLite: closing any other descriptor of the file would drop the locks that SQLite holds on it.
-        file = apsw.VFSFile("", sqlite_name(self._path), [apsw.SQLITE_OPEN_MAIN_DB | apsw.SQLITE_OPEN_READONLY, 0])
+        file = open_main_file(self._path)
         try:
             data = file.xRead(_HEADER.size, 0)
         finally:
@@ -90,9 +92,14 @@ class OpenFiles:
         return _HEADER.unpack(data) if len(data) == _HEADER.size and data.startswith(b"SQLite") else (0, 0, 0)
 
 
-def require_own_log(path: Path, lock_file: LockFile) -> None:
+def open_main_file(path: Path | str) -> apsw.VFSFile:
+    """Open a database file for reading, through SQLite: closing any other descriptor would drop SQLite's locks."""
+    return apsw.VFSFile("", sqlite_name(path), [apsw.SQLITE_OPEN_MAIN_DB | apsw.SQLITE_OPEN_READONLY, 0])
+
+
+def require_own_log(path: Path, read_lock_file: Callable[[int, int], bytes]) -> None:
     """Raise `StoreReplaced` if the database was replaced and the old log is still there, which would corrupt it."""
-    noted = lock_file.read(_INODES.size, _INODES_AT)
+    noted = read_lock_file(_INODES.size, _INODES_AT)
     if len(noted) < _INODES.size:
         return
     (former, *former_others), (present, *others) = _INODES.unpack(noted), _inodes(path).values()

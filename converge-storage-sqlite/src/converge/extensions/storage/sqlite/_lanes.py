@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from converge.core.plain import Plain
-    from converge.extensions.storage.sqlite._database import Database
+    from converge.extensions.storage.sqlite._base import BaseDatabase
     from converge.extensions.storage.sqlite._holds import Holds
 
 __all__ = ["SQLiteLanes"]
@@ -54,7 +54,7 @@ _log = logging.getLogger(__name__)
 class SQLiteLanes(Lanes):
     """The lanes of the keys under `prefix`. Keeps nothing in memory; holds reach all processes."""
 
-    def __init__(self, database: Database, prefix: str) -> None:
+    def __init__(self, database: BaseDatabase, prefix: str) -> None:
         self._database = database
         self._keys = span_of(prefix)
 

@@ -16,17 +16,20 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 __all__ = [
+    "BUSY_MS",
+    "configure",
     "connect",
     "create_file",
     "make_folder",
     "open_lock_file",
     "prepare",
     "require_sound_wal",
+    "schema_if_any",
     "sqlite_name",
     "sync_folder",
 ]
 
-_BUSY_MS = 10_000
+BUSY_MS = 10_000
 _FIXED_WAL = (3, 51, 3)
 
 
@@ -63,10 +66,7 @@ def prepare(path: Path, shown: Path, durability: Literal["power", "process"]) ->
     created = create_file(path)
     connection = connect(path)
     try:
-        tables = {row[0] for row in connection.execute("SELECT name FROM sqlite_master")}
-        if tables and not {"kv", "meta"} <= tables:
-            raise StoreFormatError(str(shown), "this SQLite database is not a Converge store; name another path")
-        schema = schema_of(connection, shown) if tables else None
+        schema = schema_if_any(connection, shown)
         if connection.pragma("journal_mode", "wal") != "wal":
             raise StoreFormatError(str(shown), "SQLite cannot use a write-ahead log here; use a local disk")
         connection.pragma("synchronous", "FULL" if durability == "power" else "NORMAL")
@@ -84,15 +84,28 @@ def connect(path: Path, *, reads_only: bool = False) -> apsw.Connection:
     """Return a connection to the existing file `path` that waits for a busy database and trusts no schema."""
     connection = apsw.Connection(sqlite_name(path), flags=apsw.SQLITE_OPEN_READWRITE)
     try:
-        connection.set_busy_timeout(_BUSY_MS)
-        connection.pragma("trusted_schema", False)
-        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)  # or a bound range or limit compiles its query again
-        if reads_only:
-            connection.pragma("query_only", True)
+        configure(connection, reads_only=reads_only)
     except BaseException:
         connection.close()
         raise
     return connection
+
+
+def configure(connection: apsw.Connection, *, reads_only: bool) -> None:
+    """Let `connection` wait for a busy database, and trust no schema."""
+    connection.set_busy_timeout(BUSY_MS)
+    connection.pragma("trusted_schema", False)
+    connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)  # or a bound range or limit compiles its query again
+    if reads_only:
+        connection.pragma("query_only", True)
+
+
+def schema_if_any(connection: apsw.Connection, shown: Path) -> int | None:
+    """Return the number of the schema, or None for an empty database. Raises `StoreFormatError` for a foreign one."""
+    tables = {row[0] for row in connection.execute("SELECT name FROM sqlite_master")}
+    if tables and not {"kv", "meta"} <= tables:
+        raise StoreFormatError(str(shown), "this SQLite database is not a Converge store; name another path")
+    return schema_of(connection, shown) if tables else None
 
 
 def sqlite_name(path: Path | str) -> str:

@@ -16,6 +16,7 @@ from converge.core.store import DELETED, Change, FileNotices, VersionedStore, Wr
 from converge.extensions.storage.sqlite._checking import back_up, problems
 from converge.extensions.storage.sqlite._database import Database
 from converge.extensions.storage.sqlite._lanes import SQLiteLanes
+from converge.extensions.storage.sqlite._read_only import ReadOnlyDatabase
 from converge.extensions.storage.sqlite._rows import decode, floor_of, label_of, newest_of, span_of
 
 if TYPE_CHECKING:
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 
     from converge.core.errors import StoreError
     from converge.core.store import Lanes, Notices
+    from converge.extensions.storage.sqlite._base import BaseDatabase
     from converge.extensions.storage.sqlite._rows import Writer
 
 __all__ = ["SQLiteOptions", "SQLiteStore"]
@@ -56,6 +58,9 @@ class SQLiteStore(VersionedStore):
     latest writes. Each write is a commit and a disk flush, so write many keys in one call. A `changes` cursor stays
     valid for at least `remembered_writes` writes.
 
+    With `read_only`, the file has to exist. The store then needs no write access, creates and changes no file, sees
+    what others write, and raises `StoreError` for every write.
+
     Raises `StoreFileError` (an OSError) for file, folder or disk errors, `StoreFormatError` (a ValueError) for a file
     that is not a Converge store, `StoreCorruption` for a damaged record, and plain `StoreError` after `close()` or in a
     forked child. An operation that raised has changed nothing. Once the file was replaced, deleted or restored from a
@@ -67,20 +72,28 @@ class SQLiteStore(VersionedStore):
     converge_options: ClassVar[type[SQLiteOptions]] = SQLiteOptions
     remembered_writes: ClassVar[int] = 50_000
 
-    def __init__(self, path: str | PathLike[str], durability: Literal["power", "process"] = "power") -> None:
+    def __init__(
+        self, path: str | PathLike[str], durability: Literal["power", "process"] = "power", *, read_only: bool = False
+    ) -> None:
         if durability not in ("power", "process"):
             raise ValueError(f'durability must be "power" or "process", not {durability!r}')
         if str(path) in ("", ":memory:"):
             raise ValueError(f"{str(path)!r} is not a file path; use MemoryStore for a store without one")
-        self._database = Database(Path(path), durability, self.remembered_writes)
         self._durability, self._process = durability, os.getpid()
+        self._is_read_only = read_only
+        self._database = self._open_database(Path(path))
+
+    def _open_database(self, path: Path) -> BaseDatabase:
+        if self._is_read_only:
+            return ReadOnlyDatabase(path)
+        return Database(path, self._durability, self.remembered_writes)
 
     def _reopened(self) -> Self:
         """Return this store or, after a fork, a copy with its own connections and locks."""
         if self._process == os.getpid():
             return self
         other = copy.copy(self)
-        other._database = Database(self._database._real, self._durability, self.remembered_writes)
+        other._database = self._open_database(self._database._real)
         other._process = os.getpid()
         return other
 
@@ -212,9 +225,11 @@ class SQLiteStore(VersionedStore):
         self._database.log()  # raises if the store cannot be used
         if not prefix or not self._database.has_lanes():  # until the upgrade, an earlier release may be writing
             return self.notices()
-        return self._database.notifier.notices(span_of(prefix)[0][0]) or self.notices()
+        return self._database.notices(span_of(prefix)[0][0]) or self.notices()
 
     def check(self) -> Iterator[StoreError]:
+        if isinstance(self._database, ReadOnlyDatabase):
+            return iter(self._database.afresh(lambda: [*problems(self._database)]))
         return problems(self._database)
 
     def compact(self) -> int:
@@ -231,7 +246,10 @@ class SQLiteStore(VersionedStore):
         Readers and writers are not blocked. The file appears only when it is complete and on disk, and opens like any
         other store, with the same versions and cursors. Raises `StoreFileError` if `path` exists or cannot be written.
         """
-        back_up(self._database, Path(path))
+        if isinstance(self._database, ReadOnlyDatabase):
+            self._database.afresh(lambda: back_up(self._database, Path(path)))
+        else:
+            back_up(self._database, Path(path))
 
     def close(self) -> None:
         self._database.close()

@@ -1,0 +1,104 @@
+"""The connections for calls: reused, opened when calls overlap, and shared while the server gives no more."""
+
+from __future__ import annotations
+
+import threading
+import time
+from typing import TYPE_CHECKING
+
+import psycopg
+
+from converge.core.clock import backoff
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.extensions.storage.postgres._connection import Connection
+
+__all__ = ["Pool"]
+
+_FIRST_PAUSE_SEC, _MAX_PAUSE_SEC = 0.5, 30.0
+_ADMISSION_SEC = 2.0  # a full pooler in session mode accepts a connection, and then leaves it in a queue
+
+
+class Pool:
+    """Lends out connections. Thread-safe; its callers limit how many are out at once.
+
+    `connect` gets the seconds to wait for the first answer. `on_refused` gets the reason why there is no further
+    connection, once the present ones have proved to work.
+    """
+
+    def __init__(
+        self, connect: Callable[[float], Connection], timeout_sec: float, on_refused: Callable[[psycopg.Error], None]
+    ) -> None:
+        self._connect = connect
+        self._timeout_sec = timeout_sec
+        self._on_refused = on_refused
+        self._changed = threading.Condition(threading.Lock())
+        self._idle: list[Connection] = []
+        self._lent: set[Connection] = set()
+        self._refusals = 0  # in a row
+        self._refusal: psycopg.Error | None = None  # the last one, until it is reported
+        self._grow_at = 0.0  # when to ask for a further connection again, in monotonic seconds
+
+    def take(self) -> Connection:
+        """Return a connection for `give_back` or `discard`. Raises `psycopg.Error` if there is none in time."""
+        deadline = time.monotonic() + self._timeout_sec
+        while (connection := self._idle_connection(deadline)) is None:
+            is_further = bool(self._lent)
+            try:
+                connection = self._connect(min(_ADMISSION_SEC, self._timeout_sec) if is_further else self._timeout_sec)
+            except psycopg.OperationalError as error:
+                with self._changed:
+                    if not self._lent and not self._idle:
+                        raise
+                    self._refusals += 1
+                    self._refusal = error
+                    self._grow_at = time.monotonic() + backoff(self._refusals, _MAX_PAUSE_SEC, first=_FIRST_PAUSE_SEC)
+                continue
+            with self._changed:
+                self._refusals, self._refusal, self._grow_at = 0, None, 0.0
+                self._lent.add(connection)
+            break
+        return connection
+
+    def give_back(self, connection: Connection) -> None:
+        """Keep a connection that works for the next call."""
+        with self._changed:
+            self._lent.discard(connection)
+            self._idle.append(connection)
+            refusal, self._refusal = self._refusal, None
+            self._changed.notify()
+        if refusal is not None:
+            self._on_refused(refusal)
+
+    def discard(self, connection: Connection) -> None:
+        """Close a connection that has failed, or may be in the middle of a statement."""
+        connection.close()
+        with self._changed:
+            self._lent.discard(connection)
+            self._refusal, self._grow_at = None, 0.0  # its place on the server is free now
+            self._changed.notify_all()
+
+    def close_idle(self) -> None:
+        """Close the connections that are not in use."""
+        with self._changed:
+            idle, self._idle = self._idle, []
+            self._changed.notify_all()
+        for connection in idle:
+            connection.close()
+
+    def _idle_connection(self, deadline: float) -> Connection | None:
+        """Return an idle connection, or None if it is time to open one. Until then, wait for one that is in use."""
+        with self._changed:
+            while not self._idle:
+                now = time.monotonic()
+                if now >= deadline:
+                    raise psycopg.OperationalError(
+                        f"timed out after {self._timeout_sec:g} s: all connections are busy, and no other can be opened"
+                    )
+                if not self._lent or now >= self._grow_at:
+                    return None
+                self._changed.wait(min(deadline, self._grow_at) - now)
+            self._lent.add(connection := self._idle.pop())
+            return connection

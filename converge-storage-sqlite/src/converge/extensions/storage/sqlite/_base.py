@@ -1,0 +1,145 @@
+"""What a store needs of an open database, and the registry that prepares all of them for a fork."""
+
+from __future__ import annotations
+
+import os
+import time
+import weakref
+from abc import ABC, abstractmethod
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+from converge.core.errors import StoreError, StoreReplaced
+from converge.extensions.storage.sqlite._errors import translated
+from converge.extensions.storage.sqlite._schema import SCHEMA_VERSION, schema_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from contextlib import AbstractContextManager
+
+    import apsw
+
+    from converge.core.store import Notices
+    from converge.extensions.storage.sqlite._files import OpenFiles
+    from converge.extensions.storage.sqlite._holds import Holds
+    from converge.extensions.storage.sqlite._rows import Writer
+
+__all__ = ["FORK_WAIT_SEC", "BaseDatabase", "databases"]
+
+FORK_WAIT_SEC = 5.0
+_CHECK_INTERVAL_SEC = 0.1
+_T = TypeVar("_T")
+
+
+class BaseDatabase(ABC):
+    """An open database. `Database` documents the abstract methods."""
+
+    _files: OpenFiles
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        with translated(path):
+            self._real = Path(os.path.realpath(path))  # one lock file, whatever links lead to the database
+        self._process = os.getpid()
+        self._closed = False
+        self._check_at = 0.0  # when all files are checked next, in monotonic seconds
+        self._is_read_upgraded = False  # a snapshot may be older than an upgrade by this process
+
+    def has_lanes(self, reader: apsw.Connection | None = None) -> bool:
+        """Return whether any process has upgraded the schema. Inside `read_at_once`, pass its `reader`."""
+        if reader is None:
+            return self._is_read_upgraded or self.query(self.has_lanes)
+        if not self._is_read_upgraded:
+            self._is_read_upgraded = schema_of(reader, self.path) == SCHEMA_VERSION
+        return self._is_read_upgraded
+
+    def read(
+        self, sql: str, parameters: tuple[apsw.SQLiteValue, ...], key: str | None = None
+    ) -> list[tuple[apsw.SQLiteValue, ...]]:
+        """Return all rows of one query."""
+        return self.query(lambda reader: reader.execute(sql, parameters).fetchall(), key)
+
+    def read_at_once(self, act: Callable[[apsw.Connection], _T]) -> _T:
+        """Run `act` in one read transaction, so that it sees a consistent snapshot, and return its result."""
+
+        def in_transaction(reader: apsw.Connection) -> _T:
+            reader.execute("BEGIN")
+            try:
+                return act(reader)
+            finally:
+                reader.execute("ROLLBACK")
+
+        return self.query(in_transaction)
+
+    def log(self) -> Path:
+        """Return the file that every commit is written to first."""
+        self._require_usable()
+        return self._log
+
+    def notices(self, initial: int) -> Notices | None:
+        """Return signals for the keys that start with the byte `initial`, or None if that is not possible."""
+        return None
+
+    @abstractmethod
+    def query(self, act: Callable[[apsw.Connection], _T], key: str | None = None) -> _T: ...
+
+    @abstractmethod
+    def apart(self) -> AbstractContextManager[apsw.Connection]: ...
+
+    @abstractmethod
+    def newest_version(self) -> int: ...
+
+    @abstractmethod
+    def write(self, act: Callable[[Writer], _T], key: str | None = None, *, single: bool = False) -> _T: ...
+
+    @abstractmethod
+    def hold(self, act: Callable[[apsw.Connection, Holds], _T]) -> _T: ...
+
+    @abstractmethod
+    def compact(self) -> int: ...
+
+    @abstractmethod
+    def close(self) -> None: ...
+
+    @abstractmethod
+    def _pause(self) -> None: ...
+
+    @abstractmethod
+    def _resume(self) -> None: ...
+
+    @abstractmethod
+    def _drop_in_child(self) -> None: ...
+
+    @property
+    def _log(self) -> Path:
+        return Path(f"{self._real}-wal")
+
+    def _require_usable(self) -> None:
+        if self._closed:
+            raise StoreError(f"{self.path}: this store is closed; open it again")
+        if os.getpid() != self._process:
+            raise StoreError(f"{self.path}: this store was opened before a fork; open it in the child, after the fork")
+        if self._files.problem is not None:
+            raise StoreReplaced(str(self._real), self._files.problem)
+        if (now := time.monotonic()) >= self._check_at:
+            self._check_at = now + _CHECK_INTERVAL_SEC
+            self._check_regularly()
+
+    def _check_regularly(self) -> None:  # noqa: B027  # optional
+        """Look for replaced files, at a cost that is too high for each call."""
+
+
+databases: weakref.WeakSet[BaseDatabase] = weakref.WeakSet()
+
+
+def _for_each(call: Callable[[BaseDatabase], None]) -> None:
+    for database in list(databases):
+        call(database)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(
+        before=lambda: _for_each(lambda database: database._pause()),
+        after_in_parent=lambda: _for_each(lambda database: database._resume()),
+        after_in_child=lambda: _for_each(lambda database: database._drop_in_child()),
+    )
