@@ -36,7 +36,7 @@ def install(kind: str, converge: Converge, site: Site) -> str:
     ((group, points),) = tomllib.loads((folder / "pyproject.toml").read_text())["project"]["entry-points"].items()
     shutil.copytree(folder / "src", site.folder, dirs_exist_ok=True)
     site.install(folder.name, f"[{group}]\nmy-own = {points['my-own']}", {"brief": AGENT})
-    return re.split(r"```\w*\n", (folder / "README.md").read_text())[1]
+    return re.split(r"```\w*\n", (folder / "README.md").read_text("utf-8"))[1]
 
 
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "command"])

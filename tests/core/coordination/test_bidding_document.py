@@ -11,7 +11,7 @@ from converge.coordination._protocols import auction_record, delegation_record, 
 from converge.coordination.bidding import AuctionType
 from converge.coordination.negotiation import NegotiationState
 
-TEXT = (Path(__file__).parents[3] / "docs" / "auctions.md").read_text()
+TEXT = (Path(__file__).parents[3] / "docs" / "auctions.md").read_text("utf-8")
 
 
 def test_the_code_on_the_page_runs_from_top_to_bottom(capsys: pytest.CaptureFixture[str]) -> None:

@@ -53,7 +53,7 @@ def test_the_page_has_the_promised_vectors() -> None:
 
 def test_the_independent_reader_knows_nothing_of_converge_nor_of_msgpack_libraries() -> None:
     imported = set()
-    for node in ast.walk(ast.parse(Path(independent_wire.__file__).read_text())):
+    for node in ast.walk(ast.parse(Path(independent_wire.__file__).read_text("utf-8"))):
         if isinstance(node, ast.Import):
             imported |= {alias.name.partition(".")[0] for alias in node.names}
         elif isinstance(node, ast.ImportFrom):

@@ -18,7 +18,7 @@ DOCS = Path(__file__).parents[3] / "docs"
     ],
 )
 def test_each_example_of_the_page_runs(page: str, printed: list[str]) -> None:
-    found = re.findall(r"```python\n(.*?)```", (DOCS / page).read_text(), re.DOTALL)
+    found = re.findall(r"```python\n(.*?)```", (DOCS / page).read_text("utf-8"), re.DOTALL)
     for code, expected in zip(found, printed, strict=True):
         done = subprocess.run(
             [sys.executable, "-W", "error", "-c", code], capture_output=True, text=True, check=True, timeout=60
@@ -34,5 +34,5 @@ def test_every_refusal_that_can_be_counted_is_in_the_table() -> None:
 
     code = inspect.getsource(Transport) + inspect.getsource(ReplayWindow)
     reasons = set(re.findall(r'return "(\w+)"', code)) | {"malformed"}
-    table = set(re.findall(r"`refused_(\w+)`", (DOCS / "messages.md").read_text()))
+    table = set(re.findall(r"`refused_(\w+)`", (DOCS / "messages.md").read_text("utf-8")))
     assert reasons == table

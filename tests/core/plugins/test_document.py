@@ -8,7 +8,7 @@ import pytest
 from converge.plugins import KINDS, PluginManager, PluginOptionsError
 from converge.plugins._installed import GROUPS
 
-TEXT = (Path(__file__).parents[3] / "docs" / "plugins.md").read_text()
+TEXT = (Path(__file__).parents[3] / "docs" / "plugins.md").read_text("utf-8")
 
 
 def test_the_code_on_the_page_runs_from_top_to_bottom() -> None:

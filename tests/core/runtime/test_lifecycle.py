@@ -13,7 +13,7 @@ import pytest
 from converge.plugins import hookimpl
 from converge.runtime.lifecycle import EVENTS, Lifecycle, LifecycleSpecs
 
-PAGE = (Path(__file__).parents[3] / "docs" / "hooks.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs" / "hooks.md").read_text("utf-8")
 
 
 class Notes:

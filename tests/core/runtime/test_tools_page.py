@@ -22,9 +22,9 @@ from converge.runtime.executor import ProcessExecutorOptions, StandardExecutorOp
 from converge.testing.tool import ToolContract
 
 DOCS = Path(__file__).parents[3] / "docs"
-PAGE = (DOCS / "tools.md").read_text()
-CONFIGURATION = (DOCS / "configuration.md").read_text()
-RUNTIME = (DOCS / "runtime.md").read_text()
+PAGE = (DOCS / "tools.md").read_text("utf-8")
+CONFIGURATION = (DOCS / "configuration.md").read_text("utf-8")
+RUNTIME = (DOCS / "runtime.md").read_text("utf-8")
 BLOCKS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 
 

@@ -15,7 +15,7 @@ class Page:
     """The page `docs/<name>.md`."""
 
     def __init__(self, name: str) -> None:
-        self.text = (Path(__file__).parents[3] / "docs" / f"{name}.md").read_text()
+        self.text = (Path(__file__).parents[3] / "docs" / f"{name}.md").read_text("utf-8")
         self.files: dict[str, str] = dict(_FILE.findall(self.text))
 
     @property
