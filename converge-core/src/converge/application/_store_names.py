@@ -140,14 +140,15 @@ def named_store(text: str | None = None) -> NamedStore:
     if not text:
         file = find_config()
         return _configured("converge.toml" if file is None or file.parent == Path.cwd() else str(file))
-    plugin, text = _PLUGIN.fullmatch(text), without_password(text)
+    plugin = None if Path(text).is_absolute() else _PLUGIN.fullmatch(text)  # the C: of Windows is no plugin
+    text = without_password(text)
     if plugin is None and text.endswith(".toml"):
         return _configured(text)
     if plugin is None:
         try:
             return _checked(NamedStore(text, {"use": text}))
         except PluginUnknown:
-            if "." not in text and "/" not in text:
+            if "." not in text and "/" not in text and os.sep not in text:
                 raise
             raise ConfigError(text, f"this is a path, and a store needs its kind, too; write sqlite:{text}") from None
     name, rest = "postgres" if _POSTGRES.fullmatch(plugin[1]) else plugin[1], plugin[2]
