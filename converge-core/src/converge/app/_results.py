@@ -25,6 +25,7 @@ _MANY = 100  # with more awaited tasks, reads are spaced out so that they leave 
 _FEW = 8
 _DIRECT_READS = 4  # a short task ends within these, and then its result costs one round trip instead of two
 _REST_PER_READ = 4
+_IDLE_SEC = 3600.0  # a loop holds its tasks weakly; the timer keeps the reader alive if its app is dropped
 _log = logging.getLogger(__name__)
 
 
@@ -76,7 +77,7 @@ class Results:
             stack.callback(self._tasks.add_listener(self._wake))
             while self._waiting or self._watches:
                 self._changed.clear()
-                pause = None
+                pause = _IDLE_SEC if self._watches else None
                 try:
                     if self._waiting:
                         if self._watches and pace is None:
