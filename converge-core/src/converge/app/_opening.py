@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from converge.app._client import block_agent
 from converge.app._worker import current_agent
+from converge.application._store_wait import open_when_ready
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -98,7 +99,13 @@ class Opening:
             yield
             await client.flush_own()
             return
-        await client.open()
+        if works:
+            await open_when_ready(client.open, ended or asyncio.Event())
+        else:
+            await client.open()
+        if ended is not None and ended.is_set():  # by a signal, perhaps before the store was there
+            yield
+            return
         key = loop, works or self._needs_workers(loop)
         run = self._runs.get(key)
         if run is None or not run.blocks:

@@ -17,6 +17,7 @@ import re
 import threading
 import time
 from concurrent.futures import Future
+from contextlib import ExitStack
 from importlib.metadata import version
 from typing import TYPE_CHECKING, NamedTuple
 from uuid import uuid4
@@ -25,9 +26,10 @@ import attrs
 
 from converge.application._keys import members
 from converge.application._plugins import ConfiguredPlugins
+from converge.application._store_wait import StoreWait
 from converge.core._store.records import Follower
 from converge.core.clock import Clock, SystemClock
-from converge.core.errors import StoreError, StoreReplaced
+from converge.core.errors import StoreError, StoreReplaced, StoreUnavailable
 from converge.core.store import DELETED, versioned
 from converge.runtime.errors import AlreadyRunning
 
@@ -230,7 +232,14 @@ class LeaseThread:
 
     def _run(self, open_store: Callable[[], AbstractContextManager[Store]], config: Config, lock: str) -> None:
         try:
-            with open_store() as store:
+            with ExitStack() as stack:
+                wait, store = StoreWait(), None
+                while store is None:
+                    try:
+                        store = stack.enter_context(open_store())
+                    except StoreUnavailable as error:
+                        if self._stop.wait(wait.pause_after(error)):
+                            return
                 lease = RunLease(store, config, lock)
                 try:
                     self._hold(lease)

@@ -86,6 +86,7 @@ async def run(
                 config, watch=lambda monitor: serve_health(config, monitor.report, on_listening, monitor.store)
             )
             application._grace_sec = grace_sec
+            application._plugins = plugins  # they have the store of the lease, in case the server is full
             with watch_loop():
                 return await application.run(on_progress, stop)
         members(config)  # creates the keys, so that the children only read them

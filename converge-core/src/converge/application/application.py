@@ -23,6 +23,7 @@ from converge.application._keys import Member, members
 from converge.application._plugins import ConfiguredPlugins
 from converge.application._program_config import ProgramAgent
 from converge.application._signals import signal_grace
+from converge.application._store_wait import open_when_ready
 from converge.application._threads import in_thread
 from converge.coordination.retention import Sweeper
 from converge.coordination.task_manager import TaskManager, TaskProgress
@@ -139,7 +140,9 @@ class Application:
         """
         stop = asyncio.Event() if stop is None else stop
         async with AsyncExitStack() as stack:
-            store = await stack.enter_async_context(in_thread(self._plugins.open_store))
+            store = await open_when_ready(lambda: stack.enter_async_context(in_thread(self._plugins.open_store)), stop)
+            if store is None:
+                return False
             builder = await stack.enter_async_context(
                 RuntimeBuilder(self._config, store, plugins=self._plugins.manager)
             )

@@ -1,0 +1,53 @@
+"""Waiting for a store whose server is not there yet, when a run starts."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, TypeVar
+
+from converge.core.errors import StoreUnavailable
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+__all__ = ["StoreWait", "open_when_ready"]
+
+_PAUSE_SEC = 0.25
+_T = TypeVar("_T")
+_log = logging.getLogger(__name__)
+
+
+class StoreWait:
+    """The attempts to open one store. Create it before the first."""
+
+    def __init__(self) -> None:
+        self._began = time.monotonic()
+        self._has_warned = False
+
+    def pause_after(self, error: StoreUnavailable) -> float:
+        """Return the seconds until the next attempt. Raises `error` if waiting cannot help, or the time is up."""
+        left = self._began + error.wait_sec - time.monotonic()
+        if left <= 0:
+            raise error
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning("waiting up to %g s for the store: %s", error.wait_sec, error)
+        return min(_PAUSE_SEC, left)
+
+
+async def open_when_ready(attempt: Callable[[], Awaitable[_T]], stop: asyncio.Event) -> _T | None:
+    """Return the result of the first `attempt` that reaches the store, or None if `stop` is set before."""
+    wait = StoreWait()
+    while True:
+        try:
+            return await attempt()
+        except StoreUnavailable as error:
+            if stop.is_set():
+                return None
+            pause = wait.pause_after(error)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(stop.wait(), pause)
+            return None
