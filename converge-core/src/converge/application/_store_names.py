@@ -117,7 +117,7 @@ class NamedStore:
 
     def _open(self, *, create: bool, read_only: bool) -> Store:
         table = self.table
-        if not create and table["use"] == "postgres":  # it has no path to look at
+        if not create and table["use"] == "postgres" and "create" in _known_options(self):  # it has no path to look at
             table = {**table, "create": False}
         context = {"read_only": True} if read_only and takes(_driver(self), "read_only", by_name=True) else {}
         if self.config is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -118,9 +119,10 @@ def _first_line(config: Config) -> str:
 
 
 def _store_name(config: Config) -> str:
-    if isinstance(url := config.store.get("url"), str):
-        return application.named_store(url).text if "://" in url else str(config.store["use"])
-    use, path = config.store["use"], config.store.get("path")
+    use, url, path = config.store["use"], config.store.get("url"), config.store.get("path")
+    if isinstance(url, str):  # it is a name of the store only if its scheme is that of the plugin
+        scheme = r"postgres(ql)?(\+\w+)?" if use == "postgres" else re.escape(str(use))
+        return application.named_store(url).text if re.match(f"{scheme}://", url) else str(use)
     if not isinstance(path, str):
         return str(use)
     with suppress(ValueError):
