@@ -39,6 +39,7 @@ from converge.application._registry import Registered
 from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS
 from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC
 from converge.core._budgets import check_budget
+from converge.core._digits import DIGITS
 from converge.core._shapes import PARAMETERS
 from converge.core._user_code import call_in_thread
 from converge.core.capability import Capability
@@ -376,9 +377,10 @@ class FunctionWorker(Worker):
 
     async def _call_function(self, task: Task) -> Plain:
         function, hooks = self._function, self._hooks
+        inputs = function.inputs_with_digits(task) if DIGITS in task.constraints else task.inputs
         if self._reference is not None:
             try:
-                return await call_in_process(self._reference, task.inputs, current_call(), self.context, hooks)
+                return await call_in_process(self._reference, inputs, current_call(), self.context, hooks)
             except NotImportable as error:
                 if self._isolation == "process":
                     raise GiveUp(
@@ -390,11 +392,11 @@ class FunctionWorker(Worker):
         if hooks.all and hooks.due():
             await self._start_process()
         if not function.is_async:
-            result = await call_in_thread(f"converge-{self.name}", hooks.call, function.call, task.inputs)
+            result = await call_in_thread(f"converge-{self.name}", hooks.call, function.call, inputs)
         elif hooks.all:
-            result = await hooks.call_async(function.call, task.inputs)
+            result = await hooks.call_async(function.call, inputs)
         else:
-            result = await function.call(task.inputs)
+            result = await function.call(inputs)
         return function.to_result(result)
 
     async def _start_process(self) -> None:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast
 from converge.app._callables import Callee
 from converge.app._endings import GiveUp
 from converge.application._registry import Registered
+from converge.core._digits import DIGITS
 from converge.core._exact_form import POSITIONAL, UNNAMED
 from converge.core._shapes import shape_of
 from converge.core._typed_values import ValueType
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from converge.core.plain import Plain
+    from converge.core.task import Task
 
 __all__ = ["AppFunction", "TypedFunction"]
 
@@ -155,6 +157,14 @@ class TypedFunction:
             return None
         required = self._required if self._callee.is_signature_certain else ()
         return {name: [shape_of(slot.type.info), name in required] for name, slot in self._parameters.items()}
+
+    def inputs_with_digits(self, task: Task) -> dict[str, Plain]:
+        """Return the inputs of a task that has the constraint `DIGITS`, with each `Decimal` as it was written."""
+        inputs = task.inputs.copy()
+        for name, digits in cast("dict[str, Plain]", task.constraints[DIGITS]).items():
+            if name in inputs:
+                inputs[name] = self._type_of(name, inputs).with_digits(inputs[name], digits)
+        return inputs
 
     def call(self, inputs: Mapping[str, Plain]) -> Any:  # noqa: ANN401  # what the function returns
         """Call the function with `inputs`. If `is_async`, this returns an awaitable.

@@ -190,7 +190,7 @@ async def _while_connected(request: Request, work: Awaitable[object]) -> None:
 
 def _parsed(body: bytes, *, as_object: bool = False) -> Plain:
     try:
-        return parse_json(read_text(io.BytesIO(body), name="the body"), as_object=as_object)
+        return parse_json(read_text(io.BytesIO(body), name="the body"), as_object=as_object, exact=True)
     except json.JSONDecodeError as error:
         raise ValueError(f"the body is not JSON: {error}") from None
 

@@ -12,6 +12,7 @@ from uuid import uuid4
 
 from converge.coordination._streams import checked_size, first_number
 from converge.coordination.errors import InvalidTransition, TaskConflict
+from converge.core._digits import DIGITS, split_digits
 from converge.core._exact_form import refuse_exact
 from converge.core._lineage import digest, journal_id
 from converge.core._store import task_layout as layout
@@ -37,7 +38,8 @@ def send_event(tasks: TaskManager, task_id: str, name: str, value: Plain, *, key
     """Store an event for a task, or for its latest retry, and wake the task. Thread-safe.
 
     The task receives the events of one `name` in order, even those sent before it asks. Calls with the same `name` and
-    `key` send one event, and repeating one succeeds even after the task has ended.
+    `key` send one event, and repeating one succeeds even after the task has ended. A `Decimal` in `value` is a number
+    of JSON, as for `TaskSubmitter.submit`.
 
     Raises `UnknownTask`, `InvalidTransition` if the task has ended, `TaskConflict` if the key was used for another
     value, `TypeError` unless `value` is plain data, and `ValueError` beyond 256 KiB or 10,000 events of one name.
@@ -48,6 +50,7 @@ def send_event(tasks: TaskManager, task_id: str, name: str, value: Plain, *, key
 
 def store_event(tasks: TaskManager, task_id: str, name: str, value: Plain, key: str | None) -> None:
     """Like `send_event` for a value that may have an exact form."""
+    value, digits = split_digits(value, f"the event {name!r:.80}")
     check_event(name, value, key)
     record, _ = tasks._tasks.read_existing(tasks._latest_copy(task_id))
     store, prefix = tasks._tasks.store, layout.owned(layout.EVENTS, journal_id(record.id, record.constraints))
@@ -61,7 +64,9 @@ def store_event(tasks: TaskManager, task_id: str, name: str, value: Plain, key: 
     for number in count(start):
         while (event := _get(store, f"{named}{number}")) is None:
             _check_room(record, name, number)
-            new: Plain = {"id": event_id, "name": name, "value": value, "at": tasks._clock.time()}
+            new: dict[str, Plain] = {"id": event_id, "name": name, "value": value, "at": tasks._clock.time()}
+            if digits is not None:
+                new[DIGITS] = digits
             if f"{named}{number}" in _create(store, marker | {f"{named}{number}": new} | _wake_up(record)):
                 return
         if event["id"] == event_id:
@@ -72,10 +77,10 @@ def store_event(tasks: TaskManager, task_id: str, name: str, value: Plain, key: 
             return
 
 
-def read_event(store: Store, journal_id: str, name: str, index: int) -> tuple[Plain, float] | None:
-    """Return the value of an event and the Unix time when it was sent, or None. Each name counts from 0."""
+def read_event(store: Store, journal_id: str, name: str, index: int) -> tuple[Plain, float, Plain] | None:
+    """Return an event's value, the Unix time when it was sent, and its digits, or None. Each name counts from 0."""
     event = _get(store, f"{layout.owned(layout.EVENTS, journal_id)}{digest(name)}:{index}")
-    return None if event is None else (event["value"], event["at"])
+    return None if event is None else (event["value"], event["at"], event.get(DIGITS))
 
 
 def check_event_name(name: object) -> None:

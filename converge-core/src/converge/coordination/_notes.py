@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from converge.coordination._events import _create, _get, check_event, store_event
 from converge.coordination._journal import read_calls
+from converge.core._digits import split_digits
 from converge.core._exact_form import refuse_exact
 from converge.core._lineage import journal_id
 from converge.core._store import task_layout as layout
@@ -38,7 +39,7 @@ class TaskNotes:
         """
         if event is not None:
             refuse_exact(dict([event]))
-            check_event(*event, None)
+            check_event(event[0], split_digits(event[1])[0], None)
         store, key, own_id = self._tasks._tasks.store, f"{self._prefix}note:{number}", f"note:{number}"
         _create(store, {f"{self._prefix}0": {}, key: {"id": own_id, "value": note, "at": self._tasks._clock.time()}})
         is_stored = same((_get(store, key) or {}).get("value"), note)

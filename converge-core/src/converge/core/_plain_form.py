@@ -137,7 +137,7 @@ def for_msgspec(hint: Any) -> Any:  # noqa: ANN401  # a hint
     if hint is object:
         return Any
     if dataclasses.is_dataclass(hint) and hasattr(hint, "__pydantic_validator__"):
-        return _delegated(partial(_validate_dataclass, hint.__pydantic_validator__))
+        return _delegated(hint, partial(_validate_dataclass, hint.__pydantic_validator__))
     try:
         msgspec.inspect.type_info(hint)
         if origin in (None, typing.Annotated, typing.Literal) or not is_for_pydantic(hint, set()):
@@ -145,9 +145,9 @@ def for_msgspec(hint: Any) -> Any:  # noqa: ANN401  # a hint
     except TypeError:
         if is_for_pydantic(hint, set()):
             with contextlib.suppress(TypeError, RuntimeError):  # it has other parts, which pydantic does not know
-                return _delegated(partial(_validate, _adapter(hint)))
+                return _delegated(hint, partial(_validate, _adapter(hint)))
         if origin in (typing.Union, UnionType):
-            return _delegated(partial(_best_of, [*map(for_msgspec, args)]))
+            return _delegated(hint, partial(_best_of, [*map(for_msgspec, args)]))
         if origin is None:
             raise
     if origin is typing.Annotated:
@@ -158,8 +158,8 @@ def for_msgspec(hint: Any) -> Any:  # noqa: ANN401  # a hint
     return (typing.Union if origin is UnionType else origin)[parts]
 
 
-def _delegated(read: Callable[[Any], object]) -> type:
-    return _Delegated("Delegated", (), {"read": staticmethod(read)})
+def _delegated(hint: object, read: Callable[[Any], object]) -> type:
+    return _Delegated("Delegated", (), {"read": staticmethod(read), "delegated_hint": hint})
 
 
 def _best_of(hints: list[Any], data: object) -> object:

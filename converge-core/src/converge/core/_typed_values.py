@@ -8,11 +8,13 @@ from __future__ import annotations
 import inspect
 import typing
 from contextlib import suppress
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, cast
 
 import attrs
 
 from converge.core._conforming import conformed
+from converge.core._digits import fit_digits
 from converge.core._exact_form import ExactForm, exact_part, plain_part, with_exact
 from converge.core._plain_form import can_decode, decode, encode, for_msgspec, without_subclasses
 from converge.core.plain import Plain, check, copied, same
@@ -142,6 +144,18 @@ class ValueType:
             if not same(encode(value), plain_part(data)):
                 raise TypeError(str(error)) from None
             return value
+
+    def with_digits(self, data: Plain, digits: Plain) -> Plain:
+        """Return `data` with the text of each number that is for a `Decimal`. `digits` are from `split_digits`."""
+        if digits is None:
+            return data
+        return cast("Plain", fit_digits(data, digits, self._decimal_schema))
+
+    @cached_property
+    def _decimal_schema(self) -> dict[str, Any]:
+        from converge.core._decimal_schema import decimal_schema  # only JSON from outside needs it
+
+        return decimal_schema(self._hint)
 
     def _restore(self, data: Plain) -> object:
         packed = cast("bytes", exact_part(data))

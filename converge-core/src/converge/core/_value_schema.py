@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, cast
 
+from converge.core._digits import split_digits
 from converge.core._exact_form import plain_part
 from converge.core._plain_form import is_for_pydantic, schema_of_custom
 from converge.core._tool_schema import with_integers
@@ -47,6 +48,7 @@ def value_validator(kind: object) -> Callable[[Plain], Plain]:
     value_type = ValueType(_checkable(kind))
 
     def validate(data: Plain) -> Plain:
+        data = value_type.with_digits(*split_digits(data))
         try:
             value = value_type.from_plain(data)
         except TypeError:  # some models write 3.0 for an integer

@@ -16,11 +16,13 @@ import math
 import re
 import struct
 from collections import Counter
+from decimal import Decimal
 from typing import Any, TypeAlias, Union
 
 import msgpack
 import ormsgpack
 
+from converge.core._digits import exact_number, fit_numbers, split_digits
 from converge.core._footprint import fits_in_memory, has_too_many_values
 
 __all__ = [
@@ -34,6 +36,7 @@ __all__ = [
     "check_packed",
     "check_text",
     "copied",
+    "fit_numbers",
     "fits_in_memory",
     "from_json",
     "has_too_many_values",
@@ -42,6 +45,7 @@ __all__ = [
     "repack",
     "same",
     "sorted_copy",
+    "split_digits",
     "to_json",
     "unpack",
     "unpack_own",
@@ -322,12 +326,16 @@ def from_json(value: object, where: str = "$", depth: int = 0, *, strict: bool =
 
     With `strict`, a dict whose only key begins with a dollar sign must be a valid tag.
     """
-    if value is None or isinstance(value, bool | int | float | str):
+    return _from_json(value, where, depth, strict, _JSON_SCALARS)  # type: ignore[no-any-return]  # without Decimal
+
+
+def _from_json(value: object, where: str, depth: int, strict: bool, scalars: tuple[type, ...]) -> Any:  # noqa: ANN401  # JSON
+    if isinstance(value, scalars):
         return value
     if depth > MAX_DEPTH:
         raise ValueError(_too_deep(where))
     if isinstance(value, list):
-        return [from_json(item, f"{where}[{index}]", depth + 1, strict=strict) for index, item in enumerate(value)]
+        return [_from_json(item, f"{where}[{index}]", depth + 1, strict, scalars) for index, item in enumerate(value)]
     if not isinstance(value, dict):
         raise ValueError(f"{where}: {type(value).__name__} is not JSON; bytes are written as {{'$bytes': base64}}")
     for key in value:
@@ -337,20 +345,23 @@ def from_json(value: object, where: str = "$", depth: int = 0, *, strict: bool =
         value = _tagged_value(value, where)
         if not isinstance(value, dict):
             return value
-    return {key: from_json(item, f"{where}.{key}", depth + 1, strict=strict) for key, item in value.items()}
+    return {key: _from_json(item, f"{where}.{key}", depth + 1, strict, scalars) for key, item in value.items()}
 
 
-def parse_json(text: str, *, as_object: bool = False) -> Plain:
+def parse_json(text: str, *, as_object: bool = False, exact: bool = False) -> Plain:
     """Parse a JSON text as plain data, like `from_json`. With `as_object`, a tag for the whole stays a dict.
+
+    With `exact`, a number whose digits a float would change is a `Decimal`. That is not plain data: it is for
+    `TaskSubmitter`, `send_event`, `fit_numbers` or `split_digits`.
 
     Raises `json.JSONDecodeError` for invalid syntax, and a plain `ValueError` for deep nesting, a repeated key or a
     number that is too large for a float.
     """
     try:
-        parsed = _DECODER.decode(text)
+        parsed = (_EXACT_DECODER if exact else _DECODER).decode(text)
     except RecursionError:
         raise ValueError(f"nested deeper than {MAX_DEPTH}") from None
-    value = from_json(parsed)
+    value: Plain = _from_json(parsed, "$", 0, False, (*_JSON_SCALARS, Decimal))
     return parsed if as_object and isinstance(value, bytes | float) else value
 
 
@@ -376,6 +387,8 @@ def _json_int(text: str) -> int:
 
 _MAX_DIGITS = 40  # `check` finds the shorter ones that are too large, and knows their path
 _DECODER = json.JSONDecoder(object_pairs_hook=_json_object, parse_float=_json_float, parse_int=_json_int)
+_EXACT_DECODER = json.JSONDecoder(object_pairs_hook=_json_object, parse_float=exact_number, parse_int=_json_int)
+_JSON_SCALARS = (type(None), bool, int, float, str)
 
 
 def _looks_tagged(value: dict[str, Any]) -> bool:

@@ -75,7 +75,7 @@ class Task(_WithExactResult):
     `award_only` (it can be awarded but not claimed), `cpu`, `memory_mb` (checked against the agent's `ResourceLimits`),
     `budget` (the `requests`, `tokens` and `money` that language models may spend on this task and its subtasks),
     `delay_sec` (how long after its submission it may start). `converge.app` sets `parent`, `detached` and `once_key`
-    for subtasks, and `TaskManager.requeue` sets `resumes`.
+    for subtasks, `TaskManager.requeue` sets `resumes`, and `TaskSubmitter` sets `digits` (see `split_digits`).
 
     `priority`: higher values are listed first. `depends_on`: ids of tasks that have to be COMPLETED before anybody may
     claim this one; when one of them ends otherwise, this one is FAILED. `idempotency_key`: tasks with the same key have

@@ -8,6 +8,7 @@ import re
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
+from converge.core._digits import split_digits
 from converge.core._shapes import ANY, Shape, check_shape
 from converge.core.plain import parse_json
 from converge.core.text import did_you_mean
@@ -39,21 +40,33 @@ class RowChecker:
             if kind not in _CELL_TYPES:
                 raise ValueError(f"the type of {name!r} must be one of {', '.join(_CELL_TYPES)}, not {kind!r}")
         self._parameters, self._cell_types = parameters, cell_types
+        self._with_decimals = {
+            name for name, (shape, _) in (parameters or {}).items() if re.search("'(decimal|json|any)'", repr(shape))
+        }
 
     def inputs_of(self, row: Mapping[str, Plain]) -> dict[str, Plain]:
-        """Return the inputs. Raises `ValueError` that names an invalid value."""
+        """Return the inputs, which may have decimals. Raises `ValueError` that names an invalid value."""
         known = self._parameters or {}
         for name in row if self._parameters is not None else ():
             if name not in known:
                 takes = ", ".join(known) or "none"
                 raise ValueError(f"there is no parameter {name!r:.60}; it takes {takes}.{did_you_mean(name, known)}")
         inputs = dict(row) if self._cell_types is None else self._read_cells(row, self._cell_types)
+        rounded, _ = split_digits(inputs)
         for name, (shape, is_required) in known.items():
             if name in inputs:
-                check_shape(shape, inputs[name], name)
+                check_shape(shape, rounded[name], name)
+            elif is_required and self._cell_types is not None and name not in row:
+                raise ValueError(f"{name} is missing; add a column for it")
             elif is_required:
                 raise ValueError(f"{name} is missing")
         return inputs
+
+    def needed_digits(self, digits: dict[str, Plain] | None) -> Plain:
+        """Return those of `digits` whose parameters may have a `Decimal`, or None."""
+        if digits is None or self._parameters is None:
+            return digits
+        return {name: each for name, each in digits.items() if name in self._with_decimals} or None
 
     def _read_cells(self, row: Mapping[str, Plain], types: Mapping[str, str]) -> dict[str, Plain]:
         for name in types.keys() - row.keys():
@@ -83,7 +96,7 @@ def _read_cell(name: str, text: str, shapes: list[Shape]) -> Plain:
             errors.append(f"{name} is {text!r:.60}: {error}")
             continue
         try:
-            check_shape(shape, value, name)
+            check_shape(shape, split_digits(value, name)[0], name)
         except ValueError as error:
             errors.append(str(error))
         else:
@@ -103,7 +116,7 @@ def _parse(name: str, text: str, shape: Shape) -> Plain:
         return text if text in detail else next((each for each in detail if str(each) == bare), text)
     if kind in ("list", "dict", "object", "json"):
         try:
-            return parse_json(text)
+            return parse_json(text, exact=True)
         except json.JSONDecodeError as error:
             raise ValueError(f"expected JSON ({error.msg})") from None
     if kind == "any" and _MAY_NOT_BE_TEXT.fullmatch(bare):

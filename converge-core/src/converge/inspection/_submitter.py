@@ -6,6 +6,7 @@ from typing import IO, TYPE_CHECKING, Any, Final, cast
 
 from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS, TaskRecord, pack_request
 from converge.coordination._tasks.terms import FUNCTION_CONSTRAINTS, function_constraints
+from converge.core._digits import DIGITS, split_digits
 from converge.core._exact_form import refuse_exact
 from converge.core._shapes import PARAMETERS
 from converge.core._task_text import current_user
@@ -59,16 +60,21 @@ class TaskSubmitter:
         function's own. Calls with the same `task_id` or idempotency `key` submit one task. `by` is recorded as the
         submitter, by default `current_user()`. The task waits `delay_sec` seconds before it can be claimed. An agent is
         asked for `objective`, by default its name, in `session`. With `check`, the inputs must fit the parameters that
-        a running worker publishes.
+        a running worker publishes. A `Decimal` in them is a number of JSON: a `Decimal` parameter gets all its digits,
+        and any other the nearest float.
 
         Raises `TypeError` or `ValueError` for an invalid argument, and `TaskConflict` if the id or key belongs to a
         different task.
         """
         refuse_exact(inputs)
-        if check:
+        inputs, digits = split_digits(dict(inputs))
+        if check or digits:
             from converge.inspection._row_check import RowChecker  # as above
 
-            RowChecker(self._published(name).get(PARAMETERS), None).inputs_of(inputs)
+            checker = RowChecker(self._published(name).get(PARAMETERS), None)
+            digits = checker.needed_digits(digits)
+            if check:
+                checker.inputs_of(inputs)
         task = Task(
             cast("str", task_id),  # None generates an id
             name if objective is None else objective,
@@ -81,6 +87,8 @@ class TaskSubmitter:
         )
         _check_route(name, pool)
         self._set_constraints(task, retries, timeout_sec, delay_sec)
+        if digits:
+            task.constraints[DIGITS] = digits
         if session is not None:
             task.constraints["session"] = session
         return self._tasks.submit(task)
@@ -103,7 +111,7 @@ class TaskSubmitter:
         }
 
     def choices(self, name: str) -> dict[str, list[Plain]]:
-        """Return the values of each parameter of the function `name` that is an enum or a `Literal`, if a worker runs."""
+        """Return the values of each enum or `Literal` parameter of the function `name`, if a worker for it runs."""
         found: dict[str, list[Plain]] = {}
         for each, (shape, _) in (self._published(name).get(PARAMETERS) or {}).items():
             for kind, values in shape[1] if shape[0] == "union" else [shape]:
@@ -159,11 +167,16 @@ class TaskSubmitter:
         with TemporaryFile() as file:
             for row in rows:
                 refuse_exact(row)
-                packed = pack_request({"inputs": checker.inputs_of(row)})
+                inputs, digits = split_digits(checker.inputs_of(row))
+                digits = checker.needed_digits(digits)
+                packed = pack_request({"inputs": inputs, "constraints": {DIGITS: digits} if digits else {}})
                 file.write(len(packed).to_bytes(_LENGTH_BYTES) + packed)
             file.seek(0)
             for batch in _batches(file):
-                tasks = (task_of(number, inputs, first.constraints) for number, inputs in enumerate(batch, count))
+                tasks = (
+                    task_of(number, each["inputs"], first.constraints | each["constraints"])
+                    for number, each in enumerate(batch, count)
+                )
                 task_ids = self._tasks.submit_many(tasks)
                 count += len(task_ids)
                 if on_stored is not None:
@@ -204,11 +217,11 @@ def _check_route(name: str, pool: str | None) -> None:
         raise ValueError(f"the name of a pool must have 1 to {_MAX_POOL_BYTES} bytes, not {pool!r:.80}")
 
 
-def _batches(file: IO[bytes]) -> Iterator[list[dict[str, Plain]]]:
-    batch: list[dict[str, Plain]] = []
+def _batches(file: IO[bytes]) -> Iterator[list[dict[str, Any]]]:
+    batch: list[dict[str, Any]] = []
     size = 0
     while length := int.from_bytes(file.read(_LENGTH_BYTES)):
-        batch.append(unpack_own(file.read(length))[0]["inputs"])
+        batch.append(unpack_own(file.read(length))[0])
         size += length
         if len(batch) == _BATCH_ROWS or size >= _BATCH_BYTES:
             yield batch

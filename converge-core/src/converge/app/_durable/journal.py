@@ -198,7 +198,7 @@ class Journal:
         return Events(self._replay)
 
     async def _receive(self, call: Call, kind: ValueType, timeout: float | None) -> object:
-        take = partial(self._events.take, call, kind.from_plain, timeout)
+        take = partial(self._events.take, call, kind, timeout)
         try:
             return kind.from_plain(await self._replay.result(call, take, lambda entry: TimeoutError(entry["error"])))
         except asyncio.CancelledError:

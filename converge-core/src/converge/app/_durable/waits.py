@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
     from converge.app._durable.identity import Call
     from converge.coordination._journal import Entry
+    from converge.core._typed_values import ValueType
     from converge.core.decisions import Decision
-    from converge.core.plain import Plain
     from converge.policy.approval import ApprovalPolicy
 
 __all__ = ["Events", "wait_for_approval", "wait_for_time"]
@@ -53,8 +53,8 @@ class Events:
             if entry.get("index") is not None:
                 self._next[entry["name"]] = max(self._next[entry["name"]], entry["index"] + 1)
 
-    async def take(self, call: Call, check: Callable[[Plain], object], timeout: float | None) -> Entry:
-        """Wait for the next event that `check` accepts. One that was sent in time counts, however late it is read."""
+    async def take(self, call: Call, kind: ValueType, timeout: float | None) -> Entry:
+        """Wait for the next event that is of this `kind`. One that was sent in time counts, however late it is read."""
         replay, name, writer = self._replay, call.name, self._replay.writer
         until, skipped = await _begin(replay, call, timeout), ""
 
@@ -73,13 +73,14 @@ class Events:
             if found is None or found[1] > until:
                 return {"error": f"timed out after {timeout} s: no event {name!r} was sent{skipped}"}
             self._next[name] += 1
+            value = kind.with_digits(found[0], found[2])
             try:
-                check(found[0])
+                kind.from_plain(value)
             except TypeError as error:
                 skipped = f" (one was skipped: {error})"
                 _log.warning("task %s skips an event %r; send it again: %s", replay.attempt.task.id, name, error)
             else:
-                return {"result": found[0], "index": index}
+                return {"result": value, "index": index}
 
     def put_back(self, call: Call) -> None:
         """Leave the event of a call to the next one, because the body cancelled it just as the event came."""

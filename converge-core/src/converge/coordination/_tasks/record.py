@@ -25,6 +25,7 @@ from attrs import field, fields, frozen
 from converge.coordination._tasks.limits import LIMITS, check_limits, queue_for
 from converge.coordination.errors import ClaimLost, InvalidTransition
 from converge.core._budgets import INHERITED, budgets_of, check_budget
+from converge.core._digits import DIGITS
 from converge.core._exact_form import plain_inputs
 from converge.core._lineage import LINEAGE, check_lineage, once_key_of
 from converge.core._store.lanes import LANE
@@ -70,7 +71,7 @@ _IMMUTABLE = (
 )
 _CONSTRAINTS = frozenset(
     {"timeout_sec", "deadline", "claim_ttl_sec", "max_retries", "retry_backoff_sec", "max_attempts", "award_only"}
-    | {"cpu", "memory_mb", "budget", "delay_sec", "session", INHERITED, LIMITS, *LINEAGE}
+    | {"cpu", "memory_mb", "budget", "delay_sec", "session", DIGITS, INHERITED, LIMITS, *LINEAGE}
 )
 _STATES = frozenset(state.value for state in TaskState if state is not TaskState.RUNNING)
 _SHAPE: dict[str, tuple[type, ...]] = {
@@ -284,7 +285,7 @@ class TaskRecord:
             is_same_session = self.constraints.get("session") == other.constraints.get("session")
             return is_same_session and same(self.objective, other.objective)
         adopted = {*(self.adopted or ())} - other.constraints.keys()
-        ignored = dict.fromkeys((INHERITED, LIMITS, *LINEAGE, *adopted))
+        ignored = dict.fromkeys((DIGITS, INHERITED, LIMITS, *LINEAGE, *adopted))
         return same(self.constraints | ignored, other.constraints | ignored) and all(
             same(getattr(self, name), getattr(other, name))
             for name in _IMMUTABLE
