@@ -7,6 +7,7 @@ import subprocess
 import sys
 import uuid
 from contextlib import AsyncExitStack, asynccontextmanager
+from decimal import Decimal
 from functools import partial
 from pathlib import Path
 
@@ -51,6 +52,10 @@ def shop(store):
     @app.task
     async def add(a: int, b: int) -> int:
         return a + b
+
+    @app.task(durable=True)
+    async def price(amounts: list[Decimal], kg: float) -> str:
+        return f"{' '.join(map(str, [*amounts, await receive('Tip?', Decimal)]))} {kg}"
 
     @app.task
     async def count(words: str) -> int:
@@ -124,6 +129,21 @@ async def serving(*, skills=SKILLS, workers=True, max_open=100, deduplicate=True
             stop.set()
             await job
         assert [*unreadable_records(store)] == []
+
+
+async def test_decimals_keep_their_digits_although_the_protocol_has_doubles():
+    async def send(data, **fields):
+        message = {"messageId": str(uuid.uuid4()), "role": "ROLE_USER", "parts": [{"data": "DATA"}], **fields}
+        params = {"message": message, "metadata": {"skill": "price"}}
+        body = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "SendMessage", "params": params})
+        reply = await served.http.post(served.url, content=body.replace('"DATA"', data))
+        return reply.json().get("error") or reply.json()["result"]["task"]
+
+    async with serving(skills=["price"]) as served:
+        asked = await send('{"amounts": [1.234567890123456789, 1.10, 2.00000000000000000001], "kg": 0.50}')
+        done = await send("0.10", taskId=asked["id"])
+        assert done["artifacts"][0]["parts"] == [{"text": "1.234567890123456789 1.10 2.00000000000000000001 0.10 0.5"}]
+        assert "send strings" in (await send('{"amounts": [0.1, 0.10000000000000000001], "kg": 0}'))["message"]
 
 
 def state(task):

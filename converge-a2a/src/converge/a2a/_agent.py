@@ -18,6 +18,7 @@ from attrs import asdict, field, frozen, validators
 
 from converge.app import GiveUp, Retry, Worker, current_journal, emit, receive
 from converge.core.errors import OutcomeUnknown, StoreUnavailable, VersionConflict
+from converge.core.plain import fit_numbers, parse_json
 from converge.core.store import versioned
 from converge.core.task import TaskState
 from converge.core.tools import current_call
@@ -274,6 +275,6 @@ def _parsed(result: Plain, schema: Plain) -> Plain:
         choices: Any = schema.get("anyOf", [schema])
         if all(each.get("type") != "string" for each in choices):
             with suppress(ValueError, RecursionError):
-                parsed: Plain = json.loads(result)
+                parsed: Plain = fit_numbers(json.loads(result, parse_float=partial(parse_json, exact=True)), schema)
                 return parsed
     return result

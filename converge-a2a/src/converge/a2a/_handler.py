@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import math
-import re
 from collections import defaultdict
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Final, NoReturn, ParamSpec, TypeVar
@@ -17,7 +15,7 @@ from a2a.utils import errors
 from a2a.utils.task import apply_history_length, validate_history_length, validate_page_size
 from google.protobuf.json_format import MessageToDict
 
-from converge.a2a._parts import exact_integer
+from converge.a2a._parts import written_numbers
 from converge.a2a._skills import parts_of_item
 from converge.a2a._tasks import CallerTasks, NotNow
 from converge.coordination.errors import TaskConflict, UnknownTask
@@ -132,9 +130,7 @@ class Handler(RequestHandler):
         body = await context.state["request"].body()
 
         def send() -> View:
-            if re.search(rb"\d{20}", body):  # once parsed, such an integer looks like any large double
-                json.loads(body, parse_int=lambda text: float(text) == int(text) or exact_integer(int(text)))
-            return self._tasks(context).send(params.message, MessageToDict(params.metadata))
+            return self._tasks(context).send(params.message, MessageToDict(params.metadata), written_numbers(body))
 
         async with self._sending[_caller(context)]:  # one thread for each caller, however much it sends
             try:

@@ -6,19 +6,25 @@ A str is a text part, and bytes are a file part. So is a dict of `raw` (bytes) o
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import json
+import re
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from a2a.types import Part
 from google.protobuf.json_format import MessageToDict, ParseDict
 
-from converge.core.plain import from_json, to_json
+from converge.core.plain import from_json, parse_json, to_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from converge.core.plain import Plain
 
-__all__ = ["exact_integer", "from_parts", "to_parts"]
+__all__ = ["exact_integer", "from_parts", "to_parts", "with_digits", "written_numbers"]
+
+Written: TypeAlias = dict[float, dict[str, Decimal]]
+"""The ways in which a request has written each double."""
 
 _EXACT = 2**53  # from here on, several integers share a double
 _MAX_DEPTH = 24  # protobuf parses 100 levels, and takes three for a dict
@@ -53,6 +59,42 @@ def exact_integer(number: int) -> int:
     if abs(number) >= _EXACT:
         raise ValueError(f"A2A's numbers are doubles, which round integers as large as {number}; send it as a string")
     return number
+
+
+def written_numbers(body: bytes) -> Written:
+    """Return the numbers of a request, before protobuf makes doubles of them. Raises like `exact_integer`."""
+    found: Written = {}
+
+    def note(text: str) -> None:
+        number = Decimal(str(parse_json(text, exact=True)))
+        found.setdefault(float(number), {})[str(number)] = number
+
+    def note_integer(text: str) -> None:
+        if len(text) >= 20 and float(text) != int(text):  # once parsed, it looks like any large double
+            exact_integer(int(text))
+        found.setdefault(float(text), {})[text] = Decimal(text)
+
+    if re.search(rb"[:,\[]\s*-?\d+[.eE]|\d{20}", body):
+        json.loads(body, parse_float=note, parse_int=note_integer)
+    return found
+
+
+def with_digits(value: Any, written: Written) -> Any:  # noqa: ANN401  # plain data, and decimals
+    """Return `value` with a `Decimal` for each number whose double has other digits than the request had.
+
+    Raises `ValueError` if different numbers of the request have become the same double.
+    """
+    if isinstance(value, dict):
+        return {key: with_digits(each, written) for key, each in value.items()}
+    if isinstance(value, list):
+        return [with_digits(each, written) for each in value]
+    if type(value) not in (int, float) or not (spellings := written.get(value)):
+        return value
+    number, *others = spellings.values()
+    if any(each != number for each in others):
+        raise ValueError(f"A2A's numbers are doubles, to which {' and '.join(spellings):.200} are equal; send strings")
+    is_rounded = number != Decimal(repr(value))
+    return number if is_rounded or (type(value) is float and not others and str(number) != repr(value)) else value
 
 
 def _is_file(value: dict[str, Plain]) -> bool:

@@ -13,6 +13,7 @@ from a2a.utils.task import ListTasksCursor, apply_history_length, decode_list_ta
 from attrs import frozen
 from google.protobuf.json_format import MessageToDict
 
+from converge.a2a._parts import Written, with_digits
 from converge.a2a._skills import Call, Outcome, answer_of, call_of, outcome_of, parts_of_item
 from converge.coordination.errors import InvalidTransition
 from converge.coordination.task_io import TaskNotes, TaskStream, awaited_events
@@ -94,7 +95,7 @@ class CallerTasks:
             self._tasks, self._caller, max_open=service.max_open, keep=MAX_LISTED, refusal=_TooManyTasks
         )
 
-    def send(self, message: Message, metadata: Mapping[str, object]) -> View:
+    def send(self, message: Message, metadata: Mapping[str, object], written: Written) -> View:
         """Start a task, or answer the one that `message` names. A repeated message changes nothing."""
         if message.role != Role.ROLE_USER:
             raise ValueError("the role of a message must be ROLE_USER")
@@ -104,12 +105,12 @@ class CallerTasks:
             raise ValueError(f"the message is larger than {MAX_MESSAGE_BYTES} bytes; send the URL of large data")
         chosen = {**metadata, **MessageToDict(message.metadata)}
         if message.task_id:
-            self._answer(message, chosen.get("event"))
+            self._answer(message, chosen.get("event"), written)
         else:
-            self._start(message, chosen.get("skill"))
+            self._start(message, chosen.get("skill"), written)
         return self.view(message.task_id)
 
-    def _start(self, message: Message, skill: object) -> None:
+    def _start(self, message: Message, skill: object, written: Written) -> None:
         service = self._service
         if skill is None and len(service.skills) == 1:
             (skill,) = service.skills
@@ -118,13 +119,13 @@ class CallerTasks:
         task_id = f"a2a-{self._unique(message.message_id) if service.deduplicate else uuid.uuid4()}"
         message.task_id, message.context_id = task_id, message.context_id or str(self._unique(task_id))
         if not (found := self._own.read([task_id])):
-            self._submit(skill, message)
+            self._submit(skill, message, written)
         notes = TaskNotes(self._tasks, task_id)
         notes.add(0, {"message": message.SerializeToString()})
         if _messages(notes.read())[0] != message or any(each.required_capabilities != (skill,) for each in found):
             raise _reused(message)
 
-    def _submit(self, skill: str, message: Message) -> None:
+    def _submit(self, skill: str, message: Message, written: Written) -> None:
         service = self._service
         try:
             parameters = service.parameters(skill)
@@ -133,11 +134,12 @@ class CallerTasks:
             call, has_session = _call_of_unknown(skill, message), True
         if not fits_in_memory([*call], 4 * MAX_MESSAGE_BYTES):
             raise ValueError("the message takes too much memory; send the URL of large data")
+        inputs = with_digits(call.inputs, written)
 
         def submit() -> None:
             service.submitter.submit(
                 skill,
-                call.inputs,
+                inputs,
                 objective=call.objective,
                 session=f"{self._caller}:{message.context_id}" if has_session else None,
                 pool=service.pool,
@@ -148,7 +150,7 @@ class CallerTasks:
 
         self._own.add(message.task_id, message.context_id, submit)
 
-    def _answer(self, message: Message, event: object) -> None:
+    def _answer(self, message: Message, event: object, written: Written) -> None:
         task = self._find(message.task_id)
         notes = self._notes(task)
         earlier = _messages(notes)
@@ -171,11 +173,11 @@ class CallerTasks:
         if len(notes) >= MAX_MESSAGES or sum(each.ByteSize() for each in (*earlier, message)) > MAX_HISTORY_BYTES:
             raise ValueError(f"a task takes {MAX_MESSAGES} messages and {MAX_HISTORY_BYTES} bytes; start a new one")
         note = {"message": message.SerializeToString(), "event": event, "attempt": task.attempt}
-        if not self._deliver(task.id, len(notes), note) and message not in _messages(self._notes(task)):
+        if not self._deliver(task.id, len(notes), note, written) and message not in _messages(self._notes(task)):
             raise errors.UnsupportedOperationError("another message has just answered the task")
 
-    def _deliver(self, task_id: str, number: int, note: dict[str, Any]) -> bool:
-        value = answer_of(Message.FromString(note["message"]))
+    def _deliver(self, task_id: str, number: int, note: dict[str, Any], written: Written | None = None) -> bool:
+        value = with_digits(answer_of(Message.FromString(note["message"])), written or {})
         try:
             return TaskNotes(self._tasks, task_id).add(number, note, event=(note["event"], value))
         except InvalidTransition:  # it has just ended, which its status shows

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, get_args, get_origin, get_type_hints
 
 from langchain_core.messages import BaseMessage, HumanMessage, convert_to_messages
@@ -12,7 +13,7 @@ from langgraph.pregel import Pregel
 from pydantic_core import to_jsonable_python
 
 from converge.app import GiveUp
-from converge.core.plain import check
+from converge.core.plain import check, fit_numbers, parse_json
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -68,7 +69,7 @@ def input_of(graph: Graph, task: Task) -> tuple[object, object]:
 def result_of(graph: Graph, task: Task, output: object) -> Plain:
     """Return the first form of `output` that fits the `outputs` of `task`. Raises `GiveUp` if none does."""
     problems = []
-    for form in _forms(output, is_chat="messages" in (_input_fields(graph) or ())):
+    for form in _forms(output, task.outputs or {}, is_chat="messages" in (_input_fields(graph) or ())):
         if (problem := mismatch(result := plain(form), task.outputs or {})) is None:
             return result
         problems.append(problem)
@@ -127,7 +128,7 @@ def _converted(value: Any) -> Any:  # noqa: ANN401  # any value of a state
     return to_jsonable_python(value)
 
 
-def _forms(output: Any, *, is_chat: bool) -> Iterator[object]:  # noqa: ANN401  # any output
+def _forms(output: Any, schema: Any, *, is_chat: bool) -> Iterator[object]:  # noqa: ANN401  # any output
     if not isinstance(output, Mapping):
         yield output
         return
@@ -136,7 +137,8 @@ def _forms(output: Any, *, is_chat: bool) -> Iterator[object]:  # noqa: ANN401  
     if is_chat and (reply := _last_message(output)) is not None and reply.type != "human":
         yield str(reply.text)
         with suppress(ValueError):
-            yield json.loads(reply.text.strip().removeprefix("```json").strip("`"))
+            text = reply.text.strip().removeprefix("```json").strip("`")
+            yield fit_numbers(json.loads(text, parse_float=partial(parse_json, exact=True)), schema)
     yield output
     yield {name: value for name, value in output.items() if name != "messages"}
     if len(output) == 1:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import re
 from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -14,8 +15,8 @@ from mcp.server.lowlevel.server import Server
 
 from converge.core.decisions import InvokeTool
 from converge.core.errors import ConvergeError
-from converge.core.plain import check, to_json
-from converge.mcp_server._task_tools import authenticated_client, release_slot
+from converge.core.plain import check, fit_numbers, parse_json, split_digits, to_json
+from converge.mcp_server._task_tools import authenticated_client, release_slot, sent_digits
 
 if TYPE_CHECKING:
     from mcp.server.context import ServerRequestContext
@@ -48,7 +49,9 @@ def server_of(registry: ToolRegistry, calls: ToolRunner, version: str = "") -> S
     async def call_tool(
         context: ServerRequestContext[dict[str, Any]], params: mcp_types.CallToolRequestParams
     ) -> mcp_types.CallToolResult:
-        user = None if context.request is None else context.request.scope.get("user")
+        request = context.request  # of HTTP, or a line of standard input
+        body = request if request is None or isinstance(request, bytes) else await request.body()
+        user = getattr(request, "scope", {}).get("user")
         client = None if user is None else user.username
         if len(running[client]) >= MAX_CALLS:
             return _failed(f"{MAX_CALLS} calls are running; try again later")
@@ -56,7 +59,12 @@ def server_of(registry: ToolRegistry, calls: ToolRunner, version: str = "") -> S
         outer = release_slot.set(partial(running[client].discard, slot))
         previous = authenticated_client.set(client)
         try:
-            return _answer(await calls.invoke(InvokeTool(params.name, params.arguments or {})))
+            arguments = params.arguments or {}
+            exact = _with_digits(arguments, body)
+            sent_digits.set(split_digits(exact)[1])
+            if sent_digits.get() is not None and params.name in offered:
+                arguments = fit_numbers(exact, offered[params.name].input_schema)
+            return _answer(await calls.invoke(InvokeTool(params.name, arguments)))
         except asyncio.CancelledError:
             raise
         except Exception as error:  # noqa: BLE001  # the failure is returned to the client
@@ -71,6 +79,13 @@ def server_of(registry: ToolRegistry, calls: ToolRunner, version: str = "") -> S
     return Server(
         "converge", version=version, instructions=_INSTRUCTIONS, on_list_tools=list_tools, on_call_tool=call_tool
     )
+
+
+def _with_digits(arguments: dict[str, Any], body: bytes | None) -> Any:  # noqa: ANN401  # JSON
+    """Return the arguments of a call with a `Decimal` for each number whose digits the SDK has changed."""
+    if body is None or not re.search(rb"[:,\[]\s*-?\d+[.eE]", body):
+        return arguments
+    return json.loads(body, parse_float=partial(parse_json, exact=True))["params"].get("arguments") or arguments
 
 
 def _described(registry: ToolRegistry, name: str) -> mcp_types.Tool:

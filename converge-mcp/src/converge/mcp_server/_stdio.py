@@ -29,7 +29,7 @@ async def serve_stdio(server: Server[dict[str, Any]], stop: asyncio.Event) -> No
         incoming, read = anyio.create_memory_object_stream[SessionMessage | Exception](0)
         write, outgoing = anyio.create_memory_object_stream[SessionMessage](0)
         jobs = [
-            asyncio.create_task(read_messages(reader, incoming, "the client")),
+            asyncio.create_task(read_messages(reader, incoming, "the client", keep_lines=True)),
             asyncio.create_task(write_messages(writer, outgoing)),
         ]
         serving = asyncio.create_task(server.run(read, write, server.create_initialization_options()))

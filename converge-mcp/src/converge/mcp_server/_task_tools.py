@@ -23,7 +23,15 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.tools import FunctionTool
 
-__all__ = ["MAX_TASK_BYTES", "MAX_WAIT_SEC", "TaskRefused", "TaskTools", "authenticated_client", "release_slot"]
+__all__ = [
+    "MAX_TASK_BYTES",
+    "MAX_WAIT_SEC",
+    "TaskRefused",
+    "TaskTools",
+    "authenticated_client",
+    "release_slot",
+    "sent_digits",
+]
 
 MAX_WAIT_SEC: Final = 600.0
 """How long one call may wait for a result; a client asks again."""
@@ -41,6 +49,9 @@ authenticated_client: ContextVar[str | None] = ContextVar("converge_mcp_client",
 
 release_slot: ContextVar[Callable[[], None]] = ContextVar("converge_mcp_release_slot", default=lambda: None)
 """Stops counting this call among the running ones of its client."""
+
+sent_digits: ContextVar[dict[str, Plain] | None] = ContextVar("converge_mcp_digits", default=None)
+"""What `split_digits` has found in the arguments of this call."""
 
 
 class TaskRefused(ConvergeError, ValueError):
@@ -114,6 +125,8 @@ class TaskTools:
         if "" in required_capabilities:
             raise TaskRefused("no agent has a capability with an empty name; leave it out of required_capabilities")
         constraints: dict[str, Plain] = {} if timeout_sec is None else {"timeout_sec": timeout_sec}
+        if digits := (sent_digits.get() or {}).get("inputs"):
+            constraints["digits"] = digits
         pool_id = await self._pool(pool)
         task = Task(
             _id(self._caller, idempotency_key),

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import anyio
 import mcp_types
-from mcp.shared.message import SessionMessage
+from mcp.shared.message import ServerMessageMetadata, SessionMessage
 
 from converge.core.plain import check
 from converge.core.text import printable as printable_text
@@ -30,11 +30,16 @@ _log = logging.getLogger(__name__)
 
 
 async def read_messages(
-    reader: asyncio.StreamReader, into: MemoryObjectSendStream[SessionMessage | Exception], label: str
+    reader: asyncio.StreamReader,
+    into: MemoryObjectSendStream[SessionMessage | Exception],
+    label: str,
+    *,
+    keep_lines: bool = False,
 ) -> None:
     """Forward the messages of `reader`, until it ends, sends a line above its limit, or only invalid lines.
 
     Single invalid lines are logged and skipped, because servers may print other output. Closes `into` at the end.
+    With `keep_lines`, a handler finds the line of its message as `context.request`.
     """
     garbage = 0
     async with into:
@@ -57,7 +62,9 @@ async def read_messages(
                 continue
             garbage = 0
             try:
-                await into.send(SessionMessage(message))
+                await into.send(
+                    SessionMessage(message, ServerMessageMetadata(request_context=line) if keep_lines else None)
+                )
             except (anyio.BrokenResourceError, anyio.ClosedResourceError):
                 return  # the receiver is closed
         _log.error("%s sent %d invalid lines in a row; closing the connection", label, garbage)

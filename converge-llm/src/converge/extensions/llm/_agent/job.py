@@ -21,7 +21,7 @@ from converge.extensions.llm._agent.prompt import (
     to_json,
 )
 from converge.extensions.llm._agent.reading import ENDINGS, ReplyReader
-from converge.extensions.llm._agent.reply import remembered
+from converge.extensions.llm._agent.reply import has_digits, remembered
 from converge.extensions.llm.chat import Reply, ToolCall, Usage
 
 if TYPE_CHECKING:
@@ -145,6 +145,7 @@ def _plain_reply(reply: Reply) -> dict[str, Any]:
     """Return any reply as plain data. Arguments that are not plain become None, and their call is refused."""
     calls = [
         {"id": kept.id, "name": _text(str(one.name)[:256]), "arguments": _if_plain(one.arguments)}
+        | ({"raw": one.raw} if has_digits(one) else {})
         for kept, one in zip(remembered(reply, native=True).tool_calls, reply.tool_calls, strict=False)
     ]
     return {

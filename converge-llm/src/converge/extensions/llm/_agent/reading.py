@@ -16,6 +16,7 @@ from converge.core.decisions import (
     SendMessage,
     SubmitTask,
 )
+from converge.core.plain import fit_numbers, split_digits
 from converge.extensions.llm._agent.decisions import DECISIONS, Refused, read_decision
 from converge.extensions.llm._agent.memory import Call, Talk, key_of
 from converge.extensions.llm._agent.prompt import (
@@ -162,7 +163,7 @@ class ReplyReader:
             fields = self._about(talk, talk.task.id, name, fields)
         elif name in _OF_A_TASK:
             fields = self._without_a_task(name, fields)
-        decision = read_decision(name, fields, self._agent.id, self._max_output)
+        decision = self._read_decision(name, fields, offer)
         if isinstance(decision, InvokeTool) and (failure := talk.failed_calls.get(key_of(decision))) is not None:
             raise Refused("repeated", f"the same call has failed before, with {failure}; do something else")
         if isinstance(decision, SendMessage) and (asked := talk.message) and decision.message.recipient == asked.sender:
@@ -171,6 +172,18 @@ class ReplyReader:
             most = self._calls_in_a_row  # otherwise two agents could submit tasks to each other forever
             decision.task.spend_from(talk.task, default=None if most is None else {"requests": int(most)})
         return self._allowed(decision, known, offer)
+
+    def _read_decision(self, name: str, fields: dict[str, Any], offer: Offer) -> Decision:
+        """Like `read_decision`, with all the digits of a number for a tool or a task that takes a decimal."""
+        rounded, digits = split_digits(fields)
+        if digits is not None and name == "InvokeTool" and "params" in digits:
+            for spec in offer.specs:
+                if spec.name in offer.tools and offer.tools[spec.name] == fields.get("tool_name"):
+                    rounded["params"] = fit_numbers(fields["params"], spec.parameters)
+        decision = read_decision(name, rounded, self._agent.id, self._max_output)
+        if isinstance(decision, SubmitTask) and (of_inputs := (digits or {}).get("task", {}).get("inputs")):
+            decision.task.constraints["digits"] = of_inputs
+        return decision
 
     def _about(self, talk: Talk, task_id: str, name: str, fields: dict[str, Any]) -> dict[str, Any]:
         """Return the fields of a decision that the model makes while it does a task."""
@@ -224,7 +237,7 @@ class ReplyReader:
             return FailTask(task_id, f"the model cannot do it: {reason or reply.finish:.1000}", retry=False)
         candidates = (value, text) if _unwrapped(value) is value else (value,)  # the wrapper must not pass for a str
         fields = {"task_id": task_id, "result": self._checked_result(talk, *candidates)}
-        report = read_decision("ReportTask", fields, self._agent.id, self._max_output)
+        report = self._read_decision("ReportTask", fields, self._requests.offer(talk))
         return self._allowed(report, (), self._requests.offer(talk))
 
     def _checked_result(self, talk: Talk, *candidates: Any) -> Any:  # noqa: ANN401  # JSON

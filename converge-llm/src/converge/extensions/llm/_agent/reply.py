@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from converge.core.plain import pack, unpack_own
+from converge.core.plain import pack, parse_json, split_digits, unpack_own
 from converge.extensions.llm._agent.decisions import MAX_DECISIONS, MAX_DEPTH, MAX_ID_CHARS, Refused
 from converge.extensions.llm.chat import ChatMessage, Reply, ToolCall
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
-__all__ = ["calls_in", "json_in", "remembered"]
+__all__ = ["calls_in", "has_digits", "json_in", "remembered"]
 
 _MAX_REPLY_CHARS: Final = 256 * 1024
 _MAX_REMEMBERED_CHARS: Final = _MAX_REPLY_CHARS  # a longer reply is refused
@@ -47,10 +47,12 @@ def calls_in(
     A text can call functions too: `{"name": …, "arguments": {…}}`, which is also what servers pass on when a model
     omits its call markers, or an array of decisions, `[{"type": …, …}]`. With `native` function calling, such JSON
     counts only if it is the entire text, because the model may quote one. Otherwise there may be words around it. If
-    the text `may_be_result`, an array that names no decision is data.
+    the text `may_be_result`, an array that names no decision is data. As in `json_in`, a number whose digits a float
+    would change is a `Decimal`.
     """
     if message.tool_calls:
-        return {kept.id: call for kept, call in zip(message.tool_calls, reply.tool_calls, strict=False)}
+        pairs = zip(message.tool_calls, reply.tool_calls, strict=False)
+        return {kept.id: _with_digits(call) for kept, call in pairs}
     text = _checked(reply.text)
     found = [calls for value in _values_in(text, whole=native) if (calls := _calls(value, names)) is not None]
     if may_be_result and found and not any(str(call.name) in names for calls in found for call in calls):
@@ -74,7 +76,18 @@ def json_in(text: str, *, whole: bool) -> Any:  # noqa: ANN401  # JSON
     return found[0] if len(found) == 1 else text
 
 
+def has_digits(call: ToolCall) -> bool:
+    """Return whether the text of a call has digits that its arguments have lost."""
+    return _with_digits(call) is not call
+
+
 # -- calls
+
+
+def _with_digits(call: ToolCall) -> ToolCall:
+    exact = _decoded(str(call.raw))
+    rounded, digits = split_digits(exact)
+    return ToolCall(call.id, call.name, exact) if digits is not None and rounded == call.arguments else call
 
 
 def _calls(value: object, names: Collection[str]) -> list[ToolCall] | None:
@@ -158,9 +171,18 @@ def _values_in(text: str, *, whole: bool) -> Iterator[Any]:
 def _decoded(text: str) -> Any:  # noqa: ANN401  # JSON
     """Decode the JSON in `text`. Return `_NOTHING` if it is invalid, which includes NaN."""
     try:
-        return msgspec.json.decode(text.encode())
+        return _DECODER.decode(text.encode())
     except (msgspec.DecodeError, UnicodeEncodeError, RecursionError):
         return _NOTHING
+
+
+def _number(text: str) -> object:
+    number = parse_json(text, exact=True)
+    split_digits(number)  # raises if it is too large for a float
+    return number
+
+
+_DECODER: Final = msgspec.json.Decoder(float_hook=_number)
 
 
 def _regions(text: str) -> Iterator[tuple[int, int]]:

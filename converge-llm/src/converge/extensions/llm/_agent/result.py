@@ -11,6 +11,7 @@ from uuid import UUID
 
 import msgspec
 
+from converge.core.plain import fit_numbers
 from converge.core.tools import value_schema, value_validator
 
 if TYPE_CHECKING:
@@ -57,6 +58,7 @@ class ResultType:
         import jsonschema
         from referencing.exceptions import Unresolvable
 
+        data = cast("Plain", fit_numbers(data, self.schema))
         try:
             error = jsonschema.exceptions.best_match(self._validator.iter_errors(data))
         except Unresolvable as missing:
