@@ -77,7 +77,7 @@ def test_cells_get_the_types_of_their_parameters(submit, tasks, delimiter, encod
     ("form", "text", "error"),
     [
         ("csv", 'code,count\n"a\nb",1\nc,007', "line 4: count is '007': expected a whole number"),
-        ("csv", "code;kg\na;1\nb;1,5", "line 3: kg is '1,5': expected a number"),
+        ("csv", "code;kg\na;1\nb;1,5,0", "line 3: kg is '1,5,0': expected a number"),
         ("csv", "code,kg\na,9007199254740993", "a float cannot hold"),
         ("csv", "code,day\na,01/02/2030", "line 2: day is '01/02/2030'"),
         ("csv", "code,cuont\na,1", "Did you mean"),

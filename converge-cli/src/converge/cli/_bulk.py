@@ -67,7 +67,7 @@ class BulkSubmission:
             text = str(error) if str(error).endswith((".", "?")) else f"{error}."
             if self._reader.line and not self._is_storing:
                 text = f"{self._source}, line {self._reader.line}: {text}"
-                if "add --" not in text or self._reader.is_total(self._reader.line):
+                if " add " not in text or self._reader.is_total(self._reader.line):
                     text += self._reader.advice()
             if isinstance(error, TaskConflict):
                 fail(f"--key {self._key} was used for other rows or options; stopped at row {self._stored + 1}")

@@ -15,7 +15,7 @@ from converge.application import NamedStore, find_config, named_store
 from converge.cli._output import fail, printable, shell_quoted
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import ConvergeError
-from converge.core.plain import parse_json, to_json
+from converge.core.plain import parse_json, split_digits, to_json
 from converge.core.text import read_text
 
 if TYPE_CHECKING:
@@ -133,7 +133,7 @@ def standard_input() -> IO[bytes]:
     return io.BytesIO(sys.stdin.read().encode() if sys.stdin else b"")
 
 
-def json_object(texts: tuple[str, ...], command: str) -> dict[str, Plain]:
+def json_object(texts: tuple[str, ...], command: str, *, exact: bool = False) -> dict[str, Plain]:
     """Parse a JSON object from the single argument, from a file for `@FILE`, or from standard input for `-`."""
     inputs = shell_quoted('{"a": 2, "b": 3}')
     example = f"write them as one JSON object, with their names: converge {command} {inputs}"
@@ -142,20 +142,23 @@ def json_object(texts: tuple[str, ...], command: str) -> dict[str, Plain]:
     if len(texts) > 1:
         raise click.UsageError(f"These are {len(texts)} inputs; {example}")
     rows = "\nFor a task for each row, add --format jsonl or --format csv." if command.startswith("submit ") else ""
-    value = json_value(texts[0] if texts else "{}", "inputs", example, lines_hint=rows, as_object=True)
+    value = json_value(texts[0] if texts else "{}", "inputs", example, lines_hint=rows, as_object=True, exact=exact)
     if not isinstance(value, dict):
-        raise click.UsageError(f"The inputs are {printable(json.dumps(to_json(value))[:40])}; {example}")
+        raise click.UsageError(f"The inputs are {printable(json.dumps(to_json(value), default=float)[:40])}; {example}")
     return value
 
 
-def json_value(text: str, what: str, hint: str, *, lines_hint: str = "", as_object: bool = False) -> Plain:
+def json_value(
+    text: str, what: str, hint: str, *, lines_hint: str = "", as_object: bool = False, exact: bool = False
+) -> Plain:
     """Parse JSON from an argument, `@FILE` or `-`. Errors name it as `what`, and end with the hints."""
     try:
         if text == "-":
             text = read_text(standard_input(), name="standard input", limit=_MAX_CHARACTERS)
         elif text.startswith("@"):
             text = read_text(text[1:], limit=_MAX_CHARACTERS)
-        return parse_json(text.removeprefix("\ufeff"), as_object=as_object)
+        value = parse_json(text.removeprefix("\ufeff"), as_object=as_object, exact=exact)
+        split_digits(value)  # raises for a number that is too large
     except OSError as error:
         raise click.UsageError(f"Cannot read the {what} from {error.filename or text}: {error.strerror}") from None
     except json.JSONDecodeError as error:
@@ -164,3 +167,4 @@ def json_value(text: str, what: str, hint: str, *, lines_hint: str = "", as_obje
         raise click.UsageError(f"The {what} {'are' if as_object else 'is'} not JSON ({error}); {hint}") from None
     except ValueError as error:
         fail(str(error), 2)
+    return value

@@ -16,7 +16,7 @@ from converge.core.plain import parse_json
 from converge.core.text import read_lines
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Collection, Iterable, Iterator
 
     from converge.core.plain import Plain
 
@@ -26,26 +26,46 @@ _MAX_CHARACTERS: Final = 2**24
 _CHECKED_ON_ARRIVAL: Final = 10_000
 _MAX_PIPED_LINES: Final = 2**20
 _MAX_PIPED_CHARACTERS: Final = 2**30
-_MAY_BE_THOUSANDS: Final = re.compile(r"\s*-?[1-9]\d{0,2}\.\d{3}\s*")
+_MAX_TITLE_LINES: Final = 50
+_MAX_HEADER_CHARACTERS: Final = 2**16
+_TOTAL: Final = re.compile(
+    r"(?:(?i:(?:grand |sub-?)?totals?)|Sum|SUM|Summe|Gesamt|Totaal|Totale|Somme|Suma|合計|合计):?"
+)
+_FENCE: Final = re.compile(r"```\w*\s*")
 _DELIMITERS: Final = ",;\t|"
 
 
 class RowReader:
-    """Reads the rows of `file`, and skips blank lines. Raises `ValueError` for the row that begins at `line`.
+    """Reads the rows of `file`, without blank lines and `skip_lines`. Raises `ValueError` for the row at `line`.
 
     `line` is 0 if the error names the `source` itself. A pipe may never end, so its size is limited.
     """
 
-    def __init__(self, file: IO[bytes], source: str, encoding: str | None) -> None:
+    def __init__(
+        self,
+        file: IO[bytes],
+        source: str,
+        encoding: str | None,
+        skip_lines: Collection[int] = (),
+        *,
+        has_decimal_commas: bool = False,
+    ) -> None:
         self._file, self._source, self._encoding = file, source, encoding
+        self._skip_lines = frozenset(skip_lines)
         self.line = 0
+        self.header_line = 0
+        self.delimiter = ";" if has_decimal_commas else ","  # for a single column
         self._is_in_row = False
+        self._is_fenced = False  # as a block of code in Markdown
+        self._header: list[str] = []
+        self._rows: Iterator[list[str]] = iter(())  # those below the header
+        self._latest: tuple[int, list[str]] = (0, [])  # a row of CSV, with its line
 
     def json_lines(self) -> Iterator[dict[str, Plain]]:
         """Yield the JSON object of each line."""
-        for text in self._lines():
+        for text in self._lines(each for each in self._numbered_lines() if each[0] not in self._skip_lines):
             try:
-                row = parse_json(text, as_object=True)
+                row = parse_json(text, as_object=True, exact=True)
             except json.JSONDecodeError as error:
                 reason = f"{error.msg}, column {error.pos + 1}"
                 raise ValueError(f"not JSON ({reason}); write one object on each line") from None
@@ -54,34 +74,80 @@ class RowReader:
             yield row
             self._is_in_row = False
 
-    def csv(self) -> Iterator[dict[str, str]]:
-        """Yield the cells of each row as text, by the names in the first row."""
-        lines = self._lines()
-        if (first := next(lines, None)) is None:
-            return
-        delimiter = max(_DELIMITERS, key=re.sub(r'"[^"]*"', "", first).count)
-        if first.strip() == f"sep={delimiter}":  # Excel's declaration
-            first = ""
-        is_spaced = 0 < first.count(delimiter) == first.count(f"{delimiter} ")
-        records = self._records(chain([first], lines), delimiter, is_spaced=is_spaced)
-        names = [name.strip() for name in next(records, [])]
+    def csv_header(self, parameters: Collection[str], parameter_of: Callable[[str], str | None]) -> list[str]:
+        """Return the names of the columns. The header is the first line, unless a later one names more parameters."""
+        lines = self._numbered_lines()
+        texts = ((number, text) for number, text in lines if text.strip() and number not in self._skip_lines)
+        if (first := next(texts, None)) is None:
+            return []
+        declared = re.fullmatch(f"sep=([{_DELIMITERS}])", first[1].strip())  # by Excel
+        if declared and (first := next(texts, None)) is None:
+            return []
+        delimiters = declared[1] if declared else self.delimiter + _DELIMITERS
+        start = [first]
+        if parameters and not ((found := _names_in(first[1], delimiters)) and {*found} <= {*parameters}):
+            start += islice(lines, _MAX_TITLE_LINES)
+            start = start[self._header_among(start, delimiters, parameter_of) :]
+        if start[0] != first:
+            click.echo(f"Warning: skipped what is above the header in line {start[0][0]}.", err=True)
+        header = start[0][1]
+        self.delimiter = delimiter = _delimiter_of(header, delimiters)
+        is_spaced = not declared and 0 < header.count(delimiter) == header.count(f"{delimiter} ")
+        self._rows = self._records(self._lines(chain(start, lines)), delimiter, is_spaced=is_spaced)
+        names = [name.strip() for name in next(self._rows, [])]
+        self.header_line = self.line
+        self._header = names
+        return names
+
+    def _header_among(
+        self, lines: list[tuple[int, str]], delimiters: str, parameter_of: Callable[[str], str | None]
+    ) -> int:
+        best = most = 0
+        for index, (number, text) in enumerate(lines):
+            names = [] if number in self._skip_lines else _names_in(text, delimiters)
+            count = len({*map(parameter_of, names)} - {None})
+            if count > most and (index == 0 or count > 1 or len(names) == 1):  # one word among others may be data
+                best, most = index, count
+        return best
+
+    def csv_rows(self, names: list[str | None]) -> Iterator[list[str]]:
+        """Yield the cells of each row below the header, whose `names` are None for the columns that are skipped."""
         _check_distinct([name for name in names if name])
-        header_line, may_warn = self.line, delimiter == ";"
-        for cells in records:
-            if any(names[len(cells) :]) or any(cells[len(names) :]):
+        header, unnamed = self._header, [index for index, name in enumerate(names) if name == ""]
+        title = f"if line {self.header_line} is a title, add --skip-line {self.header_line}"
+        for cells in self._rows:
+            if self.line in self._skip_lines:
+                continue
+            is_first, self._latest = not self._latest[0], (self.line, cells)
+            if any(header[len(cells) :]) or any(cells[len(header) :]):
+                advice = f"; {title}" if is_first and len(cells) > len(header) else ""
+                if len(header) == 1 and re.fullmatch(r"-?[\d.]+,\d+", self.delimiter.join(cells)):
+                    advice = "; if it is a decimal comma, add --decimal comma"
                 raise ValueError(
-                    f"the number of cells is {len(cells)}, but {len(names)} in the header (line {header_line}); "
-                    f"the header must come first, and a cell with {delimiter!r} needs quotes"
+                    f"the number of cells is {len(cells)}, but {len(header)} in the header (line {self.header_line}); "
+                    f"the header must come first, and a cell with {self.delimiter!r} needs quotes{advice}"
                 )
-            if len(names) > 1 and cells == names:
-                raise ValueError("this repeats the header; remove it")
-            for number, (name, cell) in enumerate(zip(names, cells, strict=False), 1):
-                if cell and not name:
-                    raise ValueError(f"column {number} has no name in the header (line {header_line})")
-                if may_warn and _MAY_BE_THOUSANDS.fullmatch(cell):
-                    may_warn = False
-                    click.echo(f"Warning: line {self.line}: the point in {cell!r} does not mark thousands.", err=True)
-            yield {name: cell for name, cell in zip(names, cells, strict=False) if name}
+            if len(header) > 1 and cells == header:
+                raise ValueError("this repeats the header")
+            for index in unnamed:
+                if index < len(cells) and cells[index]:
+                    raise ValueError(
+                        f"column {index + 1} has no name in the header (line {self.header_line}); "
+                        f"to leave it out, add --skip-column {index + 1}" + (f"; {title}" if is_first else "")
+                    )
+            yield cells
+
+    def is_total(self, line: int) -> bool:
+        """Return whether this is the line of the latest row of CSV, and that begins with a word such as "Total"."""
+        latest, cells = self._latest
+        return line == latest and _TOTAL.fullmatch(next(filter(None, cells), "").strip()) is not None
+
+    def advice(self) -> str:
+        """Return a sentence on how to leave out the row of CSV at `line`, or nothing for another line."""
+        if not 0 < self.header_line < self.line:
+            return ""
+        start = "It looks like a totals row; to leave it" if self.is_total(self.line) else "To leave this row"
+        return f" {start} out, add --skip-line {self.line}."
 
     def _records(self, lines: Iterator[str], delimiter: str, *, is_spaced: bool) -> Iterator[list[str]]:
         csv.field_size_limit(_MAX_CHARACTERS)
@@ -98,13 +164,24 @@ class RowReader:
         if empty:
             click.echo(f"Warning: skipped rows whose cells are all empty: {empty}.", err=True)
 
-    def _lines(self) -> Iterator[str]:
+    def _numbered_lines(self) -> Iterator[tuple[int, str]]:
+        number = 0
         for number, line in enumerate(self._decoded_lines(), 1):
+            if number == 1 and _FENCE.fullmatch(line):
+                self._is_fenced = True
+            else:
+                yield number, line
+        if (last := max(self._skip_lines, default=0)) > number:
+            self.line = 0
+            raise ValueError(f"--skip-line {last}: {self._source} ends with line {number}")
+
+    def _lines(self, numbered: Iterable[tuple[int, str]]) -> Iterator[str]:
+        for number, line in numbered:
             text = line
             if not self._is_in_row:
                 self.line = number
                 text = line.removeprefix("\ufeff")  # of the next file, after `cat`
-                self._is_in_row = bool(text.strip())
+                self._is_in_row = bool(text.strip()) and not (self._is_fenced and text.strip() == "```")
             if self._is_in_row:
                 yield text
 
@@ -134,6 +211,16 @@ class RowReader:
                 limit = f"{_MAX_PIPED_LINES:,} lines or {_MAX_PIPED_CHARACTERS:,} characters"
                 raise ValueError(f"{self._source} has more than {limit}; save the rows to a file, and pass @FILE")
             yield line
+
+
+def _delimiter_of(header: str, delimiters: str) -> str:
+    return max(delimiters, key=re.sub(r'"[^"]*"', "", header).count)
+
+
+def _names_in(line: str, delimiters: str) -> list[str]:
+    """Return the cells of a line that may be a header, without the empty ones."""
+    line = line[:_MAX_HEADER_CHARACTERS]
+    return [name for cell in line.split(_delimiter_of(line, delimiters)) if (name := cell.strip().strip('"').strip())]
 
 
 def _check_distinct(names: list[str]) -> None:

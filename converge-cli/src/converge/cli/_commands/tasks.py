@@ -38,6 +38,7 @@ from converge.network.nodes import NodeDirectory
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from converge.cli._cleaning import ReadOptions, RowCleaner
     from converge.core.store import Store
     from converge.core.task import Task
 
@@ -74,6 +75,19 @@ _task_ids = click.argument("task_ids", metavar="ID...", nargs=-1, required=True,
     "--type", "types", metavar="COLUMN=TYPE", multiple=True, help="Read a CSV column as str, int, float, bool or json."
 )
 @click.option("--encoding", help="The encoding of JSON Lines or CSV.  [default: UTF-8]")
+@click.option(
+    "--decimal", type=click.Choice(["point", "comma"]), help="The decimal mark.  [default: as the file shows]"
+)
+@click.option(
+    "--dates",
+    type=click.Choice(["dmy", "mdy", "ymd", "serial", "serial1904"]),
+    help="The order of day, month and year, or a spreadsheet's day numbers.  [default: as the file shows]",
+)
+@click.option("--unit", "units", metavar="COLUMN=UNIT", multiple=True, help="The unit of numbers or durations.")
+@click.option("--skip-column", "skip_columns", metavar="NAME", multiple=True, help="Leave out a column, or its number.")
+@click.option(
+    "--skip-line", "skip_lines", metavar="N", type=click.IntRange(1), multiple=True, help="Leave out the row in line N."
+)
 @store_option
 def submit(
     name: str,
@@ -89,6 +103,11 @@ def submit(
     form: str | None,
     types: tuple[str, ...],
     encoding: str | None,
+    decimal: str | None,
+    dates: str | None,
+    units: tuple[str, ...],
+    skip_columns: tuple[str, ...],
+    skip_lines: tuple[int, ...],
     store: str | None,
 ) -> None:
     """Submit a task for the function, or the capability, NAME, and print its id.
@@ -96,11 +115,14 @@ def submit(
     INPUTS is a JSON object, such as '{"a": 1, "b": 2}', or @FILE, or - for standard input.
 
     JSON Lines and CSV give a task for each row: @rows.jsonl, @rows.csv, or - with --format. All rows are checked before
-    any is stored. The first row of a CSV file names the parameters.
+    any is stored. The header of a CSV file names the parameters. If a value is ambiguous, the error names the option
+    that settles it.
 
     With --wait, the result is printed as JSON instead. The exit code is 1 when the task fails, and 124 on a timeout.
     Neither a timeout nor Ctrl-C cancels the task. What a single task emits goes to standard error, an item a line.
     """
+    from converge.cli._cleaning import ReadOptions  # the other commands do not need it
+
     for what, value in (("NAME", name), ("--pool", pool)):
         if value == "":
             raise click.UsageError(f"{what} is empty; is a shell variable not set?")
@@ -110,36 +132,58 @@ def submit(
         raise click.UsageError("--type is for CSV; JSON has its own types")
     options: dict[str, Any] = {"pool": pool, "priority": priority, "retries": retries, "timeout_sec": timeout}
     options["delay_sec"] = delay
+    reading = ReadOptions(_by_column(types), _by_column(units), decimal, dates, skip_columns, skip_lines, encoding)
     if form in ("jsonl", "csv"):
         if task_id is not None:
             raise click.UsageError("--id names one task; use --key for rows")
-        cell_types = dict(each.partition("=")[::2] for each in types) if form == "csv" else None
-        _submit_rows(name, inputs, options, cell_types=cell_types, encoding=encoding, key=key, wait=wait, store=store)
+        _submit_rows(name, inputs, options, reading, is_csv=form == "csv", key=key, wait=wait, store=store)
         return
-    if encoding is not None:
-        raise click.UsageError("--encoding is for JSON Lines and CSV")
-    given = json_object(inputs, f"submit {name}")
+    if encoding is not None or skip_lines:
+        raise click.UsageError(f"{'--skip-line' if skip_lines else '--encoding'} is for JSON Lines and CSV")
+    is_file = bool(inputs) and (inputs[0] == "-" or inputs[0].startswith("@"))
+    if not is_file and (decimal or dates or units or skip_columns):
+        raise click.UsageError("--decimal, --dates, --unit and --skip-column are for files")
+    given = json_object(inputs, f"submit {name}", exact=True)
     with _manager(store, create=True) as manager:
         _wait_for_agents(manager.store, name, min(wait or 0.0, _STARTING_SEC))
+        submitter = TaskSubmitter(manager)
         try:
-            task_id = TaskSubmitter(manager).submit(name, given, task_id=task_id, key=key, **options)
+            if is_file:
+                given = _cleaner(submitter, name, reading).json(given)
+            task_id = submitter.submit(name, given, task_id=task_id, key=key, **options)
         except (TypeError, ValueError) as error:
             raise click.ClickException(printable(str(error))) from error
         _report(manager, task_id, wait)
+
+
+def _by_column(pairs: tuple[str, ...]) -> dict[str, str]:
+    return dict(each.partition("=")[::2] for each in pairs)
+
+
+def _cleaner(submitter: TaskSubmitter, name: str, reading: ReadOptions) -> RowCleaner:
+    from converge.cli._cleaning import RowCleaner  # as above
+
+    parameters = None
+    with suppress(LookupError):
+        parameters = submitter.parameters(name)
+    try:
+        return RowCleaner(None if "**" in (parameters or ()) else parameters, submitter.choices(name), reading)
+    except ValueError as error:
+        raise click.UsageError(printable(str(error))) from None
 
 
 def _submit_rows(
     name: str,
     inputs: tuple[str, ...],
     options: dict[str, Any],
+    reading: ReadOptions,
     *,
-    cell_types: dict[str, str] | None,
-    encoding: str | None,
+    is_csv: bool,
     key: str | None,
     wait: float | None,
     store: str | None,
 ) -> None:
-    """Submit the rows of JSON Lines or, with `cell_types`, of CSV."""
+    """Submit the rows of JSON Lines or CSV."""
     from tempfile import TemporaryFile  # the other commands need none of these
 
     from converge.cli._bulk import BulkSubmission, print_results
@@ -152,20 +196,23 @@ def _submit_rows(
     source = "standard input" if inputs[0] == "-" else inputs[0].removeprefix("@")
     with ExitStack() as stack:
         try:
-            "a".encode(encoding or "utf-8")
+            "a".encode(reading.encoding or "utf-8")
             file = standard_input() if inputs[0] == "-" else stack.enter_context(Path(source).open("rb"))
         except LookupError:
-            raise click.UsageError(f"Unknown --encoding {encoding!r}; try cp1252 or utf-16.") from None
+            raise click.UsageError(f"Unknown --encoding {reading.encoding!r}; try cp1252 or utf-16.") from None
         except OSError as error:
             raise click.UsageError(f"Cannot read the inputs from {error.filename}: {error.strerror}") from None
         manager = stack.enter_context(_manager(store, create=True))
         outcome = "the tasks wait for one, and their parameters are not checked"
         _wait_for_agents(manager.store, name, min(wait or 0.0, _STARTING_SEC), outcome)
         ids = sys.stdout if wait is None else stack.enter_context(TemporaryFile("w+", encoding="utf-8"))
-        reader = RowReader(file, source, encoding)
+        submitter = TaskSubmitter(manager)
+        cleaner = _cleaner(submitter, name, reading)
+        has_commas = reading.decimal == "comma"
+        reader = RowReader(file, source, reading.encoding, reading.skip_lines, has_decimal_commas=has_commas)
         BulkSubmission(source, reader, key or uuid4().hex[:16], ids).run(
-            partial(TaskSubmitter(manager).submit_many, name, cell_types=cell_types, **options),
-            reader.json_lines() if cell_types is None else reader.csv(),
+            partial(submitter.submit_many, name, cell_types=cleaner.types if is_csv else None, **options),
+            cleaner.csv(reader) if is_csv else cleaner.json_lines(reader),
         )
         if wait is not None:
             ids.seek(0)
@@ -184,7 +231,7 @@ def event(task_id: str, name: str, value: str, key: str | None, store: str | Non
     VALUE is JSON, such as true or '"some text"', or @FILE, or - for standard input. The default is null. The exit code
     is 1 when the task has already ended.
     """
-    given = json_value(value, "value", """write true, 5 or '"some text"'.""")
+    given = json_value(value, "value", """write true, 5 or '"some text"'.""", exact=True)
     with _manager(store) as manager:
         task_id = full_id(manager, task_id)
         try:

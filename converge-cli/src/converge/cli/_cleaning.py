@@ -1,0 +1,216 @@
+"""Fitting the rows of a file to the parameters of a function: their names, and how their values are written."""
+
+from __future__ import annotations
+
+import math
+import pickle
+import re
+import shlex
+from tempfile import TemporaryFile
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+import click
+
+from converge.cli._spellings.cells import NUMBERS, Column, fold, only_match
+from converge.cli._spellings.conventions import Conventions, Undecided
+from converge.core.text import did_you_mean
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Mapping
+
+    from converge.cli._rows import RowReader
+    from converge.core.plain import Plain
+
+__all__ = ["ReadOptions", "RowCleaner"]
+
+_Row: TypeAlias = dict[str, Any]
+
+_UNIT_IN_NAME: Final = re.compile(r"\([^()]*\)$|\[[^\[\]]*\]$")
+
+
+class ReadOptions(NamedTuple):
+    """The options of `converge submit` that say how a file is read."""
+
+    types: Mapping[str, str]
+    units: Mapping[str, str]
+    decimal: str | None
+    dates: str | None
+    skip_columns: Collection[str]
+    skip_lines: Collection[int]
+    encoding: str | None
+
+
+class RowCleaner:
+    """Rewrites the rows of one file for a function, whose `parameters` are None if they are not known.
+
+    Raises `ValueError` for an option that cannot be applied.
+    """
+
+    def __init__(
+        self,
+        parameters: Mapping[str, set[str]] | None,
+        choices: Mapping[str, Collection[Plain]],
+        options: ReadOptions,
+    ) -> None:
+        self._parameters = parameters
+        self._folded = only_match(parameters or ())
+        self._skipped = {fold(name): name for name in options.skip_columns}
+        self._conventions = Conventions(decimal=options.decimal, dates=options.dates)
+        self.types = {self.parameter_of(name) or name: kind for name, kind in options.types.items()}
+        units = {self.parameter_of(name) or name: unit for name, unit in options.units.items()}
+        kinds = {**(parameters or {})} | {name: {kind} for name, kind in self.types.items()}
+        self._columns = {
+            name: Column(
+                name, each, () if name in self.types else choices.get(name, ()), units.get(name), self._conventions
+            )
+            for name, each in kinds.items()
+        }
+        typed = {name for name, column in self._columns.items() if not column.is_text}
+        for name, unit in units.items():
+            if not unit or name not in typed or kinds[name].isdisjoint({*NUMBERS, "timedelta"}):
+                raise ValueError(f"--unit takes COLUMN=UNIT for a column of numbers or durations, not {name}={unit}")
+        if parameters is None and (options.dates or (options.decimal and not typed)):
+            raise ValueError("--dates and --decimal need the types of the parameters; start a worker for the function")
+
+    def parameter_of(self, name: str) -> str | None:
+        """Return the only parameter that a column of this name can mean, or None."""
+        if name in (self._parameters or ()):
+            return name
+        return self._folded.get(fold(name)) or self._folded.get(fold(_UNIT_IN_NAME.sub("", name)))
+
+    def csv(self, reader: RowReader) -> Iterator[_Row]:
+        """Yield the rows of CSV. Raises `ValueError` for the row at `reader.line`."""
+        names = reader.csv_header(self._parameters or (), self.parameter_of)
+        self._conventions.has_semicolons = reader.delimiter == ";"
+        numbers = [str(number) for number in range(1, len(names) + 1)]
+        for folded, name in self._skipped.items():
+            if names and folded not in {*numbers, *map(fold, names)}:
+                raise ValueError(f"--skip-column {name}: there is no such column.{did_you_mean(name, names)}")
+        by_number = self._skipped.keys() - map(fold, names)
+        kept = [
+            None if fold(name) in self._skipped or number in by_number else name
+            for number, name in zip(numbers, names, strict=True)
+        ]
+        totals = _Totals([name for name, column in self._columns.items() if column.kinds & NUMBERS])
+        for row in self._in_order(reader, self._named(reader, kept), as_text=True):
+            totals.add(row, reader.line)
+            yield row
+        totals.check_last(reader)
+
+    def json_lines(self, reader: RowReader) -> Iterator[_Row]:
+        """Like `csv` for JSON Lines."""
+        return self._in_order(reader, map(self._renamed, reader.json_lines()), as_text=False)
+
+    def json(self, row: _Row) -> _Row:
+        """Return the inputs of a single task. Unknown names stay, for the worker to refuse."""
+        row = self._renamed(row, is_strict=False)
+        self._learn(row, as_text=False)
+        self._conventions.is_complete = True
+        return self._read(row, as_text=False)
+
+    def _named(self, reader: RowReader, names: list[str | None]) -> Iterator[_Row]:
+        parameters: list[str | None] = []
+        for cells in reader.csv_rows(names):
+            if not parameters:  # a header without rows is not checked
+                line, reader.line = reader.line, reader.header_line
+                found = self._parameters_of([name for name in names if name], is_strict=True)
+                parameters, reader.line = [found.get(name or "") for name in names], line
+            yield {name: cell for name, cell in zip(parameters, cells, strict=False) if name}
+
+    def _renamed(self, row: _Row, *, is_strict: bool = True) -> _Row:
+        if self._skipped:
+            row = {name: value for name, value in row.items() if fold(name) not in self._skipped}
+        if self._parameters is None or row.keys() <= self._parameters.keys():
+            return row
+        return {parameter: row[name] for name, parameter in self._parameters_of(row, is_strict=is_strict).items()}
+
+    def _parameters_of(self, names: Collection[str], *, is_strict: bool) -> dict[str, str]:
+        found = {name: self.parameter_of(name) or name for name in names}
+        known = self._parameters
+        if is_strict and known is not None and (extra := [name for name in names if found[name] not in known]):
+            options = " ".join(f"--skip-column {shlex.quote(name):.80}" for name in extra[:20])
+            raise ValueError(
+                f"there is no parameter {extra[0]!r:.60}; it takes {', '.join(known) or 'none'}."
+                f"{did_you_mean(extra[0], known)} To leave out what it does not take, add {options}"
+            )
+        by_parameter: dict[str, str] = {}
+        for name, parameter in found.items():
+            if (first := by_parameter.setdefault(parameter, name)) != name:
+                raise ValueError(f"{first!r:.60} and {name!r:.60} both mean {parameter}; remove or rename one")
+        return found
+
+    def _in_order(self, reader: RowReader, rows: Iterator[_Row], *, as_text: bool) -> Iterator[_Row]:
+        for row in rows:
+            self._conventions.line = reader.line
+            try:
+                clean = self._read(row, as_text=as_text)
+            except Undecided:
+                yield from self._when_decided(reader, row, rows, as_text=as_text)
+            else:
+                yield clean
+        if self._conventions.warning is not None:
+            click.echo(f"Warning: {self._conventions.warning}.", err=True)
+
+    def _when_decided(self, reader: RowReader, first: _Row, rows: Iterator[_Row], *, as_text: bool) -> Iterator[_Row]:
+        """Keep rows in a temporary file until later ones have shown how they are read, and then yield them."""
+        conventions, count = self._conventions, 0
+        row: _Row | None = first
+        with TemporaryFile() as held:
+            while row is not None:
+                conventions.line = reader.line
+                self._learn(row, as_text=as_text)
+                pickle.dump((reader.line, row), held)
+                count += 1
+                if not conventions.open:
+                    break
+                row = next(rows, None)
+            conventions.is_complete = row is None
+            held.seek(0)
+            for _ in range(count):
+                reader.line, earlier = pickle.load(held)  # noqa: S301  # written above
+                conventions.line = reader.line
+                yield self._read(earlier, as_text=as_text)
+
+    def _read(self, row: _Row, *, as_text: bool) -> _Row:
+        read, columns = Column.read_cell if as_text else Column.read_json, self._columns
+        return {name: read(columns[name], value) if name in columns else value for name, value in row.items()}
+
+    def _learn(self, row: _Row, *, as_text: bool) -> None:
+        read, columns = Column.read_cell if as_text else Column.read_json, self._columns
+        for name, value in row.items():
+            try:
+                if name in columns:
+                    read(columns[name], value)
+            except Undecided:
+                continue
+
+
+class _Totals:
+    """Notices a last row that has the sums of the others, and would pass for a task."""
+
+    def __init__(self, columns: list[str]) -> None:
+        self._sums = dict.fromkeys(columns, 0.0)  # with the last row
+        self._last: _Row = {}
+        self._line = self._count = 0
+
+    def add(self, row: _Row, line: int) -> None:
+        self._last, self._line = row, line
+        self._count += 1
+        for name in self._sums:
+            self._sums[name] += _amount(row.get(name))
+
+    def check_last(self, reader: RowReader) -> None:
+        if not reader.is_total(self._line):
+            return
+        amounts = {name: amount for name in self._sums if (amount := _amount(self._last.get(name)))}
+        reader.line = self._line
+        if self._count > 2 and amounts and all(math.isclose(2 * amounts[name], self._sums[name]) for name in amounts):
+            raise ValueError("its numbers are the sums of the rows above")
+        click.echo(f"Warning: line {self._line} is submitted as a task.{reader.advice()}", err=True)
+
+
+def _amount(text: str | None) -> float:
+    try:
+        return float(text) if text else 0.0
+    except ValueError:
+        return 0.0

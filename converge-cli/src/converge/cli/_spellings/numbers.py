@@ -1,0 +1,99 @@
+"""Numbers with decimal commas, thousands separators, units, and the signs of accountants."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import unicodedata
+from typing import TYPE_CHECKING, Final
+
+from converge.cli._spellings.conventions import DECIMAL_MARK
+
+if TYPE_CHECKING:
+    from converge.cli._spellings.conventions import Conventions
+
+__all__ = ["read_digits", "read_number"]
+
+_NUMBER: Final = re.compile(
+    r"(?P<sign>[-+]?) ?(?P<before>[A-Z]{0,3}[^\w\s.,'+-]?) ?(?P<inner_sign>[-+]?)"
+    r"(?P<digits>[.,]?[0-9]+(?:[.,' ][0-9]+)*\.?)(?P<exponent>[eE][-+]?[0-9]+)?"
+    r"(?P<last_sign>-?) ?(?P<after>[^\d\s.,'+-][^\d\s+-]{0,11})?(?P<end_sign>-?)"
+)
+_BY_MARK: Final = {
+    "point": re.compile(
+        r"(?P<whole>[0-9]*|[1-9][0-9]{0,2}(?P<gap>[,' ])[0-9]{3}(?:(?P=gap)[0-9]{3})*"
+        r"|[1-9][0-9]?(?:,[0-9]{2})+,[0-9]{3})(?P<fraction>\.[0-9]*)?"  # as in India
+    ),
+    "comma": re.compile(
+        r"(?P<whole>[0-9]*|[1-9][0-9]{0,2}(?P<gap>[.' ])[0-9]{3}(?:(?P=gap)[0-9]{3})*)(?P<fraction>,[0-9]+)?"
+    ),
+}
+_WITHOUT_GAPS: Final = str.maketrans("", "", ".,' ")
+
+
+def read_number(text: str, conventions: Conventions, *, column: str, unit: str | None, is_whole: bool) -> str | None:
+    """Return `text` as a number such as `-1234.50`, with all its digits, or None if it is not one.
+
+    `unit` and a currency sign are dropped. Raises `ValueError` or `Undecided` if it has several readings.
+    """
+    bare = text if unit is None else text.removeprefix(unit).removesuffix(unit).strip()
+    bare = re.sub(r"^([^\w\s(]) ?\(", r"(\1", bare)  # as in $ (12.50)
+    in_brackets = bare.startswith("(") and bare.endswith(")")
+    if (found := _NUMBER.fullmatch(bare[1:-1].strip() if in_brackets else bare)) is None:
+        return None
+    sign = "-" * in_brackets + found["sign"] + found["inner_sign"] + found["last_sign"] + found["end_sign"]
+    if len(sign) > 1 or (found["before"] and found["after"]):
+        return None
+    if (beside := found["before"] or found["after"]) and beside != unit:
+        if not _is_currency(beside):
+            option = shlex.quote(f"{column}={beside}")
+            raise ValueError(f"expected a number; to read it without {beside!r}, add --unit {option}")
+        conventions.note(f"the currency of {column}", beside, text)
+    digits = read_digits(found["digits"], conventions, is_whole=is_whole, may_be_grouped=not found["exponent"])
+    if digits is None:
+        return None
+    if is_whole and not found["exponent"]:
+        digits = re.sub(r"\.0+$", "", digits)
+    return sign + digits + (found["exponent"] or "")
+
+
+def read_digits(
+    text: str, conventions: Conventions, *, is_whole: bool = False, may_be_grouped: bool = True
+) -> str | None:
+    """Like `read_number` for digits and the marks between them."""
+    readings = {}
+    for mark, pattern in _BY_MARK.items():
+        if (found := pattern.fullmatch(text)) and (may_be_grouped or not found["gap"]):
+            readings[mark] = found["whole"].translate(_WITHOUT_GAPS) + (found["fraction"] or "").replace(",", ".")
+    if len(readings) == 2:
+        if readings["point"] == readings["comma"]:
+            return readings["point"]
+        return readings[_mark_of_thousands(text, readings, conventions, is_whole=is_whole)]
+    for mark, reading in readings.items():
+        conventions.note(DECIMAL_MARK, mark, text)
+        return reading
+    return None
+
+
+def _is_currency(text: str) -> bool:
+    """Return whether this is a sign such as `€` or `US$`, and not one for cents or thousands, such as `k€`."""
+    return unicodedata.category(text[-1]) == "Sc" and re.fullmatch("(?:[A-Z]{2}|[ACR])?[^¢]", text) is not None
+
+
+def _mark_of_thousands(text: str, readings: dict[str, str], conventions: Conventions, *, is_whole: bool) -> str:
+    """Return the decimal mark for a number such as `1,234` or `1.234`."""
+    if (mark := conventions.ask(DECIMAL_MARK)) is not None:
+        return mark
+    usual = "comma" if conventions.has_semicolons else "point"
+    if is_whole and "." not in readings[usual] and not text.endswith("000"):  # the other reading is a fraction
+        return usual
+    if not is_whole and "." in text:  # as in JSON
+        if conventions.has_semicolons and conventions.warning is None:
+            conventions.warning = (
+                f"line {conventions.line}: the point in {text!r} does not mark thousands. "
+                "If it should, add --decimal comma"
+            )
+        return "point"
+    raise ValueError(
+        f"it is ambiguous; add --decimal point for {readings['point']}, or --decimal comma for {readings['comma']}"
+    )
