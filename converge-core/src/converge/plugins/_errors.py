@@ -140,7 +140,7 @@ class PluginBroken(PluginError, RuntimeError):
 
     def _text(self) -> str:
         if isinstance(self.__cause__, ModuleNotFoundError) and self.__cause__.name in _UNIX_MODULES:
-            other = "the memory store" if self.kind == "store" else "another plugin"
+            other = "the SQLite store" if self.kind == "store" else "another plugin"
             return f"the {self.kind} plugin {self.name!r} needs Linux or macOS; on Windows, use {other}, or WSL"
         owner = self.distribution
         check = f"reinstall or update {owner}, or run `converge plugins check --kind {self.kind}`"

@@ -17,7 +17,7 @@ try:
     import fcntl
 except ModuleNotFoundError:
     raise ModuleNotFoundError(
-        "the file store needs Linux or macOS; on Windows, use the memory store, or WSL", name="fcntl"
+        "the file store needs Linux or macOS; on Windows, use the SQLite store, or WSL", name="fcntl"
     ) from None
 
 if TYPE_CHECKING:
