@@ -188,9 +188,7 @@ def fence(
 
 @contextmanager
 def _ask_store(store: str | None, claim: ClaimName) -> Iterator[Callable[[], str | None]]:
-    named = named_store(store)
-    is_local = named.path is not None  # a server's standby may still show a claim that is lost
-    with _opened(named, create=False, read_only=is_local) as opened:
+    with _opened(named_store(store), create=False) as opened:
         yield partial(why_lost, TaskManager(opened), claim)
 
 
@@ -229,8 +227,8 @@ def _user_errors() -> Iterator[None]:
 
 
 @contextmanager
-def _opened(named: NamedStore, *, create: bool, read_only: bool = False) -> Iterator[Store]:
-    with named.open(create=create, read_only=read_only) as store:
+def _opened(named: NamedStore, *, create: bool) -> Iterator[Store]:
+    with named.open(create=create) as store:
         if not store.shared:
             raise click.UsageError(f"{named.where}: other processes cannot see this store; use sqlite, for example")
         yield store
