@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from contextvars import Context, ContextVar, copy_context
 from typing import TYPE_CHECKING, Protocol
 
@@ -37,6 +38,9 @@ class Attempt:
 
     def __init__(self, task: Task, context: AgentContext) -> None:
         self.task, self.context = task, context
+        self.job = asyncio.current_task()
+        self.outer_error = sys.exception()
+        """What the code around the event loop is handling, if anything. The job sees it too."""
 
     def note_awaited(self, subtask: Task) -> None:
         """Have a subtask cancelled if this attempt does not complete, even if its process dies."""
@@ -44,6 +48,11 @@ class Attempt:
             self._awaited = []
             self._tying = asyncio.create_task(self._tie(self._awaited))
         self._awaited.append(subtask)
+
+    def forget_awaited(self, subtask: Task) -> None:
+        """Undo `note_awaited`, as far as the store does not know of it yet."""
+        if self._awaited:
+            self._awaited[:] = [each for each in self._awaited if each is not subtask]
 
     async def _tie(self, awaited: list[Task]) -> None:
         await asyncio.sleep(SHORT_WAIT_SEC)

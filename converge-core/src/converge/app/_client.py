@@ -17,10 +17,11 @@ from converge.app._attempt import SHORT_WAIT_SEC, current_attempt, current_repla
 from converge.app._background import BackgroundLoop, at_exit, call_here, has_green_threads, running_loop
 from converge.app._handle import Handle
 from converge.app._options import request_of
+from converge.app._protection import is_cleaning_up, is_interrupted, is_shielded
 from converge.app._store import reopener
 from converge.app._stranded import NO_WORKERS, StrandedTasks
 from converge.app._worker import awaiting, current_agent
-from converge.app._writes import BATCH_SIZE, NotStored, PendingWrites, Route, Write
+from converge.app._writes import BATCH_SIZE, NotStored, PendingWrites, Route, Write, outlast_outage
 from converge.core._budgets import inherit_budgets
 from converge.core._lineage import Parent, parent_of
 from converge.core._store.memory import MemoryStore
@@ -195,11 +196,13 @@ class Client:
         if _in_tool():
             self._check_place()
             call = current_call()
+            protection = {"protected": True} if is_cleaning_up() or is_shielded() else {}
             for task in tasks:
                 inherit_budgets(task, call.budgets)
                 if call.task_id is not None and "parent" not in task.constraints:
                     key = call._next_key(task.required_capabilities[0], request_of(task))
-                    task.constraints = {"parent": [call.task_id, call.epoch], "once_key": key, **task.constraints}
+                    lineage: dict[str, Plain] = {"parent": [call.task_id, call.epoch], "once_key": key, **protection}
+                    task.constraints = lineage | task.constraints
         if self._exit_pid != os.getpid():
             self._exit_pid = os.getpid()
             at_exit(self._exit)
@@ -243,7 +246,10 @@ class Client:
 
     def abandon(self, task: Task, write: Write | None) -> None:
         """Cancel a task that is no longer awaited, unless the program was interrupted."""
-        if not self.keeps_tasks or current_agent.get() is not None:  # work that is done again submits its tasks again
+        agent = current_agent.get()
+        if agent is not None and agent._context is None:  # a wait that has outlasted the stop was protected from it
+            return
+        if not self.keeps_tasks or agent is not None:  # work that is done again submits its tasks again
             self.cancel(task, write, "cancelled, as nobody waits for it any more")
 
     def _would_block(self) -> bool:
@@ -271,17 +277,33 @@ class Client:
 
     async def wait(self, task: Task, write: Write | None) -> Task:
         """Wait for the task to end, and return it. Raises `NotStored` if its `write` fails."""
-        agent = current_agent.get()
+        agent, parent = current_agent.get(), _own_parent(task)
+        is_protected = parent is not None and is_shielded()
+        if parent is not None and is_protected:
+            await self.stored(write)
+            await self._protect(parent, task)
         if agent is None:
             return await self._wait_outside_job(task, write)
+        waiting = partial(self._wait_in_job, task, is_tied=not is_protected and _awaiting_parent(task) is not None)
         await self.stored(write)
         loop = agent.context.node.loop
         if running_loop() is not loop:  # a plain `work` may run one of its own, in its thread
-            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.wait(task, None), loop))
-        if _awaiting_parent(task) is not None and (attempt := current_attempt.get()) is not None:
+            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(waiting(), loop))
+        return await waiting()
+
+    async def _wait_in_job(self, task: Task, *, is_tied: bool) -> Task:
+        if is_tied and (attempt := current_attempt.get()) is not None:
             attempt.note_awaited(task)
         with awaiting(task):
             return await self._ended(task)
+
+    async def _protect(self, parent: Parent, task: Task) -> None:
+        if (attempt := current_attempt.get()) is not None:
+            attempt.forget_awaited(task)
+        agent, tasks = current_agent.get(), self._tasks_here()
+        is_on_node = agent is not None and running_loop() is agent.context.node.loop
+        call = agent.context.node.caller(tasks) if agent is not None and is_on_node else call_here
+        await outlast_outage(parent.id, lambda: call(tasks._dependents.protect, parent, task.id))
 
     async def stored(self, write: Write | None) -> None:
         """Wait for a write, however long it takes. Raises `NotStored`."""
@@ -343,7 +365,7 @@ class Client:
         """Block until the task ends, and return it. Raises `TimeoutError` after `timeout` seconds."""
         if in_event_loop():
             raise RuntimeError("result() would block the event loop; write `await handle` instead")
-        left = timeout
+        left, tied_to = timeout, None
         try:
             if write is not None:
                 began = time.monotonic()
@@ -357,6 +379,7 @@ class Client:
                 with suppress(TimeoutError):
                     return tasks.wait(task.id, SHORT_WAIT_SEC)
                 tasks._dependents.add("abandon", [(parent.id, task.id)], parent.attempt)
+                tied_to = parent
                 left = None if left is None else left - SHORT_WAIT_SEC
             first = _UNCLAIMED_SEC if left is None else min(left, _UNCLAIMED_SEC)
             with suppress(TimeoutError):
@@ -364,6 +387,8 @@ class Client:
             self._warn_if_unclaimable(current_agent.get(), task)
             return tasks.wait(task.id, None if left is None else left - first)
         except TimeoutError:
+            if tied_to is not None:  # it is no longer awaited, and goes on if this error fails its parent
+                self._tasks_here()._dependents.remove("abandon", tied_to.id, task.id, tied_to.attempt)
             raise TimeoutError(f"timed out after {timeout} s: task {task.id} has not ended") from None
 
     def state_of(self, task: Task) -> TaskState:
@@ -522,8 +547,14 @@ def in_event_loop() -> bool:
 
 def _awaiting_parent(task: Task) -> Parent | None:
     """Return the calling attempt if `task` is its own subtask, which nobody else needs."""
+    parent = _own_parent(task)
+    return None if parent is None or task.idempotency_key is not None or is_interrupted() else parent
+
+
+def _own_parent(task: Task) -> Parent | None:
+    """Return the calling attempt if it has submitted `task`, and has not detached it."""
     parent = parent_of(task.constraints)
-    if parent is None or task.idempotency_key is not None or task.constraints.get("detached") or not _in_tool():
+    if parent is None or task.constraints.get("detached") or not _in_tool():
         return None
     return parent if parent == (current_call().task_id, current_call().epoch) else None
 

@@ -13,7 +13,8 @@ from converge.core.store import Store
 from converge.core.tools import current_call
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
+    from pathlib import Path
 
     from converge.application._store_names import NamedStore
 
@@ -38,7 +39,19 @@ def open_store(program: Program) -> Store:
         else:
             config = load_config(file or program._file)
             named = NamedStore(str(config.file), config.store, config)
+            if file is not None and file.resolve().parent != program._file.resolve().parent:
+                program._store_notice = _notice(program, file, config.store)
     return named.open(create=True)
+
+
+def _notice(program: Program, file: Path, table: Mapping[str, object]) -> str | None:
+    """Return what to tell a program that ran in memory under version 0.1, which read only the file beside it."""
+    if table["use"] == "memory" or "CONVERGE_STORE__USE" in os.environ:
+        return None
+    return (
+        f"{program._file.name} uses the {table['use']} store of {file}, with the tasks that wait there. For a test, "
+        f"set CONVERGE_STORE=memory. To keep this store without this warning, set CONVERGE_STORE={file}"
+    )
 
 
 def reopener(store: Store) -> Callable[[], Store] | None:

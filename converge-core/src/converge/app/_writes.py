@@ -8,7 +8,7 @@ import logging
 import threading
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from converge.core._user_code import FailureStreak, describe
 from converge.core.errors import StoreError
@@ -27,6 +27,7 @@ _CLOSE_TIMEOUT_SEC = 5.0
 _BURST = 3  # writes
 _BURST_PAUSE_SEC, _BURST_PAUSES = 0.002, 5
 _MAX_NAMED = 20
+_T = TypeVar("_T")
 _log = logging.getLogger(__name__)
 
 
@@ -246,6 +247,21 @@ def _wait_for_burst(batch: list[Write]) -> None:
 def may_pass(error: Exception | None) -> bool:
     """Return whether a call of the store that raised `error` could succeed later."""
     return isinstance(error, StoreError | OSError) and not isinstance(error, ValueError | LookupError)
+
+
+async def outlast_outage(task_id: str, call: Callable[[], Awaitable[_T]]) -> _T:
+    """Make a repeatable call of the store for a running task, and again for as long as the store is down."""
+    streak = FailureStreak()
+    while True:
+        try:
+            return await call()
+        except Exception as error:
+            if not may_pass(error):
+                raise
+            if not streak.failures:
+                _log.warning("task %s waits for the store: %s", task_id, error)
+        streak.failed()
+        await asyncio.sleep(streak.pause)
 
 
 def _raise_failed(ended: Collection[Write]) -> None:

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
+import warnings
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
@@ -61,6 +63,7 @@ async def embedded(
     the `request`, or if the program `is_interrupted`.
     """
     config = config_of_programs([program], store=store)
+    _tell_of_store(program)
     own = Agent(Identity.generate())
     own.name = "app"
     if not works:  # it must not change the store's retention or pools, and need not have the workers' plugins
@@ -111,6 +114,16 @@ async def embedded(
             for result in await asyncio.gather(*jobs, return_exceptions=True):
                 if isinstance(result, Exception):
                     raise result
+
+
+def _tell_of_store(program: Program) -> None:
+    notice, program._store_notice = program._store_notice, None
+    if notice is not None:
+        _log.warning("%s", notice)
+        if (
+            "PYTEST_CURRENT_TEST" in os.environ
+        ):  # pytest hides the log of a test that passes; no filter makes this raise
+            warnings.showwarning(UserWarning(notice), UserWarning, str(program._file), 1, line="")
 
 
 async def _follow_submitted(own: Agent, tasks: TaskManager) -> None:

@@ -112,6 +112,7 @@ class _Merge:
         self.notes: list[str] = []
         self.state = (module_of(file)[0] if file.suffix == ".py" else file.parent) / ".converge"
         self._unused_tables: list[object] = []
+        self._not_copied: dict[str, Registered] = {}  # by the names of their entries
 
     def select_registered(self) -> None:
         """Make the programs' agents the entries. One that the file lists keeps its settings; others are left out."""
@@ -166,6 +167,9 @@ class _Merge:
             if source is not None:
                 self._complete(entry, source)
         config = _config(file, data)
+        if (processes := config.run.processes) > 1:
+            here = {each.name for each in config.agents}
+            self.notes += [_not_copied(each, processes) for name, each in self._not_copied.items() if name in here]
         by_name = {entry["name"]: source for entry, source in zip(entries, sources, strict=True) if source is not None}
         is_default_state = self.state in config.state.parents or config.state.parent.name == ".converge"
         state = self.state if is_default_state else config.state
@@ -187,6 +191,8 @@ class _Merge:
         governed = [pool.get("id") for pool in _entries(self._file, self._data, "pools") if pool.get("governance")]
         pools = entry["pools"] if isinstance(entry.get("pools"), list) else []
         if not source._only_works or any(pool in governed for pool in pools):
+            if "count" not in entry and source._was_copied and not pools:
+                self._not_copied[entry["name"]] = source
             entry.setdefault("count", 1)
 
     def _add(self, table: _Table, given: _Table, place: str) -> None:
@@ -229,6 +235,14 @@ class _Merge:
                 raise ConfigError("--set store", "the app has opened its store itself; replace it with --store")
             return store, (f'store={{ use = "{type(store).__name__}" }}', *settings)
         return None, (named_store(store).setting, *settings) if store else settings
+
+
+def _not_copied(source: Registered, processes: int) -> str:
+    entry = f'function = "{source._program._module}:{source.name}", count = {processes}'
+    return (
+        f"only one copy of {source.name} runs, as --processes copies only task functions and Worker classes; "
+        f"for more, add an [[agents]] entry to converge.toml: {entry}"
+    )
 
 
 def _is_same(one: Store | str, other: Store | str) -> bool:

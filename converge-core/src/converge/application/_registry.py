@@ -32,6 +32,8 @@ class Registered:
     _tools: Sequence[Tool] = ()
     _only_works = False
     """Whether it does nothing but tasks, so that more copies of it add capacity and nothing else."""
+    _was_copied = False
+    """Whether `--processes` copied it in version 0.1, whatever else it does."""
     _keeps_identity = False
 
     @property
@@ -54,6 +56,7 @@ class Program:
         self._registered: dict[str, Any] = {}  # each is a `Registered`
         self._on_replaced: list[Callable[[str], None]] = []  # each gets the name of an agent that was defined again
         self._store_of_run: NamedStore | None = None
+        self._store_notice: str | None = None  # for the first run, if the store was found in a folder above
 
     def _config_file(self) -> Path | None:
         """Return the nearest `converge.toml`. An installed package has no project, so the current folder counts."""

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from converge.core.plain import Plain
 
-LINEAGE: Final = frozenset({"parent", "detached", "once_key", "resumes"})
+LINEAGE: Final = frozenset({"parent", "detached", "protected", "once_key", "resumes"})
 
 
 class Parent(NamedTuple):
@@ -49,6 +49,6 @@ def check_lineage(constraints: Mapping[str, Plain]) -> None:
     """Raise `ValueError` if one of these constraints is invalid."""
     if "parent" in constraints and parent_of(constraints) is None:
         raise ValueError(f"the constraint parent must be [task id, attempt], not {constraints['parent']!r}")
-    for name, kind in (("detached", bool), ("once_key", str), ("resumes", str), ("session", str)):
+    for name, kind in (("detached", bool), ("protected", bool), ("once_key", str), ("resumes", str), ("session", str)):
         if name in constraints and not isinstance(constraints[name], kind):
             raise ValueError(f"the constraint {name} must be a {kind.__name__}, not {constraints[name]!r}")

@@ -407,7 +407,7 @@ def _ended(task: TaskRecord, facts: Facts) -> Reason:
 def _cancelled(task: TaskRecord, facts: Facts) -> _Parts:
     parent, error = parent_of(task.constraints), task.error or ""
     if parent is not None and error.startswith(prefix := f"cancelled, as its parent {parent.id} "):
-        ending = _quote(error.removeprefix(prefix)).replace("is failed", "failed")
+        ending = _quote(error.removeprefix(prefix).partition(";")[0]).replace("is failed", "failed")
         return ("cancelled at ", Time(task.ended_at), " because its parent ", _task(parent.id), f" {ending}")
     head, _, reason = error.partition(": ")  # cancelled[ by WHO][: REASON]
     who = head.partition(" by ")[2]

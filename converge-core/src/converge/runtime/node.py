@@ -182,7 +182,7 @@ class Node:
         """The node's part of the processes that the plain functions of its run share."""
         number, nodes = self._place_in_run
         each, rest = divmod(self._task_processes.count or usable_cpus(), nodes)
-        return ProcessShare(max(1, each + (number < rest)))
+        return ProcessShare(max(1, each + (number < rest)), is_limit=self._task_processes.count is not None)
 
     # -- its record
 

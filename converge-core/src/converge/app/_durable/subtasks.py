@@ -12,8 +12,9 @@ from converge.app._durable.replay import Replay, Wait
 from converge.app._endings import GiveUp
 from converge.app._handle import Handle, TaskFailed
 from converge.app._options import request_of
+from converge.app._protection import is_cleaning_up, is_shielded
 from converge.coordination._journal import IF_CANCELLED
-from converge.core._lineage import digest
+from converge.core._lineage import Parent, digest, parent_of
 from converge.core.plain import Plain, check, repack
 from converge.core.task import Task, TaskState
 
@@ -41,6 +42,9 @@ class Subtask(Handle[R_co]):
             task.id = str(UUID(digest(replay.writer.log.salt, call.slot)))
             task.constraints["once_key"] = replay.once_key(call)
         task.constraints["parent"] = [replay.attempt.task.id, None]
+        if is_cleaning_up() or is_shielded():
+            task.constraints["protected"] = True
+        self._is_protected = "protected" in task.constraints
         self._first_id = task.id
         self._start = None if replay.has_ended(call) else replay.start(self._attach())
 
@@ -116,15 +120,19 @@ class Subtask(Handle[R_co]):
         return self._convert(result)
 
     async def _outcome(self) -> Entry:
-        replay = self._replay
+        replay, is_protected = self._replay, is_shielded()
         await self.stored()
         await replay.admit(self._call)
         if replay.entries[self._call.slot].get("again"):  # an earlier attempt cancelled it, and this one wants it
             await asyncio.create_task(self._attach(), context=outside_replay())
+        parent, dependents = Parent(replay.attempt.task.id, None), replay.writer.tasks._dependents
+        if is_protected and parent_of(self._task.constraints) == parent:
+            await replay.writer.on_store(dependents.protect, parent, self._task.id)
+        elif self._is_protected and not self._is_shared:  # an awaited task in `except` is a fallback, and no cleanup
+            await replay.writer.on_store(dependents.add, "abandon", [(parent.id, self._task.id)])
         ended = await replay.wait(Wait(self._call.name, subtask=self._task.id), self._client.wait(self._task, None))
         if ended.state is TaskState.CANCELLED:  # perhaps with its parent, which must not record that as a result
-            parent = replay.attempt.task.id
-            if await replay.writer.on_store(replay.writer.tasks._ended_tasks, [parent]):
+            if await replay.writer.on_store(replay.writer.tasks._ended_tasks, [parent.id]):
                 await asyncio.Future()  # until its worker notices
         if ended.state is not TaskState.COMPLETED:
             return {"error": ended.error or f"the task was {ended.state.value}", "state": ended.state.value}

@@ -9,12 +9,11 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from converge.app._attempt import outside_replay
-from converge.app._writes import may_pass
+from converge.app._writes import outlast_outage
 from converge.coordination._journal import Entry, JournalLog
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination.errors import ClaimLost
 from converge.core._lineage import journal_id
-from converge.core._user_code import FailureStreak
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -56,17 +55,7 @@ class JournalWriter:
 
     async def on_store(self, call: Callable[..., _T], *args: object) -> _T:
         """Make a repeatable call of the store, waiting out an outage: the body must not take that for a result."""
-        streak = FailureStreak()
-        while True:
-            try:
-                return cast("_T", await self._call(call, *args))
-            except Exception as error:
-                if not may_pass(error):
-                    raise
-                if not streak.failures:
-                    _log.warning("task %s waits for the store: %s", self._task.id, error)
-            streak.failed()
-            await asyncio.sleep(streak.pause)
+        return cast("_T", await outlast_outage(self._task.id, lambda: self._call(call, *args)))
 
     def add(self, slot: str, fields: Entry) -> None:
         """Record fields of a call. They are in `log` at once, and stored after `flush`."""

@@ -9,7 +9,16 @@ from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.writer import Change, raised
 from converge.coordination.errors import UnknownTask
 from converge.core._lineage import digest, parent_of
-from converge.core._store.task_layout import EDGE, NEEDS, SUBMITTING_SEC, edge, edge_keys, rank_of_attempt, wake_up
+from converge.core._store.task_layout import (
+    EDGE,
+    NEEDS,
+    SUBMITTING_SEC,
+    edge,
+    edge_keys,
+    parent_edge_key,
+    rank_of_attempt,
+    wake_up,
+)
 from converge.core.errors import ForeignRecord
 from converge.core.store import Write
 from converge.core.task import TaskState
@@ -20,6 +29,7 @@ if TYPE_CHECKING:
     from converge.coordination._tasks.cache import TaskCache
     from converge.coordination._tasks.store import TaskStore
     from converge.coordination._tasks.writer import TaskWriter
+    from converge.core._lineage import Parent
     from converge.core.clock import AwakeClock
     from converge.core.store import LaneEntry
 
@@ -69,10 +79,19 @@ class Dependents:
         """For each task id and target, apply `action` when that task has ended, or at once if it has. Repeatable."""
         pairs, now = [*pairs], self._clock.time()
         self._tasks.store.compare_and_set_many(
-            Write(EDGE + digest(needed, action, target, attempt), edge(needed, action, target, now, attempt), 0)
+            Write(_key_of(needed, action, target, attempt), edge(needed, action, target, now, attempt), 0)
             for needed, target in pairs
         )
         self.settle(dict.fromkeys(needed for needed, _ in pairs))
+
+    def remove(self, action: str, needed: str, target: str, attempt: int | None) -> None:
+        """Undo `add`, unless the action has been applied."""
+        self._tasks.store.delete(_key_of(needed, action, target, attempt))
+
+    def protect(self, parent: Parent, subtask_id: str) -> None:
+        """Let a stored subtask outlive its parent, however that ends. Repeatable."""
+        keys = [parent_edge_key(record.token) for record, _ in self._tasks.read_each([subtask_id]) if record.token]
+        self._tasks.store.delete_many([*keys, _key_of(parent.id, "abandon", subtask_id, parent.attempt)])
 
     def settle(self, task_ids: Collection[str]) -> list[TaskRecord]:
         """Move the direct and indirect dependents of those of these tasks that have ended. Return the moved ones."""
@@ -170,12 +189,17 @@ def has_ended_attempt(record: TaskRecord) -> bool:
     return record.attempt > record.is_assigned
 
 
+def _key_of(needed: str, action: str, target: str, attempt: int | None) -> str:
+    return EDGE + digest(needed, action, target, attempt)
+
+
 def _cancel(record: TaskRecord, parent_id: str, state: str, now: float) -> TaskRecord:
     parent = parent_of(record.constraints)
     if not record.is_open or parent is None or parent.id != parent_id:
         return record
     ended = f"is {state}" if TaskState(state).is_final else "starts again"
-    return record.end(TaskState.CANCELLED, f"cancelled, as its parent {parent_id} {ended}", now)
+    reason = f"cancelled, as its parent {parent_id} {ended}; options(detached=True) lets a subtask go on"
+    return record.end(TaskState.CANCELLED, reason, now)
 
 
 def _fail(record: TaskRecord, needed: str, state: str, now: float) -> TaskRecord:

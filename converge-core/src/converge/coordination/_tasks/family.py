@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from converge.coordination._tasks.record import retry_id
 from converge.core._lineage import journal_id, parent_of
-from converge.core._store.task_layout import CHILDREN, call_prefix, owned
+from converge.core._store.task_layout import CHILDREN, call_prefix, owned, parent_edge_key
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -42,7 +42,7 @@ class Family:
             is_own = record.idempotency_key is None and "once_key" in record.constraints
             if parent is not None and parent.attempt is not None and parent.attempt > 1 and is_own:
                 calls[parent.id, parent.attempt].add(call_prefix(parent.id, record.constraints))
-        replaced: list[str] = []
+        replaced: dict[str, str] = {}
         for (parent_id, attempt), prefixes in calls.items():
             listed = sorted(prefixes) if len(prefixes) <= _LISTED_SINGLY else [owned(CHILDREN, parent_id)]
             keys = [key for prefix in listed for key in self._tasks.store.list(prefix)]
@@ -50,9 +50,10 @@ class Family:
             for record, _ in self._tasks.read_each(same_calls):
                 parent = parent_of(record.constraints)
                 is_earlier = parent is not None and (parent.attempt or attempt) < attempt
-                if record.is_open and is_earlier and not record.constraints.get("detached"):
-                    replaced.append(record.id)
-        return replaced
+                if record.is_open and is_earlier and record.token:
+                    replaced[parent_edge_key(record.token)] = record.id
+        tied = self._tasks.store.versions_of(replaced) if replaced else {}  # not those that are detached or protected
+        return [task_id for key, task_id in replaced.items() if key in tied]
 
     def still_needed(self, ended: Sequence[TaskRecord]) -> set[str]:
         """Return the ids of those whose parent is open, or is durable and can still be retried."""

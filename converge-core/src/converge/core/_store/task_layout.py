@@ -101,9 +101,9 @@ def split(task: dict[str, Any], token: str) -> dict[str, Any]:
         task["blocked"] = True
     if (parent := parent_of(rules := task.get("constraints", {}))) is not None:
         sides[call_prefix(parent.id, rules) + token] = {"task": task["id"]}
-        if not rules.get("detached"):
+        if not rules.get("detached") and not rules.get("protected"):
             action = "abandon" if parent.attempt is None else "cancel"
-            sides[f"{EDGE}{token}:parent"] = edge(parent.id, action, task["id"], task["submitted_at"])
+            sides[parent_edge_key(token)] = edge(parent.id, action, task["id"], task["submitted_at"])
     if "session" in rules:
         lane = session_name(task.get("required_capabilities", []), rules["session"])
         sides[TURN + token] = {"task": task["id"], LANE: [lane, 0]}
@@ -115,6 +115,11 @@ def split(task: dict[str, Any], token: str) -> dict[str, Any]:
 def edge(needed: str, action: str, target: str, now: float, attempt: int | None = None) -> dict[str, Any]:
     """Return a record that applies `action` to `target` once the task `needed`, or that `attempt` of it, has ended."""
     return {"task": target, "then": action, "at": now, LANE: [NEEDS + needed, rank_of_attempt(attempt)]}
+
+
+def parent_edge_key(token: str) -> str:
+    """Return the key of the edge that cancels a subtask with its parent. Without that edge, the subtask goes on."""
+    return f"{EDGE}{token}:parent"
 
 
 def rank_of_attempt(attempt: int | None) -> int:

@@ -76,7 +76,7 @@ class Slots:
     @property
     def free(self) -> int:
         """How many more tasks could start now."""
-        return self.room if self.share is None else min(self.room, self._reserved + self.share.idle)
+        return self.room if self.share is None else min(self.room, self._reserved + self.share.idle_for(self))
 
     @property
     def is_working(self) -> bool:
@@ -88,7 +88,7 @@ class Slots:
         if (share := self.share) is None:
             return wanted
         if wanted > self._reserved:
-            self._reserved += min(wanted - self._reserved, share.idle)
+            self._reserved += min(wanted - self._reserved, share.idle_for(self))
             self.count_processes()
             if wanted > self._reserved:
                 share.enqueue(self)

@@ -18,9 +18,9 @@ _AT_LEAST_ONE = validators.optional(validators.ge(1))
 class TaskProcesses:
     """`[run.task_processes]`: the processes of plain functions and isolated tools.
 
-    The functions without a `concurrency` share `count` of them, by default one for each CPU that the run may use. A
-    process is replaced after `max_tasks` calls, or after a call that leaves it larger than `max_memory_mb`. `backend`
-    is "fork" on Linux, and "spawn" elsewhere.
+    The functions without a `concurrency` share `count` of them, by default one for each CPU that the run may use
+    and a spare one for each function that long calls hold up. A process is replaced after `max_tasks` calls, or after a
+    call that leaves it larger than `max_memory_mb`. `backend` is "fork" on Linux, and "spawn" elsewhere.
     """
 
     count: int | None = field(default=None, validator=_AT_LEAST_ONE)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Unpack
 from urllib.parse import urlsplit
@@ -11,6 +12,7 @@ from attrs import frozen
 from converge.extensions.llm._providers.completions import CompletionStream, completion_reply, request_arguments
 from converge.extensions.llm._providers.responses import ResponseStream, response_arguments, response_reply
 from converge.extensions.llm._providers.vendor import VendorOptions, VendorProvider, VendorSettings, http_options
+from converge.extensions.llm._providers.vendor_errors import is_responses_api_refused
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Mapping
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
 __all__ = ["OpenAIOptions", "OpenAIProvider"]
 
 _MODEL: Final = "gpt-5.4-mini"
+_log = logging.getLogger(__name__)
 
 
 @frozen
@@ -40,6 +43,7 @@ class OpenAIProvider(VendorProvider):
     The key is `api_key`, or `OPENAI_API_KEY`; a server at `base_url`, or `OPENAI_BASE_URL`, may need none. The other
     arguments are common to all vendors: `base_url`, `timeout_sec` (60), `max_output_tokens`, `max_concurrent` and
     `context_tokens`. `api` is "responses", the default for OpenAI itself, or "chat", the default for other servers.
+    Without `api`, a key or a model that cannot use the Responses API falls back to Chat Completions, with a warning.
     """
 
     vendor = "openai"
@@ -90,6 +94,21 @@ class OpenAIProvider(VendorProvider):
         if self.base_url is not None and request.max_output_tokens is not None:
             arguments["max_tokens"] = request.max_output_tokens  # some servers know only this, and ignore the other
         return arguments | {"stream": True, "stream_options": {"include_usage": True}} if stream else arguments
+
+    async def _send(self, request: Request, *, stream: bool) -> Any:  # noqa: ANN401  # a response of the library
+        may_fall_back = self._uses_responses and self._api is None
+        try:
+            return await super()._send(request, stream=stream)
+        except Exception as error:
+            if not may_fall_back or not is_responses_api_refused(error):
+                raise
+        if self._uses_responses:
+            self._uses_responses = False
+            _log.warning(
+                '%s: this key or model cannot use the Responses API, so Chat Completions is used; set api = "chat"',
+                self._asked,
+            )
+        return await super()._send(request, stream=stream)
 
     def _call(self, client: AsyncOpenAI, arguments: dict[str, Any], *, stream: bool) -> Awaitable[Any]:
         api: Any = (

@@ -268,8 +268,9 @@ class VendorProvider(Provider):
 
     async def _pieces(self, request: Request) -> AsyncGenerator[str | Reply, None]:
         """Yield the text and then the reply. A schema that the server fails on before any text is left out."""
-        parser, has_text, needs_retry = self._stream_parser(), False, False
+        has_text, needs_retry = False, False
         async with await self._send(request, stream=True) as events:
+            parser = self._stream_parser()  # only now, as sending may have changed the API
             whole = await _unstreamed(events)
             if whole is not None:
                 reply = self._parse(self._body(whole))

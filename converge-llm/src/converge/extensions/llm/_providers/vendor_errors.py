@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 __all__ = [
     "SCHEMA_ARGUMENTS",
     "error_in_reply",
+    "is_responses_api_refused",
     "is_unparsed_reply",
     "provider_error",
     "refused_argument",
@@ -67,6 +68,9 @@ _SCHEMA: Final = re.compile(
 _UNSUPPORTED: Final = re.compile(
     r"unsupported|n[o']t support|n[o']t permitted|n[o']t allowed|unknown|unrecogni[sz]ed|unexpected|extra|deprecated",
     re.IGNORECASE,
+)
+_RESPONSES_API: Final = re.compile(
+    r"api\.responses\.|model\b.{0,100}not supported.{0,20}(Responses API|v1/responses)", re.IGNORECASE
 )
 _UNPARSED: Final = "Failed to parse input at pos"
 _NO_CREDIT: Final = re.compile(
@@ -152,6 +156,13 @@ def refused_argument(error: Exception, arguments: Mapping[str, Any]) -> str | No
     if not _UNSUPPORTED.search(said):
         return None
     return next((name for name in _OPTIONAL if name in given and re.search(rf"\b{name}\b", said)), None)
+
+
+def is_responses_api_refused(error: Exception) -> bool:
+    """Whether OpenAI says that the key lacks the permission for the Responses API, or that the model is not in it."""
+    return _status(error) in (400, 401, 403, 404) and bool(
+        _RESPONSES_API.search(f"{error} {getattr(error, 'body', '')}")
+    )
 
 
 def is_unparsed_reply(error: Exception) -> bool:

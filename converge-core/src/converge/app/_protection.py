@@ -1,0 +1,81 @@
+"""Which subtasks outlive their parent: those that a program shields, and those that it starts in order to clean up.
+
+A cancel reaches the subtasks of a parent in the store, without asking its worker. So the store has to know of a
+shield before then. asyncio has no public way to ask for one; this module reads the callbacks of its futures.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from functools import partial
+from types import FunctionType
+from typing import TYPE_CHECKING, Any
+
+from converge.app._attempt import current_attempt
+from converge.app._background import running_loop
+from converge.core.task import TaskState
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+__all__ = ["is_cleaning_up", "is_interrupted", "is_shielded"]
+
+
+def is_shielded() -> bool:
+    """Return whether an `asyncio.shield` stands between the running job and the calling code."""
+    if running_loop() is None or (caller := asyncio.current_task()) is None:
+        return False
+    attempt = current_attempt.get()
+    seen: set[object] = {None if attempt is None else attempt.job}
+    left: list[asyncio.Future[Any]] = [caller]
+    while left:
+        if (future := left.pop()) in seen:
+            continue
+        seen.add(future)
+        callbacks = [callback for callback, _ in getattr(future, "_callbacks", None) or ()]
+        if _mark_as_shielded in callbacks:
+            return True
+        if any(getattr(each, "__qualname__", "") == "shield.<locals>._inner_done_callback" for each in callbacks):
+            future.add_done_callback(_mark_as_shielded)  # a shield removes its own callback when it is cancelled
+            return True
+        left += [each for callback in callbacks for each in _held_by(callback) if isinstance(each, asyncio.Future)]
+    return False
+
+
+def is_cleaning_up() -> bool:
+    """Return whether the caller handles an exception, in `except` or `finally`, or its job is being cancelled."""
+    return _handled() is not None or is_interrupted()
+
+
+def is_interrupted() -> bool:
+    """Return whether the calling code runs because its job is cancelled, has timed out or is stopped."""
+    error, attempt = _handled(), current_attempt.get()
+    if error is not None and not isinstance(error, Exception):
+        return True
+    if getattr(error, "state", None) is TaskState.CANCELLED:  # a subtask can learn of a cancel before its parent
+        return True
+    if attempt is None or attempt.job is None or not attempt.job.cancelling():
+        return False
+    return error is not None or running_loop() is attempt.job.get_loop()  # a thread runs on, and knows nothing
+
+
+def _handled() -> BaseException | None:
+    error, attempt = sys.exception(), current_attempt.get()
+    return None if attempt is not None and error is attempt.outer_error else error
+
+
+def _held_by(callback: object) -> Iterator[object]:
+    """Yield what a done callback may wake: a task, or the future of `gather`, `wait`, `wait_for` or a `TaskGroup`."""
+    owner = getattr(callback, "__self__", None)
+    yield getattr(owner, "_parent_task", owner)
+    if isinstance(callback, partial) and getattr(callback.func, "__module__", None) == "asyncio.tasks":
+        yield from callback.args
+    elif isinstance(callback, FunctionType) and callback.__module__ == "asyncio.tasks":
+        for name, cell in zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True):
+            if name in ("outer", "waiter"):
+                yield cell.cell_contents
+
+
+def _mark_as_shielded(_: object) -> None:
+    """Do nothing: it is the presence of this callback that counts."""
