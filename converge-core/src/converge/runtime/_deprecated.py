@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from attrs import asdict, field, frozen
 
 from converge.coordination.task_manager import TaskBatcher
+from converge.core import _wire
 from converge.core._deprecated import keep_old_names, warn
 from converge.core.errors import IdentityError, VersionConflict
 from converge.core.identity import Identity, fingerprint_of
@@ -176,6 +177,20 @@ def parked(runtime: AgentRuntime) -> tuple[ParkedMessage, ...]:
     return tuple(map(_as_parked, runtime.dead_letters))
 
 
+# -- Merkle trees
+
+
+def path_sides(index: int, size: int) -> tuple[int, int]:
+    """Return the sides of an inclusion path as bits, 1 for a left sibling and the leaf's lowest, and their number."""
+    sides = _wire.path_sides(index, size)
+    return sum(is_left << level for level, is_left in enumerate(sides)), len(sides)
+
+
+def root_from_path(leaf: bytes, index: int, size: int, path: Sequence[bytes]) -> bytes:
+    """Return the root of a tree from a leaf and the list of its siblings."""
+    return _wire.root_from_path(leaf, index, size, b"".join(path))
+
+
 # -- transports
 
 
@@ -188,6 +203,8 @@ class Snapshot:
     def message(self) -> Message:
         """Return a copy with a payload of its own."""
         return self._copy()
+
+    __call__ = message  # a local transport calls what it finds in its mailbox
 
     def frame_size(self) -> int:
         """Return the size of the message's frame in bytes. Raises `ValueError` if it does not fit in one."""

@@ -13,6 +13,8 @@ SUCCESSORS = {
     "Snapshot": "converge.core.message.Message.copier",
     "StoreThread": "converge.runtime.node.Node",
     "TaskDesk": "converge.coordination.task_manager.TaskBatcher",
+    "path_sides": "converge.core._wire.path_sides",
+    "root_from_path": "converge.core._wire.root_from_path",
     "settles": "converge.policy.governance.decide",
 }
 """Name in `ADAPTERS` → what to use instead."""
@@ -147,7 +149,10 @@ NAMES = {
         "core.plain": "MAX_INT MAX_TEXT_BYTES check_count check_text sorted_copy",
         "core._wire": "HEADER_NAMES MAX_ELEMENTS MAX_TOPICS MAX_TREE_SIZE check_headers pack_value=pack_limited",
     },
-    "core.merkle": {"core._wire": "HASH_BYTES leaf_hash node_hash path_sides root_from_path tree_with_paths"},
+    "core.merkle": {
+        "core._wire": "HASH_BYTES leaf_hash node_hash tree_with_paths",
+        "runtime._deprecated": "path_sides root_from_path",
+    },
     "core.notices": {
         "core.store": "Notices",
         "core._store.notices": "POLL_INTERVAL_SEC QUIET_INTERVAL_SEC QUIET_SEC Pace",
