@@ -169,7 +169,8 @@ def test_a_package_without_an_init_file_runs_all_that_was_registered(project):
 
 def test_a_script_runs_a_wrapped_function_of_another_module_in_a_process(project):
     done = subprocess.run([sys.executable, "-m", "shop.tasks"], capture_output=True, text=True, check=False, timeout=60)
-    assert (done.stdout, done.stderr) == ("True\n", "")
+    (notice,) = done.stderr.splitlines()
+    assert (done.stdout, notice.partition(" of ")[0]) == ("True\n", "tasks.py uses the sqlite store")
     assert (project / "s.db").exists()
 
 

@@ -175,8 +175,6 @@ class FunctionAgent(BackgroundAgent):
 class AppAgent(Registered):
     """An agent added with `App.add`, to which tasks can be submitted."""
 
-    _was_copied = True
-
     def __init__(self, client: Client, name: str, make: Callable[[Identity], Agent]) -> None:
         self.name, self._client, self._make = name, client, make
         self._options: CallOptions = {}

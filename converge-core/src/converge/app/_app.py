@@ -16,6 +16,7 @@ from converge.app._client import Client, in_event_loop
 from converge.app._durable.steps import Step
 from converge.app._functions import TaskFunction
 from converge.app._hooks import TaskHooks
+from converge.app._member import Member
 from converge.app._opening import Opening
 from converge.app._pools import AppPool
 from converge.app._redefinition import is_interactive, is_redefinition
@@ -269,6 +270,7 @@ class App(Program):
         else:
             made = AppAgent(self._client, name, lambda identity: kind(identity, *args, **kwargs))
             made._only_works = getattr(getattr(kind, "func", kind), "decide", None) is Worker.decide
+            made._was_copied = not (isinstance(kind, type) and issubclass(kind, Member))
             made._has_sessions = not isinstance(kind, type) or issubclass(kind, Worker)
         caller, kind_name = sys._getframe(1), getattr(kind, "__qualname__", kind)
         is_again = self._kinds.get(name) == kind_name and is_interactive(caller.f_globals, caller.f_code)

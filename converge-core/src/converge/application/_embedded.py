@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
+import sys
 import warnings
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
@@ -120,9 +120,7 @@ def _tell_of_store(program: Program) -> None:
     notice, program._store_notice = program._store_notice, None
     if notice is not None:
         _log.warning("%s", notice)
-        if (
-            "PYTEST_CURRENT_TEST" in os.environ
-        ):  # pytest hides the log of a test that passes; no filter makes this raise
+        if "pytest" in sys.modules:  # it hides the log of a test that passes; no filter makes this call raise
             warnings.showwarning(UserWarning(notice), UserWarning, str(program._file), 1, line="")
 
 
