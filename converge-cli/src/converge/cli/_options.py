@@ -76,9 +76,9 @@ def chosen_store(name: str | None) -> NamedStore:
 
 
 @contextmanager
-def open_store(named: NamedStore, *, create: bool = False) -> Iterator[Store]:
+def open_store(named: NamedStore, *, create: bool = False, read_only: bool = False) -> Iterator[Store]:
     """Open the store. Raises a usage error if other processes cannot see it."""
-    with named.open(create=create) as store:
+    with named.open(create=create, read_only=read_only) as store:
         if not store.shared:
             raise click.UsageError(
                 f"{named.where}: the store {named.table['use']!r} lives in one process, so no other one sees its "
@@ -93,7 +93,7 @@ def open_view(name: str | None, *, history: int = 500) -> Iterator[StoreView]:
     from converge.inspection import StoreView  # `store` and `plugins` need none
 
     named = chosen_store(name)
-    with open_store(named) as store:
+    with open_store(named, read_only=True) as store:
         yield StoreView(store, history=history, names=named.agent_names())
 
 
@@ -119,7 +119,7 @@ def full_id(manager: TaskManager, start: str) -> str:
 def complete_id(context: click.Context, parameter: click.Parameter, start: str) -> list[str]:
     """Return task ids for shell completion, omitting those with special characters: shells insert them unquoted."""
     try:
-        with open_store(chosen_store(context.params.get("store"))) as store:
+        with open_store(chosen_store(context.params.get("store")), read_only=True) as store:
             found = TaskManager(store).find_ids(start)
     except (click.ClickException, ConvergeError, OSError):
         return []

@@ -10,20 +10,28 @@ import secrets
 import socket
 import sys
 import threading
+import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from tempfile import NamedTemporaryFile
+from typing import TYPE_CHECKING
 
 import click
 
 from converge.application import NamedStore, named_store
 from converge.application.config import Config, RunConfig
+from converge.core.errors import StoreUnavailable
 from converge.core.text import read_text
 from converge.observability.http import Address
+
+if TYPE_CHECKING:
+    from converge.core.store import Store
 
 __all__ = ["dashboard"]
 
 _KEY_VARIABLE = "CONVERGE_DASHBOARD_KEY"
+_RETRY_SEC = 0.5
 _NICENESS = 5  # when processors are scarce, agents go first
 
 
@@ -58,14 +66,21 @@ def dashboard(store: str | None, address: Address, hosts: tuple[str, ...], with_
     from converge.dashboard._server import Dashboard  # `converge run` imports this module, and needs no web server
     from converge.inspection import current_user
 
-    with named.open(create=with_run) as opened, _listen(address) as listener:
+    with _open_with_run(named) if with_run else named.open(create=False, read_only=True) as opened, _listen(address) as listener:
         if not opened.shared:
             raise click.UsageError(
                 f"{named.where}: the store {named.table['use']!r} lives in one process, so the dashboard cannot see "
                 "it. Use one that processes share, such as sqlite:converge.db."
             )
         key, host = _key(named.state / "dashboard.key"), address.host if address.is_local else hosts[0]
-        server = Dashboard(opened, key=key, user=current_user(), hosts=[host, *hosts], names=named.agent_names())
+        server = Dashboard(
+            opened,
+            key=key,
+            user=current_user(),
+            hosts=[host, *hosts],
+            names=named.agent_names(),
+            open_writable=None if with_run else partial(named.open, create=False),
+        )
         click.echo(f"Dashboard: http://{Address(host, listener.getsockname()[1])}/#key={key}", err=with_run)
         gc.freeze()  # a full collection would add 0.2 s to a page with 10,000 open tasks (benchmarks/dashboard.py)
         if hasattr(os, "nice"):  # not on Windows
@@ -86,6 +101,17 @@ def _attach_to_run() -> NamedStore:
     return NamedStore.of(Config(file=Path(file), store=store, run=RunConfig(state=Path(state))))
 
 
+def _open_with_run(named: NamedStore) -> Store:
+    """Wait for the store for as long as the run does: this process ends with it."""
+    while True:
+        try:
+            return named.open(create=True)
+        except StoreUnavailable as error:
+            if not error.wait_sec:
+                raise
+        time.sleep(_RETRY_SEC)
+
+
 def _listen(address: Address) -> socket.socket:
     try:
         return socket.create_server(address, family=socket.AF_INET6 if ":" in address.host else socket.AF_INET)
@@ -101,10 +127,16 @@ def _key(file: Path) -> str:
     key, source = os.environ.get(_KEY_VARIABLE), _KEY_VARIABLE
     if key is None:
         if not file.exists():
-            file.parent.mkdir(parents=True, exist_ok=True)
-            with suppress(FileExistsError), NamedTemporaryFile(dir=file.parent, buffering=0) as new:
-                new.write(secrets.token_urlsafe(24).encode())
-                os.link(new.name, file)  # complete or absent, also when two dashboards start at once
+            key = secrets.token_urlsafe(24)
+            try:
+                file.parent.mkdir(parents=True, exist_ok=True)
+                with suppress(FileExistsError), NamedTemporaryFile(dir=file.parent, buffering=0) as new:
+                    new.write(key.encode())
+                    os.link(new.name, file)  # complete or absent, also when two dashboards start at once
+            except OSError as error:
+                hint = f"set {_KEY_VARIABLE} to keep one"
+                click.echo(f"Warning: cannot write {file} ({error.strerror}), so the key is new; {hint}.", err=True)
+                return key
         try:
             key, source = read_text(file).strip(), str(file)
         except ValueError as error:

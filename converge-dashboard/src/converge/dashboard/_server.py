@@ -6,7 +6,7 @@ import asyncio
 import json
 import logging
 import secrets
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -26,7 +26,7 @@ from converge.dashboard._pages import Pages
 
 if TYPE_CHECKING:
     import socket
-    from collections.abc import AsyncIterator, Iterable, Mapping
+    from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 
     from starlette.requests import Request
     from starlette.types import Message, Receive, Scope, Send
@@ -67,12 +67,21 @@ class _Action(msgspec.Struct, forbid_unknown_fields=True):
 class Dashboard:
     """Serves `store` to browsers that have `key` and address it as localhost or one of `hosts`.
 
-    Actions are recorded under the name `user`. `names` are those of agents that may have stopped, by id.
+    Actions are recorded under the name `user`. `names` are those of agents that may have stopped, by id. If
+    `store` is read-only, each action calls `open_writable` and closes what it returns.
     """
 
     def __init__(
-        self, store: Store, *, key: str, user: str, hosts: Iterable[str] = (), names: Mapping[str, str] | None = None
+        self,
+        store: Store,
+        *,
+        key: str,
+        user: str,
+        hosts: Iterable[str] = (),
+        names: Mapping[str, str] | None = None,
+        open_writable: Callable[[], Store] | None = None,
     ) -> None:
+        self._open_writable = open_writable
         self._store, self._user, self._authorization = store, user, f"Bearer {key}".encode()
         self._hosts = {"localhost", "127.0.0.1", "::1", *map(str.lower, hosts)}
         self._pages = Pages(store, names)
@@ -163,10 +172,16 @@ class Dashboard:
 
     def _execute_all(self, action: _Action) -> list[Exception]:
         errors: list[Exception] = []
-        with closing(TaskManager(self._store)) as tasks:
+        with ExitStack() as stack:
+            try:
+                store = self._store if self._open_writable is None else stack.enter_context(self._open_writable())
+            except (ConvergeError, OSError) as error:
+                _log.warning("could not open the store to %s: %s", action.name, error)
+                return [error] * len(action.ids)
+            tasks = stack.enter_context(closing(TaskManager(store)))
             for target in action.ids:
                 try:
-                    self._execute(action, target, tasks)
+                    self._execute(action, target, store, tasks)
                 except (StoreError, OSError) as error:
                     _log.warning("could not %s %r: %s", action.name, target, error)
                     errors.append(error)
@@ -174,12 +189,12 @@ class Dashboard:
                     errors.append(error)
         return errors
 
-    def _execute(self, action: _Action, target: str, tasks: TaskManager) -> None:
+    def _execute(self, action: _Action, target: str, store: Store, tasks: TaskManager) -> None:
         match action.name:
             case "approve":
-                Approvals(self._store).approve(target, by=self._user, reason=action.reason)
+                Approvals(store).approve(target, by=self._user, reason=action.reason)
             case "deny":
-                Approvals(self._store).deny(target, by=self._user, reason=action.reason)
+                Approvals(store).deny(target, by=self._user, reason=action.reason)
             case "retry":
                 tasks.requeue(target, by=self._user)
             case "release":

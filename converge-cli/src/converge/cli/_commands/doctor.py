@@ -129,7 +129,7 @@ def _store(name: str | None) -> Iterator[_Finding]:
         if (free := shutil.disk_usage(path).free) < _MIN_FREE_BYTES:
             fix = "free some space, for instance with `converge forget --older-than 1d`"
             yield _Finding("problem", "store", f"only {free / 1e6:.0f} MB are free on its disk", fix)
-    with named.open(create=False) as store:
+    with named.open(create=False, read_only=True) as store:
         if not store.shared:
             text = "it lives in one process, so commands cannot see its tasks"
             yield _Finding("warning", "store", text, 'set [store] use = "sqlite" and path = "converge.db"')

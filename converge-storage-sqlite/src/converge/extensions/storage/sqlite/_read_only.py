@@ -13,6 +13,7 @@ import threading
 import time
 from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, NoReturn, TypeVar
+from urllib.parse import quote
 
 import apsw
 
@@ -176,7 +177,8 @@ class ReadOnlyDatabase(BaseDatabase):
             options = "immutable=1" if self._has_wal_format else "mode=ro"
         flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
         if file.xFileSize():  # SQLite would delete the log of an empty file
-            connection = apsw.Connection(f"{self._real.as_uri()}?{options}", flags=flags)
+            name = quote(os.fsencode(self._real), safe="")  # `as_uri` would give a UNC path a host, unknown to SQLite
+            connection = apsw.Connection(f"file:{name}?{options}", flags=flags)
             self._opened.callback(connection.close)
             connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
             if has_log and not has_index:
