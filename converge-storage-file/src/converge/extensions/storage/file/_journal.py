@@ -23,7 +23,7 @@ from zlib import crc32
 from converge.extensions.storage.file._folder import write_all
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
 __all__ = ["Journal", "JournalDamaged", "LostJournal", "blank", "finished_in", "newest_in"]
@@ -69,7 +69,7 @@ class Journal:
         self.path = path
         self._path = str(path)
         self._descriptor = os.open(path, (os.O_RDONLY if read_only else os.O_RDWR) | os.O_CLOEXEC)
-        self.close = weakref.finalize(self, os.close, self._descriptor)
+        self.close: Callable[[], object] = weakref.finalize(self, os.close, self._descriptor)
         self._inode = os.fstat(self._descriptor).st_ino  # not used again while the descriptor is open
         self.floor = _floor_of(os.pread(self._descriptor, _HEADER.size, 0))
         self.newest = self.floor
@@ -172,7 +172,7 @@ class LostJournal(Journal):
         self.path = path
         self.floor = self.newest = floor
         self._starts = array("Q")
-        self.close = weakref.finalize(self, bool)
+        self.close = lambda: None
 
     def catch_up(self) -> list[tuple[int, str]]:
         """Raise `JournalDamaged`."""
