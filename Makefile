@@ -7,7 +7,7 @@ ADAPTERS := converge-pydantic-ai converge-langgraph converge-a2a  # they bring f
 MANIFESTS := pyproject.toml $(DISTRIBUTIONS:%=%/pyproject.toml) $(ADAPTERS:%=%/pyproject.toml)
 INSTALL := $(BIN)/python -m pip install --quiet --no-build-isolation --check-build-dependencies $(CONSTRAINTS)  # one backend for all
 
-.PHONY: demo demo-frameworks test check soak lowest clients docs screenshots bench build clean
+.PHONY: demo demo-frameworks test check soak lowest clients wine docs screenshots bench build clean
 
 demo: $(VENV)/installed  ## run the audit of the standard library
 	$(BIN)/converge run examples/audit/converge.toml --progress
@@ -40,6 +40,10 @@ lowest: $(VENV)/developing  ## run the tests with the lowest allowed version of 
 clients: $(VENV)/developing  ## the real Claude Code and Codex (750 MB) as workers, against a scripted model
 	-$(BIN)/python -m pip install --quiet --no-deps claude-agent-sdk openai-codex-cli-bin  # without them, the tests are skipped
 	$(BIN)/python -m pytest tests/real_clients
+
+wine: $(VENV)/developing  ## every command, and the quick tests of core and SQLite, on a Windows Python under Wine
+	VENV=$(VENV) scripts/wine.sh -m pytest tests/cli/test_every_command.py
+	VENV=$(VENV) scripts/wine.sh -m pytest -m "not soak" tests/storage_sqlite tests/core
 
 docs: $(VENV)/developing  ## build the documentation into docs/_build
 	$(BIN)/python -m pip install --quiet --group docs

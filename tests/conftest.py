@@ -23,12 +23,14 @@ if TYPE_CHECKING:
 settings.register_profile("converge", deadline=None, max_examples=examples(100), derandomize=not THOROUGH)
 settings.load_profile("converge")
 
+pytest_plugins = ["tests.windows"] if os.name == "nt" else []
+
 MEMORY = Path("/dev/shm")
 
 
 def has_room(folder: Path) -> bool:
     """Whether `folder` takes what the tests write at once, programs among it."""
-    if not os.access(folder, os.W_OK):
+    if not hasattr(os, "statvfs") or not os.access(folder, os.W_OK):
         return False
     system = os.statvfs(folder)
     return system.f_bavail * system.f_frsize > 2 * 1024**3 and not system.f_flag & os.ST_NOEXEC

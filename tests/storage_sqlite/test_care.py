@@ -241,7 +241,7 @@ def test_a_backup_is_a_store_with_the_same_content_versions_and_cursors(store: S
         assert [change[:2] for change in copy.changes(3)[1]] == [("c", DELETED)]
         assert copy.compare_and_set("a", 2, 1) == 5
         assert [*copy.check()] == []
-    assert target.stat().st_mode & 0o777 == 0o600
+    assert os.name == "nt" or target.stat().st_mode & 0o777 == 0o600
     assert {each.name for each in tmp_path.iterdir()} >= {"s.db", "backup.db"}
     assert not [each for each in tmp_path.iterdir() if ".new" in each.name]
 

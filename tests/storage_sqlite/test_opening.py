@@ -76,7 +76,7 @@ def test_a_folder_in_place_of_the_file_is_refused(path: Path) -> None:
 
 def test_a_file_in_place_of_the_folder_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(OSError, match=r"file/s\.db: .*name another path"):
+    with pytest.raises(OSError, match=r"file[/\\]s\.db: .*name another path"):
         SQLiteStore(tmp_path / "file" / "s.db")
 
 

@@ -43,7 +43,7 @@ def test_keys_are_made_once_for_their_owner_only_and_found_again(config: Config)
     assert [member.name for member in first] == ["a-1", "a-2", "a-3", "b"]
     files = sorted((config.state / "keys").iterdir())
     assert [file.name for file in files] == ["a-1.pem", "a-2.pem", "a-3.pem", "b-1.pem"]
-    assert {stat.S_IMODE(file.stat().st_mode) for file in files} == {0o600}
+    assert os.name == "nt" or {stat.S_IMODE(file.stat().st_mode) for file in files} == {0o600}
     again = members(config)
     assert [member.identity.fingerprint for member in again] == [member.identity.fingerprint for member in first]
     assert len({member.identity.fingerprint for member in first}) == 4

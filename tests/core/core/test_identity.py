@@ -397,7 +397,7 @@ def test_a_saved_identity_loads_again(tmp_path: Path, password: str | bytes | No
     identity, path = Identity.generate(), tmp_path / "agent.pem"
     identity.save(path, password)
     assert Identity.load(str(path), password) == identity
-    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    assert os.name == "nt" or stat.S_IMODE(path.stat().st_mode) == 0o600
     assert os.listdir(tmp_path) == ["agent.pem"]
 
 

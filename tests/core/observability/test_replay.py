@@ -137,7 +137,7 @@ def test_an_export_replaces_the_file_whole_and_only_the_owner_can_read_it(tmp_pa
     path = tmp_path / "log"
     path.write_text("what was there")
     filled(1).export(path)
-    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    assert os.name == "nt" or stat.S_IMODE(path.stat().st_mode) == 0o600
     assert [item.name for item in tmp_path.iterdir()] == ["log"]
 
 
