@@ -22,7 +22,7 @@ from converge.extensions.storage.file._records import encode_record, file_name, 
 from converge.plugins import PluginManager
 from converge.testing.store import StoreContract
 from converge.testing.store._contract import StoreFixtures
-from tests.thorough import THOROUGH, examples
+from tests.thorough import MANY_KEYS, THOROUGH, examples
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -31,10 +31,18 @@ if TYPE_CHECKING:
 class TestFileStore(StoreContract):
     random_histories = examples(30)
     kills = 12 if THOROUGH else 4
+    many_keys = MANY_KEYS
+    patience = 300.0 if THOROUGH else 30.0  # each key is a file to flush
 
     @pytest.fixture
     def opener(self, path: Path) -> Callable[[], Store]:
         return partial(FileStore, path)
+
+    @pytest.fixture
+    def forgetful_store(self, path, monkeypatch):
+        monkeypatch.setattr(FileStore, "remembered_writes", 100)
+        with FileStore(path) as store:
+            yield store
 
 
 class TestFileStoreBesideOthersThatStayOpen(StoreFixtures):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import socket
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from queue import SimpleQueue
 from typing import Self
 
@@ -29,6 +29,17 @@ class Proxy:
 
     def through(self, url: str) -> str:
         return url.replace(f":{self._target}/", f":{self.port}/")
+
+    @contextmanager
+    def outage(self) -> Iterator[None]:
+        """Break the open connections, and refuse new ones within the block."""
+        self.refuses = True
+        for each in self._sockets:
+            _shut(each)
+        try:
+            yield
+        finally:
+            self.refuses = False
 
     def __enter__(self) -> Self:
         self._accepting = _start(self._accept)

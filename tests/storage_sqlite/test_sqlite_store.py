@@ -16,7 +16,7 @@ from converge.core.store import Store, Write
 from converge.extensions.storage.sqlite import SQLiteStore, StoreFileError
 from converge.testing.store import StoreContract
 from tests.storage_sqlite.portable import open_without_flock
-from tests.thorough import THOROUGH, examples
+from tests.thorough import MANY_KEYS, THOROUGH, examples
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -27,14 +27,22 @@ if TYPE_CHECKING:
 class TestSQLiteStore(StoreContract):
     random_histories = examples(30)
     kills = 12 if THOROUGH else 4
+    many_keys = MANY_KEYS
 
     @pytest.fixture
     def opener(self, path: Path) -> Callable[[], Store]:
         return partial(SQLiteStore, path)
 
+    @pytest.fixture
+    def forgetful_store(self, path, monkeypatch):
+        monkeypatch.setattr(SQLiteStore, "remembered_writes", 100)
+        with SQLiteStore(path) as store:
+            yield store
+
 
 class TestSQLiteStoreSafeFromTheProcessOnly(StoreContract):
     random_histories = examples(30)
+    many_keys = 10
     processes = 0  # it differs by a flush of the disk, which no process can see
 
     @pytest.fixture

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
 import pytest
@@ -36,8 +36,18 @@ class TestWebSocketTransport(TransportContract):
 
         @asynccontextmanager
         async def medium() -> AsyncIterator[Medium]:
-            async with WebSocketHub(limits=limits) as self.hub:
-                yield Medium(partial(connect, self.hub.uri), self.misdeliver, self.inject)
+            async with AsyncExitStack() as running:
+                self.hub = await running.enter_async_context(WebSocketHub(limits=limits))
+                port = int(self.hub.uri.rpartition(":")[2])
+
+                @asynccontextmanager
+                async def outage() -> AsyncIterator[None]:
+                    await running.aclose()
+                    yield
+                    again = WebSocketHub(port=port, identity=self.hub.identity, limits=limits)
+                    self.hub = await running.enter_async_context(again)
+
+                yield Medium(partial(connect, self.hub.uri), self.misdeliver, self.inject, outage)
 
         return medium
 

@@ -19,7 +19,7 @@ from converge.core.plain import Plain, pack, unpack
 from converge.core.store import DELETED, Change, Feed, Store, Write, check_key, versioned
 from converge.extensions.storage.memory import MemoryStore
 from converge.testing.store import StoreContract
-from tests.thorough import examples
+from tests.thorough import MANY_KEYS, examples
 
 if TYPE_CHECKING:
     import builtins
@@ -58,6 +58,7 @@ class TestFourMethodStore(StoreContract):
 
 
 class TestVersionedFourMethodStore(StoreContract):
+    many_keys = MANY_KEYS
     random_histories = examples(30)
     durable = False
     closes = False

@@ -32,12 +32,17 @@ class ShortMemory(MemoryStore):
 
 
 class TestMemoryStoreThatForgetsSoon(StoreContract):
+    many_keys = 10
     random_histories = examples(30)
     durable = False
 
     @pytest.fixture
     def store(self) -> Store:
         return ShortMemory()
+
+    @pytest.fixture
+    def forgetful_store(self, store):
+        return store
 
     def test_changes_tell_the_newest_state_of_each_key_once(self) -> None:  # type: ignore[override]
         pytest.skip("needs more remembered deletions than three")

@@ -6,12 +6,15 @@ import os
 import threading
 import time
 from contextlib import contextmanager
+from fnmatch import fnmatchcase
+from functools import partialmethod
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from converge.core.errors import StoreCorruption, VersionConflict
+from converge.core.errors import CursorExpired, OutcomeUnknown, StoreCorruption, StoreUnavailable, VersionConflict
 from converge.core.plain import pack, unpack
-from converge.core.store import DELETED, Change, FileNotices, Store, VersionedStore, Write
+from converge.core.store import DELETED, Change, FileNotices, Notifier, Store, VersionedStore, Write
+from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 
 if TYPE_CHECKING:
@@ -313,3 +316,156 @@ class RepairsWhatIsSound(Sound):
 
 class SaysItIsNotShared(Sound):
     shared = False
+
+
+def capped(method, page):
+    """Return a store whose read `method`, or that of its lanes, stops after `page` entries."""
+
+    def cut(read):
+        def first_page(*arguments, **options):
+            found = read(*arguments, **options)
+            if isinstance(found, tuple):
+                return found[0], found[1][:page]
+            return dict([*found.items()][:page]) if isinstance(found, dict) else found[:page]
+
+        return first_page
+
+    def lanes(self, prefix):
+        index, name = MemoryStore.lanes(self, prefix), method.removeprefix("Lanes.")
+        setattr(index, name, cut(getattr(type(index), name).__get__(index)))
+        return index
+
+    members = {"lanes": lanes} if method.startswith("Lanes.") else {method: cut(getattr(MemoryStore, method))}
+    return type("Capped", (MemoryStore,), members)()
+
+
+class FiltersTheFirstPage(Sound):
+    def list(self, prefix=""):
+        return [key for key in super().list()[:1000] if key.startswith(prefix)] if prefix else super().list()
+
+
+class ListsByGlob(Sound):
+    def list(self, prefix=""):
+        return [key for key in super().list() if fnmatchcase(key, f"{prefix}*")]
+
+
+class EndsItsRangeTooEarly(Sound):
+    def list(self, prefix=""):
+        return [key for key in super().list() if prefix <= key <= f"{prefix}\uffff"]
+
+
+class ReturnsScores(Sound):
+    """A sorted set holds floats."""
+
+    def versions_of(self, keys):
+        return {key: float(version) for key, version in super().versions_of(keys).items()}
+
+
+class ReadsABatchTwice(Sound):
+    def delete_many(self, keys):
+        if all(keys):
+            super().delete_many(keys)
+
+
+class Forgetful(MemoryStore):
+    """No mistake."""
+
+    remembered_deletions = 100
+
+
+class ExpiresWithAnotherError(Forgetful):
+    def changes(self, cursor=None, prefix=""):
+        try:
+            return super().changes(cursor, prefix)
+        except CursorExpired:
+            raise LookupError("ERR cursor too old") from None
+
+
+class NeverExpires(Forgetful):
+    def changes(self, cursor=None, prefix=""):
+        return super().changes(cursor and max(cursor, self._feed._floor), prefix)
+
+
+class ExpiresZeroToo(Forgetful):
+    def changes(self, cursor=None, prefix=""):
+        return super().changes(1 if cursor == 0 and self._feed._floor else cursor, prefix)
+
+
+class Remote(VersionedStore):
+    """No mistake: the client of a server that can be down."""
+
+    def __init__(self):
+        self.server = MemoryStore()
+        self.is_down = False
+        self.notifier = Notifier()
+
+    @contextmanager
+    def outage(self):
+        self.is_down = True
+        yield
+        self.reconnect()
+
+    def reconnect(self):
+        self.is_down = False
+
+    def fail(self, method, *arguments):
+        raise StoreUnavailable("connection refused")
+
+    def call(self, method, *arguments):
+        if self.is_down:
+            return self.fail(method, *arguments)
+        result = getattr(self.server, method)(*arguments)
+        self.notifier.notify()
+        return result
+
+    def notices(self):
+        return self.notifier.notices()
+
+    put = partialmethod(call, "put")
+    get = partialmethod(call, "get")
+    delete = partialmethod(call, "delete")
+    list = partialmethod(call, "list")
+    get_versioned = partialmethod(call, "get_versioned")
+    compare_and_set = partialmethod(call, "compare_and_set")
+    put_many = partialmethod(call, "put_many")
+    delete_many = partialmethod(call, "delete_many")
+    changes = partialmethod(call, "changes")
+
+
+class LetsTheDriversErrorOut(Remote):
+    def fail(self, method, *arguments):
+        if method == "delete_many":
+            raise ConnectionResetError
+        super().fail(method)
+
+
+class ReadsAnOutageAsAbsence(Remote):
+    def fail(self, method, *arguments):
+        return None if method == "get" else super().fail(method)
+
+
+class DoubtsItsReads(Remote):
+    def fail(self, method, *arguments):
+        raise OutcomeUnknown("connection lost")
+
+
+class SendsRefusedWritesLater(Remote):
+    def fail(self, method, *arguments):
+        if method == "put":
+            self.server.put(*arguments)
+        super().fail(method)
+
+
+class NeverReconnects(Remote):
+    def reconnect(self):
+        pass
+
+
+class ListensOnlyOnce(Remote):
+    def reconnect(self):
+        super().reconnect()
+        self.notifier = Notifier()
+
+
+class CountsNoReconnects(Remote):
+    reconnects = 0

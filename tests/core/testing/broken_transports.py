@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable, Sequence
+from fnmatch import fnmatchcase
 from typing import Any, ClassVar
 
 from converge.core.identity import Identity
@@ -566,6 +567,104 @@ class EndsWithItsFirstUser(StoreTransport):
         if items is not None:
             items._waiters = set()
         await super().stop()
+
+
+class ExpandsWildcardsInTopics(LocalTransport):
+    async def send(self, message: Message) -> None:
+        if message.recipient is not None or not message.topics:
+            await super().send(message)
+            return
+        for topic, agents in self._registry._subscribers.items():
+            if fnmatchcase(message.topics[0].namespace, topic.namespace):
+                for agent in agents:
+                    deliver(self._registry, agent, message)
+
+
+class CountsSubscriptions(LocalTransport):
+    """Each call opens a subscription on the broker, and `unsubscribe` closes one."""
+
+    opened = 0
+
+    async def subscribe(self, topic: Topic) -> None:
+        self.opened += 1
+        await super().subscribe(topic)
+
+    async def unsubscribe(self, topic: Topic) -> None:
+        self.opened -= 1
+        if not self.opened:
+            await super().unsubscribe(topic)
+
+
+class DropsRepeatedIds(LocalTransport):
+    """The broker drops duplicates by the message's id alone."""
+
+    async def receive(self, timeout: float | None = None) -> Message:
+        seen = vars(self).setdefault("seen", set())
+        while (message := await super().receive(timeout)).id in seen:
+            pass
+        seen.add(message.id)
+        return message
+
+
+class Reconnects(LocalTransport):
+    """No mistake: the client of a broker that can be down."""
+
+    is_connected = True
+
+    def disconnect(self) -> None:
+        self.is_connected = False
+
+    async def reconnect(self) -> None:
+        self.is_connected = True
+
+    def refuse(self, message: Message) -> None:
+        raise Undeliverable(message.recipient, "the broker is down")
+
+    async def send(self, message: Message) -> None:
+        if self.is_connected:
+            await super().send(message)
+        else:
+            self.refuse(message)
+
+
+class NeverReconnects(Reconnects):
+    async def reconnect(self) -> None: ...
+
+
+class ReconnectsOnce(Reconnects):
+    outages = 0
+
+    async def reconnect(self) -> None:
+        self.outages += 1
+        self.is_connected = self.outages == 1
+
+
+class ReconnectsWithoutItsTopics(Reconnects):
+    async def reconnect(self) -> None:
+        await super().reconnect()
+        self._registry._subscribers.clear()
+
+
+class LetsTheClientsErrorOut(Reconnects):
+    def refuse(self, message: Message) -> None:
+        raise ConnectionResetError
+
+
+class DropsInAnOutage(Reconnects):
+    def refuse(self, message: Message) -> None: ...
+
+
+class ClosesInAnOutage(Reconnects):
+    async def receive(self, timeout: float | None = None) -> Message:
+        if not self.is_connected:
+            raise RuntimeError("connection closed")
+        return await super().receive(timeout)
+
+
+class ReconnectsAfterTheStop(Reconnects):
+    def disconnect(self) -> None:
+        super().disconnect()
+        self.reconnecting = asyncio.create_task(asyncio.sleep(3600))
 
 
 def _digest_of(message: Message) -> str:

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, ClassVar
 
 import pytest
 
-from converge.core.errors import StoreError
+from converge.core.errors import CursorExpired, StoreError
+from converge.extensions.storage.memory import MemoryStore
 from converge.testing._children import Children
 from converge.testing.store import StoreContract
 from tests.core.testing import broken_stores as broken
@@ -91,6 +92,11 @@ MISTAKES: list[tuple[Callable[[Path], Store], str, str]] = [
     (broken.ForgetsDeletions, "threads_on_one_object_end_in_what_the_feed_tells", "missing from the feed"),
     (broken.SeesItsOwnWritesOnly, "threads_on_several_objects_end_in_what_the_feed_tells", "missing from the feed"),
     (broken.EmptiesBeforeItWrites, "a_thread_reads_only_accepted_values_while_others_write", "an existing key"),
+    (broken.FiltersTheFirstPage, "no_read_stops_at_a_page", "must return 10500 entries"),
+    (broken.ListsByGlob, "a_prefix_is_no_glob_and_any_character_may_follow_it", "list"),
+    (broken.EndsItsRangeTooEarly, "a_prefix_is_no_glob_and_any_character_may_follow_it", "list"),
+    (broken.ReturnsScores, "versions_and_cursors_are_ints", "float"),
+    (broken.ReadsABatchTwice, "a_batch_may_be_an_iterator_and_repeat_a_key", r"\[\] == \['a', 'b'\]"),
     (broken.SaysItIsNotShared, "what_is_declared_is_what_the_store_says_of_itself", "shared is False; both must say"),
 ]  # fmt: skip
 """A mistake, the test that finds it, and a part of what that says."""
@@ -156,6 +162,57 @@ def test_a_shared_store_of_four_methods_passes_what_it_can_do(test: str, tmp_pat
 @pytest.mark.parametrize("store", [broken.RecoversAtTheNextWrite, broken.RecoversBeforeTheNextWrite])
 def test_a_killed_writers_write_may_appear_late(store, tmp_path):
     run(StoreContract(), f"test_{KILLS}", partial(store, tmp_path / "s"))
+
+
+@pytest.mark.parametrize("page", [100, *(pytest.param(page, marks=pytest.mark.soak) for page in (1000, 10_000))])
+@pytest.mark.parametrize(
+    "read",
+    ["list", "changes", "get_many", "versions_of"]
+    + [f"Lanes.{name}" for name in ("names", "counts", "read", "take", "changes")],
+)
+def test_a_read_that_stops_at_a_page_is_found(read, page):
+    contract = StoreContract()
+    if page < 10_000:
+        contract.many_keys = page + 1
+    with pytest.raises(AssertionError, match=f"^{read}.* must return .* it returned {page}"):
+        contract.test_no_read_stops_at_a_page(broken.capped(read, page))
+
+
+@pytest.mark.parametrize(
+    ("store", "error", "text"),
+    [
+        (broken.ExpiresWithAnotherError, LookupError, "must raise CursorExpired"),
+        (broken.NeverExpires, AssertionError, "unless it raises CursorExpired, must return 1200"),
+        (broken.ExpiresZeroToo, CursorExpired, "outside of what this store remembers"),
+        (MemoryStore, AssertionError, "`forgetful_store` remembers 1200"),
+    ],
+)
+def test_a_mistake_with_forgotten_deletions_is_found(store, error, text):
+    with pytest.raises(error, match=text):
+        StoreContract().test_a_forgotten_deletion_expires_a_cursor_and_changes_nothing_else(store())
+
+
+ERRORS = StoreContract.test_an_outage_raises_store_unavailable_or_outcome_unknown
+RECOVERY = StoreContract.test_after_an_outage_the_feed_and_the_notices_go_on
+
+
+@pytest.mark.parametrize(
+    ("kind", "test", "text"),
+    [
+        (broken.LetsTheDriversErrorOut, ERRORS, "ConnectionResetError"),
+        (broken.ReadsAnOutageAsAbsence, ERRORS, "'get': None"),
+        (broken.DoubtsItsReads, ERRORS, "in an outage, raise StoreUnavailable"),
+        (broken.SendsRefusedWritesLater, ERRORS, "stored later"),
+        (broken.CountsNoReconnects, RECOVERY, "has not counted"),
+        pytest.param(broken.NeverReconnects, RECOVERY, "has not reconnected", marks=pytest.mark.soak),
+        pytest.param(broken.ListensOnlyOnce, RECOVERY, "no notice after an outage", marks=pytest.mark.soak),
+    ],
+)
+def test_a_mistake_in_an_outage_is_found(kind, test, text):
+    sound, store = broken.Remote(), kind()
+    test(StoreContract(), sound.outage, sound)
+    with pytest.raises(AssertionError, match=text):
+        test(Impatient(), store.outage, store)
 
 
 def test_a_store_that_goes_on_after_a_fork_is_found(tmp_path: Path) -> None:

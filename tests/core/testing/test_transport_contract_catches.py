@@ -40,10 +40,20 @@ class BrokenLocal(Local):
     def __init__(self, kind: type[LocalTransport]) -> None:
         super().__init__()
         self.transport = kind
+        self.made = []
 
     def __call__(self, identity: Identity) -> LocalTransport:
         broken.KEYS[identity.fingerprint] = identity
-        return self.transport(identity.fingerprint, self.registry, maxsize=WAITING)
+        self.made.append(self.transport(identity.fingerprint, self.registry, maxsize=WAITING))
+        return self.made[-1]
+
+    @asynccontextmanager
+    async def outage(self):
+        for transport in self.made:
+            transport.disconnect()
+        yield
+        for transport in self.made:
+            await transport.reconnect()
 
 
 class BrokenStored(Stored):
@@ -59,7 +69,7 @@ class BrokenStored(Stored):
 @asynccontextmanager
 async def local_medium(kind: type[LocalTransport]) -> AsyncIterator[Medium]:
     local = BrokenLocal(kind)
-    yield Medium(local, local.misdeliver)
+    yield Medium(local, local.misdeliver, outage=local.outage)
 
 
 @asynccontextmanager
@@ -136,6 +146,16 @@ MISTAKES: list[tuple[type[LocalTransport], str]] = [
     (broken.WaitsUntilItIsRead, "two_who_write_to_each_other_do_not_block_each_other"),
     (broken.ForgetsWhatItKnows, "acknowledging_is_no_error_for_any_transport"),
     (broken.TakesTheFieldsForTheMessage, "who_connects_with_the_identity_of_nobody_reaches_nobody"),
+    (broken.ExpandsWildcardsInTopics, "a_topic_is_never_read_as_a_pattern"),
+    (broken.CountsSubscriptions, "subscribing_twice_is_one_subscription"),
+    (broken.DropsRepeatedIds, "two_senders_may_use_the_same_message_id"),
+    (broken.NeverReconnects, "after_an_outage_it_reconnects_and_restores_its_subscriptions"),
+    (broken.ReconnectsOnce, "after_an_outage_it_reconnects_and_restores_its_subscriptions"),
+    (broken.ReconnectsWithoutItsTopics, "after_an_outage_it_reconnects_and_restores_its_subscriptions"),
+    (broken.LetsTheClientsErrorOut, "in_an_outage_a_message_is_refused_counted_or_delivered_later"),
+    (broken.DropsInAnOutage, "in_an_outage_a_message_is_refused_counted_or_delivered_later"),
+    (broken.ClosesInAnOutage, "in_an_outage_a_message_is_refused_counted_or_delivered_later"),
+    (broken.ReconnectsAfterTheStop, "a_stop_in_an_outage_leaves_nothing_running"),
 ]
 MISTAKES_IN_STORES: list[tuple[type[StoreTransport], str]] = [
     (broken.AcknowledgesAtOnce, "what_was_not_acknowledged_comes_again_and_the_rest_does_not"),
@@ -177,7 +197,7 @@ def test_a_mistake_of_a_transport_that_delivers_at_least_once_is_found(
 @pytest.mark.parametrize("test", sorted({test for _, test in MISTAKES}))
 @pytest.mark.soak
 def test_a_sound_transport_passes_the_same_tests(test: str) -> None:
-    getattr(Contract(), f"test_{test}")(lambda: local_medium(LocalTransport))
+    getattr(Contract(), f"test_{test}")(lambda: local_medium(broken.Reconnects))
 
 
 @pytest.mark.parametrize("test", sorted({test for _, test in MISTAKES_IN_STORES}))

@@ -88,6 +88,12 @@ def test_every_declaration_and_every_name_of_a_test_on_the_page_exists() -> None
     assert len(beginnings) > 10
     tests = [name for name in dir(StoreContract) if name.startswith("test_")]
     assert [begin for begin in beginnings if not any(name.startswith(begin) for name in tests)] == []
-    for name, value in (("processes", 4), ("kills", 12), ("random_histories", 30), ("patience", 30.0)):
+    for name, value in (
+        ("processes", 4),
+        ("kills", 12),
+        ("random_histories", 30),
+        ("patience", 30.0),
+        ("many_keys", 10500),
+    ):
         assert f"`{name}` ({value})" in PAGE.text
         assert getattr(StoreContract, name) == value

@@ -9,7 +9,7 @@ import random
 import sys
 import threading
 import time
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from select import select
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import pytest
 from hypothesis import given, settings
 
-from converge.core.errors import CursorExpired, StoreError, VersionConflict
+from converge.core.errors import CursorExpired, OutcomeUnknown, StoreError, StoreUnavailable, VersionConflict
 from converge.core.plain import MAX_DEPTH, Plain, pack, unpack
 from converge.core.store import DELETED, MAX_KEY_BYTES, Change, Store, VersionedStore, Write
 from converge.testing._children import Call, Children, call_with_timeout
@@ -27,6 +27,7 @@ from converge.testing.store._model import KEYS, VALUES, run_random_histories
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+    from contextlib import AbstractContextManager
 
     from converge.testing._children import Child
 
@@ -57,6 +58,8 @@ class StoreFixtures:
     """How many writers are killed."""
     patience: ClassVar[float] = 30.0
     """Seconds to wait before a call or a process is considered blocked."""
+    many_keys: ClassVar[int] = 10_500
+    """How many keys one read must return. Keep it above the page size of your database and its client."""
 
     @pytest.fixture
     def opener(self) -> Callable[[], Store] | None:
@@ -113,6 +116,19 @@ class StoreFixtures:
             pytest.skip("the class declares processes = 0")
         with Children(opener, self.patience) as children:
             yield children
+
+    @pytest.fixture
+    def forgetful_store(self) -> VersionedStore:
+        """Return an empty store that remembers a deletion for 100 writes or fewer. Override it to opt in."""
+        pytest.skip("opt in with the fixture `forgetful_store`")
+
+    @pytest.fixture
+    def store_outage(self) -> Callable[[], AbstractContextManager[object]]:
+        """Return a context manager function, in whose block `store` cannot reach its server. Override it to opt in.
+
+        It must break the open connections, and keep the data. Give the store a timeout well below `patience`.
+        """
+        pytest.skip("opt in with the fixture `store_outage`")
 
     def is_shared(self) -> bool:
         """Return the `shared` setting, which defaults to `durable`."""
@@ -263,6 +279,93 @@ def _changes_or_expired(feed: VersionedStore, cursor: int) -> tuple[int, list[Ch
         return feed.changes(cursor)
     except CursorExpired:
         return feed.changes()[0], None
+
+
+def _overrides(store: Store, *methods: str) -> bool:
+    """Return whether the store has its own version of any of these optional methods."""
+    return any(getattr(type(store), name) is not getattr(VersionedStore, name) for name in methods)
+
+
+def _in_batches(keys: list[str], size: int = 2000) -> Iterator[list[str]]:
+    return (keys[start : start + size] for start in range(0, len(keys), size))
+
+
+def _assert_all(found: list[str], expected: list[str], read: str) -> None:
+    is_whole = found == expected  # pytest would take minutes to show the difference
+    assert is_whole, f"{read} must return {len(expected)} entries, each once and in order; it returned {len(found)}"
+
+
+def _delete_and_read_on(feed: VersionedStore, keys: list[str], batch: int) -> bool:
+    """Delete `keys`, check what the store then says of them, and return whether it has forgotten a deletion."""
+    feed.put("kept", 1)
+    version, (cursor, _) = version_of(feed, keys[0]), feed.changes()
+    for some in _in_batches(keys, batch):
+        feed.delete_many(some)
+    feed.compact()
+    assert feed.may_have_changed(cursor)
+    lanes = feed.lanes("") if _overrides(feed, "lanes") else None
+    try:
+        newest, changes = _changes_or_expired(feed, cursor)
+        with suppress(CursorExpired):
+            if lanes is not None:
+                _assert_all(sorted(each.key for each in lanes.changes(cursor, len(keys) + 1)[1]), keys, "Lanes.changes")
+    except Exception as error:
+        error.add_note("once a deletion after the cursor is forgotten, changes() must raise CursorExpired")
+        raise
+    if changes is not None:
+        _assert_all(sorted(each.key for each in changes), keys, "changes(), unless it raises CursorExpired,")
+    assert [change.key for change in feed.changes(0)[1]] == feed.list() == ["kept"], "the cursor 0 never expires"
+    with pytest.raises(VersionConflict):
+        feed.compare_and_set(keys[0], 1, version)
+    assert feed.compare_and_set(keys[0], 1, 0) > newest, "a version was used again"
+    assert [change.key for change in feed.changes(newest)[1]] == keys[:1]
+    return changes is None
+
+
+def _calls_to_the_server(store: Store) -> tuple[dict[str, Callable[[], object]], dict[str, Callable[[], object]]]:
+    """Store some keys. Return the reads and the writes by name; each write changes the key of that name."""
+    for key in ("read", "delete", "delete_many", "delete_unchanged"):
+        store.put(key, 1)
+    reads: dict[str, Callable[[], object]] = {"get": partial(store.get, "read"), "list": store.list}
+    writes: dict[str, Callable[[], object]] = {
+        "put": partial(store.put, "put", 1),
+        "put_if_absent": partial(store.put_if_absent, "put_if_absent", 1),
+        "delete": partial(store.delete, "delete"),
+    }
+    if isinstance(store, VersionedStore):
+        reads |= {
+            "get_versioned": partial(store.get_versioned, "read"),
+            "get_many": partial(store.get_many, ["read"]),
+            "versions_of": partial(store.versions_of, ["read"]),
+            "changes": partial(store.changes, 0),
+            "Lanes.counts": partial(store.lanes("").counts, ""),
+        }
+        writes |= {
+            "put_many": partial(store.put_many, {"put_many": 1}),
+            "delete_many": partial(store.delete_many, ["delete_many"]),
+            "delete_unchanged": partial(store.delete_unchanged, store.versions_of(["delete_unchanged"])),
+            "compare_and_set": partial(store.compare_and_set, "compare_and_set", 1, 0),
+            "compare_and_set_many": partial(store.compare_and_set_many, [Write("compare_and_set_many", 1, 0)]),
+        }
+    return reads, writes
+
+
+def _outcome(call: Callable[[], object]) -> object:
+    """Return the result of `call`, or its error."""
+    try:
+        return call()
+    except Exception as error:  # noqa: BLE001  # the test judges it
+        return error
+
+
+def _wait_for_the_server(store: Store, patience: float) -> None:
+    limit = time.monotonic() + patience
+    while True:
+        with suppress(StoreUnavailable, OutcomeUnknown):
+            call_with_timeout(patience, partial(store.put, "back", 1))
+            return
+        assert time.monotonic() < limit, f"the store has not reconnected {patience} s after the outage"
+        time.sleep(0.05)
 
 
 _KEYS = 400
@@ -451,6 +554,16 @@ class StoreContract(StoreFixtures):
         assert store.list("\u00e9") == ["\u00e9t\u00e9"]
         assert store.list("\ud800") == store.list("zz") == []
 
+    def test_a_prefix_is_no_glob_and_any_character_may_follow_it(self, store: Store) -> None:
+        keys = ["p*", "p*1", "p?", "p[a]", "p\\", "p\\*", "pa", "p.", "p{a}", "p\xff", "p\uffff", "p\U0010ffff1", "q"]
+        for key in keys:
+            store.put(key, 1)
+        for prefix in ("p", "p[", "*", *keys):
+            expected = sorted(key for key in keys if key.startswith(prefix))
+            assert store.list(prefix) == expected, f"list({prefix!r})"
+            if isinstance(store, VersionedStore):
+                assert sorted(each.key for each in store.changes(0, prefix)[1]) == expected, f"changes(0, {prefix!r})"
+
     def test_what_get_returns_is_the_callers_own(self, store: Store) -> None:
         given_value: dict[str, Plain] = {"list": [1]}
         store.put("k", given_value)
@@ -580,6 +693,62 @@ class StoreContract(StoreFixtures):
         feed.delete_many([])
         assert feed.list() == ["k299"]
 
+    def test_a_batch_may_be_an_iterator_and_repeat_a_key(self, feed: VersionedStore) -> None:
+        assert None not in feed.compare_and_set_many(Write(key, 1, 0) for key in "abc")
+        assert [*feed.versions_of(iter("aa"))] == ["a"]
+        cursor, _ = feed.changes()
+        feed.delete_many(iter("aba"))
+        assert sorted(change.key for change in feed.changes(cursor)[1]) == ["a", "b"]
+        assert feed.list() == ["c"]
+
+    def test_versions_and_cursors_are_ints(self, feed: VersionedStore) -> None:
+        written = [feed.compare_and_set("a", 1, 0), *feed.compare_and_set_many([Write("b", 1, 0)])]
+        cursor, changes = feed.changes(0)
+        read = [version_of(feed, "a"), feed.get_many(["a"])["a"][1], *feed.versions_of(["a"]).values(), changes[0][2]]
+        assert {type(each) for each in (*written, *read, cursor, feed.changes()[0])} == {int}
+
+    # A read returns everything, however much that is.
+
+    def test_no_read_stops_at_a_page(self, store: Store) -> None:
+        store.put("first", 1)  # so that the cursor is not 0
+        cursor = store.changes()[0] if isinstance(store, VersionedStore) else 0
+        keys, limit = [f"k{number:07}" for number in range(self.many_keys)], time.monotonic() + self.patience / 2
+        for some in _in_batches(keys, 2000 if isinstance(store, VersionedStore) else 1):
+            if time.monotonic() > limit:
+                pytest.skip(f"writing {self.many_keys} keys takes too long; lower `many_keys` or raise `patience`")
+            if isinstance(store, VersionedStore):
+                store.put_many({key: {"_lane": ["lane", 0]} for key in some})
+            else:
+                store.put(some[0], 1)
+        store.put("last", 1)
+        everything = ["first", *keys, "last"]
+        _assert_all(store.list(), everything, "list()")
+        _assert_all(store.list("k"), keys, "list(prefix)")
+        _assert_all(store.list("l"), ["last"], "list(prefix)")
+        if not isinstance(store, VersionedStore):
+            return
+        for start, prefix in ((0, ""), (0, "k"), (0, "l"), (cursor, ""), (cursor, "l")):
+            with suppress(CursorExpired):
+                found = sorted(change.key for change in store.changes(start, prefix)[1])
+                expected = [key for key in everything[bool(start) :] if key.startswith(prefix)]
+                _assert_all(found, expected, f"changes({start}, {prefix!r})")
+        if _overrides(store, "get_many"):  # the defaults read one key after the other
+            _assert_all(sorted(store.get_many(keys)), keys, "get_many")
+        if _overrides(store, "versions_of"):
+            _assert_all(sorted(store.versions_of(keys)), keys, "versions_of")
+        if _overrides(store, "lanes"):
+            lanes = store.lanes("k")
+            assert lanes.counts("") == {"lane": len(keys)}
+            _assert_all(sorted(each.key for each in lanes.read(["lane"], len(keys))), keys, "Lanes.read")
+            _assert_all(sorted(each.key for each in lanes.changes(0, len(keys) + 1)[1]), keys, "Lanes.changes")
+            _assert_all(sorted(lanes.take(["lane"], len(keys), 60)), keys, "Lanes.take")
+            for some in _in_batches(keys):
+                store.put_many({key: {"_lane": [key, 0]} for key in some})
+            _assert_all(lanes.names(""), keys, "Lanes.names")
+            _assert_all(sorted(lanes.counts("")), keys, "Lanes.counts")
+        store.delete_many(["first", "last"])
+        _delete_and_read_on(store, keys, 2000)
+
     # Following the feed reproduces the store's contents.
 
     def test_the_present_cursor_has_no_changes(self, feed: VersionedStore) -> None:
@@ -645,6 +814,13 @@ class StoreContract(StoreFixtures):
         except CursorExpired:
             return
         assert sorted(change.key for change in changes) == keys
+
+    def test_a_forgotten_deletion_expires_a_cursor_and_changes_nothing_else(
+        self, forgetful_store: VersionedStore
+    ) -> None:
+        keys = [f"k{number:04}" for number in range(1200)]
+        forgetful_store.put_many(dict.fromkeys(keys, 1))
+        assert _delete_and_read_on(forgetful_store, keys, 100), f"`forgetful_store` remembers {len(keys)} deletions"
 
     def test_a_cursor_of_another_store_is_not_taken(self, feed: VersionedStore) -> None:
         cursor, _ = feed.changes()
@@ -720,6 +896,50 @@ class StoreContract(StoreFixtures):
 
     def test_random_histories_agree_with_a_dict(self, store: Store, reopen: Callable[[Store], Store] | None) -> None:
         run_random_histories(store, reopen, examples=self.random_histories, steps=30)
+
+    # In an outage, every call raises one of two errors. Afterwards the same object works again.
+
+    def test_an_outage_raises_store_unavailable_or_outcome_unknown(
+        self, store_outage: Callable[[], AbstractContextManager[object]], store: Store
+    ) -> None:
+        reads, writes = _calls_to_the_server(store)
+        before = store.list()
+        with store_outage():
+            calls = {name: Call(partial(_outcome, call)) for name, call in (reads | writes).items()}
+            outcomes = {name: call.result(self.patience) for name, call in calls.items()}
+        wrong = {
+            name: outcome
+            for name, outcome in outcomes.items()
+            if not isinstance(outcome, (StoreUnavailable, OutcomeUnknown) if name in writes else StoreUnavailable)
+        }
+        assert not wrong, "in an outage, raise StoreUnavailable, or OutcomeUnknown for a write that may have arrived"
+        _wait_for_the_server(store, self.patience)
+        changed = {*before} ^ {*store.list()}
+        refused = {name for name, outcome in outcomes.items() if isinstance(outcome, StoreUnavailable)}
+        assert not changed & refused, "these writes raised StoreUnavailable, and were stored later"
+
+    def test_after_an_outage_the_feed_and_the_notices_go_on(
+        self, store_outage: Callable[[], AbstractContextManager[object]], feed: VersionedStore
+    ) -> None:
+        version = feed.compare_and_set("k", 1, 0)
+        cursor, reconnects = feed.changes()[0], feed.reconnects
+        with ExitStack() as stack:
+            if (notices := feed.notices()) is not None:
+                stack.callback(notices.close)
+            with store_outage():
+                call_with_timeout(self.patience, partial(_outcome, partial(feed.get, "k")))
+            _wait_for_the_server(feed, self.patience)
+            assert feed.compare_and_set("k", 2, version) > cursor
+            changes = _changes_or_expired(feed, cursor)[1]
+            assert changes is None or [change.key for change in changes] == ["back", "k"]
+            if _overrides(feed, "reconnects"):
+                assert feed.reconnects > reconnects, "`reconnects` has not counted the lost connection"
+            limit, heard = time.monotonic() + self.patience, 0
+            while notices is not None and heard < 3:  # the first may only announce the new connection
+                assert time.monotonic() < limit, "writes produce no notice after an outage"
+                notices.clear()
+                feed.put("k", 3)
+                heard = heard + 1 if select([notices], [], [], 0.5)[0] else 0
 
     # The optional operations. The defaults of `VersionedStore` pass these tests.
 

@@ -42,6 +42,8 @@ class Medium:
     """Delivers a message to the agent with this id, regardless of its recipient. None if unsupported."""
     inject: Callable[[str, bytes], Awaitable[None]] | None = None
     """Delivers raw bytes to the agent with this id as if they were a message. None if unsupported."""
+    outage: Callable[[], AbstractAsyncContextManager[object]] | None = None
+    """Breaks all connections, and refuses new ones until its block ends. Give it to opt in to the tests of outages."""
 
 
 OpenMedium: TypeAlias = Callable[[], AbstractAsyncContextManager[Medium]]
@@ -314,6 +316,35 @@ async def _verified(party: Party) -> Message:
     return message
 
 
+def _outage_of(agents: Agents) -> Callable[[], AbstractAsyncContextManager[object]]:
+    if agents.medium.outage is None:
+        pytest.skip("opt in with `Medium(outage=...)`")
+    return agents.medium.outage
+
+
+async def _reach(sender: Party, receiver: Party, patience: float, topics: list[Topic] | None = None) -> list[int]:
+    """Send end markers, directly or on `topics`, until one arrives. Return the numbers that arrived before it."""
+    numbers: list[int] = []
+    markers: set[str] = set()
+    limit = time.monotonic() + patience
+    while time.monotonic() < limit:
+        marker = sender.message(_END, receiver if topics is None else None, topics or ())
+        markers.add(marker.id)
+        with suppress(Undeliverable):
+            await sender.post(marker)
+        with suppress(TimeoutError):
+            while True:
+                if (message := await receiver.transport.receive_verified(timeout=0.1)) is None:
+                    continue
+                await receiver.within(receiver.transport.acknowledge([message]))
+                if message.id in markers:
+                    return numbers
+                if message.payload["n"] != _END:
+                    numbers.append(message.payload["n"])
+    missing = "reconnect" if topics is None else "restore the subscriptions"
+    raise AssertionError(f"no message has arrived {patience} s after the outage; {missing} when the server is back")
+
+
 _WORKER = Path(__file__).with_name("_worker.py")
 
 
@@ -506,6 +537,37 @@ class TransportContract(TransportFixtures):
         for other in (Topic("news"), Topic("news", {"lang": "de"}), Topic("news", {"lang": "en"}, "2"), Topic("News")):
             await alice.send(1, topics=[other])
         assert await _received_from(alice, bob) == [[]]
+
+    @with_agents
+    async def test_a_topic_is_never_read_as_a_pattern(self, agents: Agents) -> None:
+        alice, bob = await agents.start(2)
+        odd = [Topic(name) for name in ("*", ">", "#", "+", "a.*", "a.>", "a/#", "a b\r\n", "..", "名前", "x" * 1024)]
+        for topic in odd:
+            await bob.subscribe(topic)
+        for name in ("a", "a.b", "a/b", "a_b", "x" * 1023):
+            await alice.send(len(odd), topics=[Topic(name)])
+        for number, topic in enumerate(odd):
+            await alice.send(number, topics=[topic])
+        assert await _received_from(alice, bob) == [[*range(len(odd))]]
+
+    @with_agents
+    async def test_subscribing_twice_is_one_subscription(self, agents: Agents) -> None:
+        alice, bob = await agents.start(2)
+        await bob.subscribe(_NEWS)
+        await bob.subscribe(_NEWS)
+        await alice.send(1, topics=[_NEWS])
+        assert await _received_from(alice, bob) == [[1]]
+        await bob.unsubscribe(_NEWS)
+        await alice.send(2, topics=[_NEWS])
+        assert await _received_from(alice, bob) == [[]]
+
+    @with_agents
+    async def test_two_senders_may_use_the_same_message_id(self, agents: Agents) -> None:
+        *senders, bob = await agents.start(3)
+        for number, sender in enumerate(senders):
+            await sender.post(Message(id="same", recipient=bob.id, payload={"n": number}).sign(sender.identity))
+            await sender.send(_END, bob)
+            assert await bob.checked_until(_END) == [number]
 
     @with_agents
     async def test_a_topic_without_subscribers_is_no_error_and_reaches_nobody(self, agents: Agents) -> None:
@@ -1012,6 +1074,54 @@ class TransportContract(TransportFixtures):
         await bob.start()
         await alice.send(_END, bob)
         assert await bob.checked_until(_END) == [1, 2, 3]
+
+    # An outage raises no error of a client library, and the transport recovers without a restart.
+
+    @with_agents
+    async def test_after_an_outage_it_reconnects_and_restores_its_subscriptions(self, agents: Agents) -> None:
+        outage = _outage_of(agents)
+        alice, bob = await agents.start(2)
+        await bob.subscribe(_NEWS)
+        for _ in range(2):
+            async with outage():
+                await asyncio.sleep(self.blocked_sec)  # the first attempts to reconnect fail
+            await _reach(alice, bob, self.patience)
+            await _reach(bob, alice, self.patience)
+            await _reach(alice, bob, self.patience, [_NEWS])
+
+    @with_agents
+    async def test_in_an_outage_a_message_is_refused_counted_or_delivered_later(self, agents: Agents) -> None:
+        outage = _outage_of(agents)
+        alice, bob = await agents.start(2)
+        async with outage():
+            sending = [asyncio.create_task(alice.transport.send(alice.message(number, bob))) for number in range(3)]
+            with pytest.raises(TimeoutError):
+                await bob.transport.receive(self.blocked_sec)
+        outcomes = await alice.within(asyncio.gather(*sending, return_exceptions=True))
+        wrong = [outcome for outcome in outcomes if not isinstance(outcome, Undeliverable | None)]
+        assert not wrong, "in an outage, send() may raise only Undeliverable"
+        received = await _reach(alice, bob, self.patience)
+        missing = [number for number, outcome in enumerate(outcomes) if outcome is None and number not in received]
+        if missing and self.delivery == "at most once":
+            with suppress(TimeoutError):
+                await self.comes_true(lambda: self.lost(agents.all) >= len(missing))
+            assert self.lost(agents.all) >= len(missing), "messages were lost and not counted"
+        else:
+            assert not missing, "send() returned for messages that never arrived"
+
+    @with_agents
+    async def test_a_stop_in_an_outage_leaves_nothing_running(self, agents: Agents) -> None:
+        outage = _outage_of(agents)
+        alice, bob = agents.make(), agents.make()
+        before = asyncio.all_tasks()
+        await bob.start()
+        async with outage():
+            await asyncio.sleep(self.blocked_sec)
+            await bob.stop()
+            await self.comes_true(lambda: not asyncio.all_tasks() - before)
+        await alice.start()
+        await bob.start()
+        await _reach(alice, bob, self.patience)
 
     # The same guarantees hold across processes.
 
