@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from datetime import date
+from decimal import Decimal
 
 import pytest
 from pydantic import BaseModel
@@ -108,6 +109,12 @@ def test_its_own_output_type_keeps_its_validators():
 def test_the_model_is_held_to_the_type_that_the_caller_wants(kind, replies, result):
     app, shop = App("memory"), Shop([[("final_result", {"result": each})] for each in replies])
     assert app.run(app.add("clerk", shop.agent).returning(kind).ask("Read.")) == result
+
+
+def test_a_decimal_in_the_result_has_the_digits_that_the_model_wrote():
+    app, shop = App("memory"), Shop([[("final_result", '{"result": [1.234567890123456789, 1.10]}')]])
+    result = app.run(app.add("clerk", shop.agent).returning(list[Decimal]).ask("Read."))
+    assert [*map(str, result)] == ["1.234567890123456789", "1.10"]
 
 
 def test_deps_are_made_from_the_task_and_images_are_attached():

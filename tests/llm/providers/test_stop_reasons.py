@@ -78,6 +78,15 @@ def endings(api, stream):
     return {reason: Raw(sent.replace(usual, f'reason": "{reason}"').encode(), kind) for reason in reasons}
 
 
+async def test_a_whole_reply_of_anthropic_keeps_the_digits_of_its_calls():
+    body = Wire("anthropic").whole(PAY)
+    body["content"][-1]["input"] = {"amount": "AMOUNT"}
+    async with serving("anthropic") as (server, provider):
+        server.will(Raw(json.dumps(body).replace('"AMOUNT"', "1.234567890123456780").encode(), "application/json"))
+        (call,) = (await provider.complete([HELLO])).tool_calls
+    assert (call.raw, call.arguments) == ('{"amount":1.234567890123456780}', {"amount": 1.2345678901234568})
+
+
 async def reply_of(provider, stream):
     return [piece async for piece in provider.stream([HELLO])][-1] if stream else await provider.complete([HELLO])
 

@@ -6,7 +6,7 @@ import json
 import logging
 import operator
 from contextlib import suppress
-from functools import reduce
+from functools import partial, reduce
 from typing import TYPE_CHECKING, Any
 
 from pydantic_ai import (
@@ -15,6 +15,7 @@ from pydantic_ai import (
     ModelRequest,
     ModelResponse,
     ModelRetry,
+    RunContext,
     StructuredDict,
     TextPart,
     ToolOutput,
@@ -23,7 +24,7 @@ from pydantic_ai.capabilities import ReinjectSystemPrompt
 from pydantic_ai.durable_exec import is_non_retryable
 
 from converge.app import GiveUp, current_journal
-from converge.core.plain import to_json
+from converge.core.plain import parse_json, to_json
 from converge.core.tools import as_plain, value_schema
 from converge.extensions.llm import result_validator, task_message
 from converge.pydantic_ai._durable import Durability, DurableAgent
@@ -88,6 +89,17 @@ def _schema_of(output_type: object) -> Plain:
     return None
 
 
+def _as_written(ctx: RunContext[Any], arguments: Any) -> Any:  # noqa: ANN401  # JSON
+    """Return the arguments of the current call with the digits that the model wrote; pydantic makes floats of them."""
+    response = next((each for each in reversed(ctx.messages) if isinstance(each, ModelResponse)), None)
+    for call in response.tool_calls if response else ():
+        if call.tool_call_id == ctx.tool_call_id and isinstance(call.args, str):
+            with suppress(ValueError):
+                if json.loads(call.args) == arguments:  # a hook may have changed them
+                    return json.loads(call.args, parse_float=partial(parse_json, exact=True))
+    return arguments
+
+
 def _output_type(schema: Any) -> ToolOutput[Plain]:  # noqa: ANN401  # JSON
     """Return an output that fits `schema`. The model gives it as `{"result": …}`, since arguments are an object."""
     definitions = {key: schema[key] for key in ("$defs", "definitions") if key in schema}
@@ -95,9 +107,9 @@ def _output_type(schema: Any) -> ToolOutput[Plain]:  # noqa: ANN401  # JSON
     enclosing = {"type": "object", "properties": {"result": result}, "required": ["result"], **definitions}
     checked = result_validator(enclosing)
 
-    async def report(arguments: Any) -> Any:  # noqa: ANN401  # replaced below
+    async def report(ctx: RunContext[Any], arguments: Any) -> Any:  # noqa: ANN401  # replaced below
         try:
-            checked(arguments)
+            arguments = checked(_as_written(ctx, arguments))
         except ValueError as error:
             raise ModelRetry(str(error)) from None
         return arguments["result"]

@@ -7,8 +7,10 @@ import hashlib
 import json
 import re
 from contextlib import suppress
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Unpack
 
+import msgspec
 from attrs import evolve, frozen
 
 from converge.extensions.llm._providers.base import Request
@@ -105,8 +107,19 @@ class AnthropicProvider(VendorProvider):
 
     def _call(self, client: AsyncAnthropic, arguments: dict[str, Any], *, stream: bool) -> Awaitable[Any]:
         create: Any = client.messages.create  # its overloads expect literals
-        call: Awaitable[Any] = create(**arguments, stream=True) if stream else create(**arguments)
+        call: Awaitable[Any] = create(**arguments, stream=True) if stream else self._whole(client, arguments)
         return call
+
+    async def _whole(self, client: AsyncAnthropic, arguments: dict[str, Any]) -> object:
+        """Return the response with the input of each call as JSON text, as in a stream: floats would lose digits."""
+        response = await client.messages.with_raw_response.create(**arguments)
+        body = self._body(await response.parse())
+        with suppress(LookupError, TypeError, ValueError, ArithmeticError, RecursionError):  # `_parse` names the fault
+            exact = json.loads(await response.read(), parse_float=Decimal)
+            for block, written in zip(body["content"], exact["content"], strict=True):
+                if block["type"] == "tool_use" and isinstance(written["input"], dict):
+                    block["input"] = msgspec.json.Encoder(decimal_format="number").encode(written["input"]).decode()
+        return body
 
     def _parse(self, body: Mapping[str, Any]) -> Reply:
         blocks = body.get("content")
