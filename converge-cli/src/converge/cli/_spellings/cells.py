@@ -127,7 +127,7 @@ class Column:
         if not kinds.isdisjoint(NUMBERS):
             yield read_number(text, conventions, column=self.name, unit=self._unit, is_whole=not self._has_fractions)
         if "bool" in kinds:
-            yield _BOOLEANS.get(fold(text))
+            yield _BOOLEANS.get(text.lower().removesuffix("."))
         if "uuid" in kinds and (found := re.fullmatch(r"\{(.*)\}|urn:uuid:(.*)", text)):
             yield found[1] or found[2]
         if "time" in kinds:

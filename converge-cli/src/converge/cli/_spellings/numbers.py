@@ -17,7 +17,7 @@ __all__ = ["read_digits", "read_number"]
 _NUMBER: Final = re.compile(
     r"(?P<sign>[-+]?) ?(?P<before>[A-Z]{0,3}[^\w\s.,'+-]?) ?(?P<inner_sign>[-+]?)"
     r"(?P<digits>[.,]?[0-9]+(?:[.,' ][0-9]+)*\.?)(?P<exponent>[eE][-+]?[0-9]+)?"
-    r"(?P<last_sign>-?) ?(?P<after>[^\d\s.,'+-][^\d\s+-]{0,11})?(?P<end_sign>-?)"
+    r"(?P<last_sign>-?) ?(?P<after>[^\d\s.,'_+-][^\d\s+-]{0,11})?(?P<end_sign>-?)"
 )
 _BY_MARK: Final = {
     "point": re.compile(
