@@ -45,9 +45,9 @@ def install(source: Path, environment: Path) -> Path:
     return python
 
 
-def write_store(python: Path, kind: str, folder: Path) -> None:
-    """Let a release fill a store in `folder`. A PostgreSQL store is saved there as a dump."""
-    command = (python, "-m", "tests.releases.record", "store")
+def write_store(python: Path, kind: str, folder: Path, content: str) -> None:
+    """Let a release fill a store in `folder`, with a command of record.py. A PostgreSQL store is saved as a dump."""
+    command = (python, "-m", "tests.releases.record", content)
     if kind != "postgres":
         run(*command, json.dumps({"use": kind, "path": "store"}), cwd=folder)
         return
@@ -67,15 +67,21 @@ def anonymize(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 
 def record(python: Path, source: Path, target: Path) -> None:
-    """Write api.txt, and an archive for each kind of store that the release has, into `target`."""
+    """Write api.txt, and archives of each kind of store that the release has, into `target`."""
     target.mkdir(exist_ok=True)
-    (target / "api.txt").write_text(run(python, "-m", "tests.releases.record", "api", source), encoding="utf-8")
-    for distribution in source.glob("converge-storage-*"):
-        kind = distribution.name.removeprefix("converge-storage-")
-        with tempfile.TemporaryDirectory() as folder:
-            write_store(python, kind, Path(folder))
-            with tarfile.open(target / f"{kind}.tar.xz", "w:xz") as archive:
-                archive.add(folder, ".", filter=anonymize)
+    api = run(python, "-m", "tests.releases.record", "api", source)
+    (target / "api.txt").write_text(api, encoding="utf-8")
+    folders = {"store": target}
+    if "\n name current_journal\t" in api:  # it has durable tasks
+        folders |= {ending: target / ending for ending in ("stopped", "killed")}
+    for content, archives in folders.items():
+        archives.mkdir(exist_ok=True)
+        for distribution in source.glob("converge-storage-*"):
+            kind = distribution.name.removeprefix("converge-storage-")
+            with tempfile.TemporaryDirectory() as folder:
+                write_store(python, kind, Path(folder), content)
+                with tarfile.open(archives / f"{kind}.tar.xz", "w:xz") as archive:
+                    archive.add(folder, ".", filter=anonymize)
 
 
 def main() -> None:

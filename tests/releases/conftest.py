@@ -10,7 +10,7 @@ from local_postgres import LocalPostgres
 
 from converge.plugins import default_manager
 from scripts import add_release
-from tests.releases.recorded import FOLDER, STORES
+from tests.releases.recorded import DURABLE_STORES, FOLDER, STORES
 from tests.releases.samples import WRITTEN_AT, clock_set_to
 
 
@@ -56,19 +56,20 @@ def pytest_generate_tests(metafunc):
     """All kinds of store hold the same records, so `make test` runs most tests on SQLite alone."""
     if "written" not in metafunc.fixturenames:
         return
+    is_durable = getattr(metafunc.module, "READS_DURABLE_WORK", False)
     cases = []
-    for release, kind in STORES:
-        is_quick = kind == "sqlite" or getattr(metafunc.function, "on_every_kind", False)
-        cases.append(pytest.param((release, kind, "committed"), marks=() if is_quick else pytest.mark.soak))
-        cases.append(pytest.param((release, kind, "fresh"), marks=pytest.mark.soak))
+    for *folders, kind in DURABLE_STORES if is_durable else STORES:
+        is_quick = "stopped" not in folders and (kind == "sqlite" or getattr(metafunc.function, "on_every_kind", False))
+        cases.append(pytest.param((*folders, kind, "committed"), marks=() if is_quick else pytest.mark.soak))
+        cases.append(pytest.param((*folders, kind, "fresh"), marks=pytest.mark.soak))
     metafunc.parametrize("written", cases, indirect=True, ids="-".join)
 
 
 @pytest.fixture
 def written(request, tmp_path, record_again):
     """A store that the present code has never opened, unpacked in `tmp_path`, ten minutes after it was written."""
-    release, kind, origin = request.param
-    folder = FOLDER / release if origin == "committed" else record_again(release)
+    release, *ending, kind, origin = request.param
+    folder = (FOLDER / release if origin == "committed" else record_again(release)).joinpath(*ending)
     with tarfile.open(folder / f"{kind}.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         archive.extractall(tmp_path)

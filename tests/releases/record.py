@@ -1,7 +1,8 @@
 """Runs in the environment of a release, for scripts/add_release.py.
 
-python -m tests.releases.record api SOURCE     prints the public API
-python -m tests.releases.record store TABLE    fills the store that TABLE configures, in JSON
+python -m tests.releases.record api SOURCE              prints the public API
+python -m tests.releases.record store TABLE             fills the store that TABLE configures, in JSON
+python -m tests.releases.record stopped|killed TABLE    leaves durable work half done in that store
 """
 
 import json
@@ -21,5 +22,10 @@ if __name__ == "__main__":
                 from tests.releases.write_store import write_everything
 
                 write_everything(json.loads(table))
+        case ["stopped" | "killed" as ending, table]:
+            with clock_set_to(WRITTEN_AT):
+                from tests.releases.write_durable import write_durable
+
+                write_durable(json.loads(table), ending)
         case _:
             sys.exit(__doc__)

@@ -38,7 +38,7 @@ from converge.runtime.dead_letters import DeadLetterQueue
 from converge.runtime.executor import StandardExecutor
 from converge.runtime.limits import DecisionLimits
 from converge.runtime.loop import AgentRuntime
-from tests.releases.recorded import FIRST_RELEASE, FOLDER, RELEASES
+from tests.releases.recorded import FIRST_RELEASE, FOLDER, RELEASES, on_every_kind
 from tests.releases.samples import (
     AGED_TASKS,
     CROWD,
@@ -60,12 +60,6 @@ ANN, BOB = identity("ann"), identity("bob")
 def tasks(store):
     with closing(TaskManager(store)) as manager:
         yield manager
-
-
-def on_every_kind(test):
-    """Run a test on the file and PostgreSQL stores in `make test` too, not only in `make soak`."""
-    test.on_every_kind = True
-    return test
 
 
 def finish(tasks, agent, task_id):
@@ -367,5 +361,5 @@ async def test_the_replay_log_and_the_llm_recording_are_read(tmp_path):
 @pytest.mark.parametrize("release", RELEASES)
 def test_nothing_was_taken_out_of_what_a_release_records(release, record_again):
     committed, fresh = FOLDER / release, record_again(release)
-    assert {file.name for file in fresh.iterdir()} <= {file.name for file in committed.iterdir()}
+    assert [file for file in fresh.rglob("*") if not (committed / file.relative_to(fresh)).exists()] == []
     assert (committed / "api.txt").read_text("utf-8") == (fresh / "api.txt").read_text("utf-8")
