@@ -7,7 +7,7 @@ ADAPTERS := converge-pydantic-ai converge-langgraph converge-a2a  # they bring f
 MANIFESTS := pyproject.toml $(DISTRIBUTIONS:%=%/pyproject.toml) $(ADAPTERS:%=%/pyproject.toml)
 INSTALL := $(BIN)/python -m pip install --quiet --no-build-isolation --check-build-dependencies $(CONSTRAINTS)  # one backend for all
 
-.PHONY: demo demo-frameworks test check soak lowest clients wine docs screenshots bench build clean
+.PHONY: demo demo-frameworks test check soak releases lowest clients wine docs screenshots bench build clean
 
 demo: $(VENV)/installed  ## run the audit of the standard library
 	$(BIN)/converge run examples/audit/converge.toml --progress
@@ -15,7 +15,7 @@ demo: $(VENV)/installed  ## run the audit of the standard library
 demo-frameworks: $(VENV)/adapters  ## a Pydantic AI agent, a graph and a remote A2A agent in one pool
 	$(BIN)/python examples/frameworks/demo.py
 
-test soak: export PYTHONDONTWRITEBYTECODE =  # else each process that a test starts compiles all that it imports
+test soak releases: export PYTHONDONTWRITEBYTECODE =  # else each process that a test starts compiles all that it imports
 test: $(VENV)/developing  ## run the tests
 	$(BIN)/python -m pytest -m "not soak" -n auto --no-loadscope-reorder $(TESTS)
 
@@ -30,8 +30,13 @@ soak: export CONVERGE_TESTS = thorough
 soak: $(VENV)/developing  ## the long runs, a real model, and the tests of `make test` with all of their random examples
 	$(BIN)/python -m pip install --quiet --group docs --group real-model
 	$(BIN)/python -m pytest tests/real_model  # skipped without llama-server
-	$(BIN)/python -m pytest -n auto --no-loadscope-reorder --timeout 3600 --ignore tests/real_model --ignore tests/real_clients
+	$(BIN)/python -m pytest -n auto --no-loadscope-reorder --timeout 3600 --ignore tests/real_model --ignore tests/real_clients --ignore tests/releases
+	$(MAKE) releases GUARD=--changed  # what the present suite has unchanged has just run
 	$(MAKE) lowest
+
+releases: $(VENV)/developing  ## run the tests and programs of each release on the present code; RELEASE= and TESTS= choose a part
+	$(if $(RELEASE)$(TESTS),,$(BIN)/python -m pytest -n auto --no-loadscope-reorder --timeout 3600 tests/releases)
+	$(BIN)/python -m tests.releases.guard $(GUARD) $(RELEASE:%=--release %) $(TESTS)
 
 lowest: $(VENV)/developing  ## run the tests with the lowest allowed version of each dependency
 	$(BIN)/python scripts/release.py lowest > $(VENV)/lowest.txt

@@ -1,4 +1,7 @@
-"""The examples and plugins of each release run unchanged on the present code. These tests need the git history."""
+"""The examples and plugins of each release run unchanged on the present code. These tests need the git history.
+
+What the tests of a release already do is left to the folder `guard`, which runs them.
+"""
 
 import json
 import os
@@ -63,14 +66,6 @@ def test_the_research_team_answers_and_does_so_again_after_an_upgrade(release, s
         for python in pythons:
             output = run(folder, *command, "--set", f"store.path={name}.db", python=python)
             assert output == "the answer is in answer.md\n"
-
-
-@every_release
-def test_the_examples_pass_their_own_tests(release, source):
-    if release == FIRST_RELEASE:  # one of its tests quotes an error text that the next release reworded
-        test = source / "tests/examples/research/test_research.py"
-        test.write_text(test.read_text("utf-8").replace("or give api_key", "or pass api_key"), "utf-8")
-    run(source, *PYTEST, "tests/examples")
 
 
 @later_releases
