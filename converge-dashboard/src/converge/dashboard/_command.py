@@ -66,7 +66,10 @@ def dashboard(store: str | None, address: Address, hosts: tuple[str, ...], with_
     from converge.dashboard._server import Dashboard  # `converge run` imports this module, and needs no web server
     from converge.inspection import current_user
 
-    with _open_with_run(named) if with_run else named.open(create=False, read_only=True) as opened, _listen(address) as listener:
+    with (
+        _open_with_run(named) if with_run else named.open(create=False, read_only=True) as opened,
+        _listen(address) as listener,
+    ):
         if not opened.shared:
             raise click.UsageError(
                 f"{named.where}: the store {named.table['use']!r} lives in one process, so the dashboard cannot see "
