@@ -61,6 +61,7 @@ NEEDS = {
         core/core/test_notices.py::test_many_writes_*
         core/core/test_notices.py::test_an_event_loop_*
         core/runtime/test_waiting.py::test_a_watch_of_a_silent_store_*[memory]
+        storage_sqlite/test_lanes.py::test_holds_reach_other_objects_and_send_no_notice
     """,
     "the file store": """
         core/runtime/test_waiting.py::*[file]
@@ -68,6 +69,10 @@ NEEDS = {
     "/proc to count open files": """
         core/runtime/test_cycles.py::test_cycles_under_traffic_*
         storage_sqlite/test_opening.py::test_*_descriptor*
+    """,
+    "what Wine lacks: symbolic links, and fast file calls": """
+        storage_sqlite/test_sqlite_store.py::test_store_objects_on_one_file_see_each_other_through_a_link_too
+        storage_sqlite/test_sqlite_store.py::test_asking_for_changes_costs_microseconds
     """,
     "the frameworks that `make wine` does not install": """
         core/app/test_kinds.py::test_the_stored_names_*

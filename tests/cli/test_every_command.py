@@ -200,7 +200,8 @@ def test_the_a2a_server_passes_a_task_on(converge):
         assert b"bike delivered maps" in reply.read()
 
 
-def test_the_hub_starts(converge):
+def test_the_hub_starts(tmp_path):
+    converge = Project(tmp_path)
     with (
         converge.serving("hub", "--port", "0", "--http", "127.0.0.1:0", until=r"(http://[\d.:]+)\D") as url,
         fetch(f"{url[1]}/health") as reply,
@@ -208,9 +209,10 @@ def test_the_hub_starts(converge):
         assert reply.status == 200
 
 
-def test_plugins_are_listed_checked_and_created(converge):
+def test_plugins_are_listed_checked_and_created(tmp_path):
+    converge = Project(tmp_path)
     assert "sqlite" in converge("plugins", "list")
-    assert "sqlite" in converge("plugins", "check", "--kind", "store", code=1 if IS_WINDOWS else 0)
+    assert "sqlite" in converge("plugins", "check", "--kind", "store", "--timeout", "120", code=1 if IS_WINDOWS else 0)
     converge("plugins", "new", "store", "shelf")
     assert [*converge.folder.glob("*shelf/pyproject.toml")]
 
@@ -227,5 +229,5 @@ def test_a_new_project_works_with_the_line_that_init_prints_and_serves_its_dashb
 
 @pytest.mark.skipif(not IS_WINDOWS, reason="they work here")
 @pytest.mark.parametrize("command", ["mcp serve --pool fleet", "work", "fence 1 -- true", "store ls file:x"])
-def test_what_windows_lacks_is_refused_in_one_line(converge, command):
-    assert "Linux or macOS" in converge(*command.split(), code=2)
+def test_what_windows_lacks_is_refused_in_one_line(tmp_path, command):
+    assert "Linux or macOS" in Project(tmp_path)(*command.split(), code=2)
