@@ -6,7 +6,7 @@ import asyncio
 import logging
 import sys
 from contextvars import Context, ContextVar, copy_context
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from converge.app._durable.replay import Replay
@@ -36,9 +36,9 @@ class Attempt:
     _awaited: list[Task] | None = None
     _tying: asyncio.Task[None] | None = None
 
-    def __init__(self, task: Task, context: AgentContext) -> None:
+    def __init__(self, task: Task, context: AgentContext, job: asyncio.Task[Any] | None) -> None:
         self.task, self.context = task, context
-        self.job = asyncio.current_task()
+        self.job = job
         self.outer_error = sys.exception()
         """What the code around the event loop is handling, if anything. The job sees it too."""
 

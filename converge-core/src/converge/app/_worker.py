@@ -208,7 +208,7 @@ class Worker(BackgroundAgent):
 
     async def _do(self, task: Task) -> Decision:
         self._enter_job()
-        current_attempt.set(attempt := Attempt(task, self.context))
+        current_attempt.set(attempt := Attempt(task, self.context, _current_job.get()))
         on_wait.set((waits := _BlockingWaits(attempt.context)).note)
         try:
             if "session" in task.constraints:
