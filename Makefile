@@ -19,12 +19,13 @@ test soak releases: export PYTHONDONTWRITEBYTECODE =  # else each process that a
 test: $(VENV)/developing  ## run the tests
 	$(BIN)/python -m pytest -m "not soak" -n auto --no-loadscope-reorder $(TESTS)
 
-check: $(VENV)/developing  ## lint, format, types, layers, private imports
+check: $(VENV)/developing  ## lint, format, types, layers, private imports, the calls that a task costs
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache
 	$(BIN)/python scripts/check_private_imports.py
+	$(BIN)/python scripts/count_calls.py
 
 soak: export CONVERGE_TESTS = thorough
 soak: $(VENV)/developing  ## the long runs, a real model, and the tests of `make test` with all of their random examples

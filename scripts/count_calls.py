@@ -1,0 +1,219 @@
+"""Count the Python calls that one task costs on SQLite, and fail above the bars. `make check` runs it.
+
+submit      the caller, in `submit_many`
+coroutine   a worker with a full queue, which claims and reports in batches
+plain       the same for a plain function, plus the one process that runs it
+
+A figure is the number of calls that Converge's own code makes, divided by the number of tasks. Resuming a coroutine is
+a call; calls into C and within libraries are left out. The clock stands still, and the event loop, the store and the
+process take turns, so the load of the machine changes nothing.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import gc
+import os
+import selectors
+import sys
+import tempfile
+import time
+from collections import Counter, deque
+from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import closing
+from typing import TYPE_CHECKING, Any, Self
+from unittest.mock import patch
+
+from converge.app import App
+from converge.coordination.task_manager import TaskManager
+from converge.extensions.storage.sqlite import SQLiteStore
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from types import FrameType
+
+    from converge.app import TaskFunction
+
+# Half a call above the figures, for each version of Python: they count differently. Other versions have no bars.
+# Lower a bar when you can; raise one only with a reason in the commit.
+BARS = {
+    (3, 11): {"submit": 78.7, "coroutine": 267.6, "plain": 387.3},
+    (3, 12): {"submit": 76.7, "coroutine": 264.1, "plain": 378.2},
+    (3, 13): {"submit": 76.7, "coroutine": 264.1, "plain": 377.0},
+}
+PATIENCE_SEC = 120
+TEXT = "x" * 200
+
+app = App()  # on the store that `main` names in the environment
+calls: Counter[str] = Counter()
+
+
+def count(frame: FrameType, event: str, _argument: object) -> None:
+    """Count a call from Converge's code. For `sys.setprofile`."""
+    if event == "call" and (caller := frame.f_back) is not None and frame.f_globals is not globals():
+        module = caller.f_globals.get("__name__", "")
+        # What converge.core.plain checks depends on the bytes of the current time.
+        if module.startswith("converge.") and module != "converge.core.plain":
+            calls[f"{module}:{caller.f_code.co_qualname} calls {frame.f_code.co_qualname}"] += 1
+
+
+def counted(function: Callable[..., Any], *arguments: object) -> Any:  # noqa: ANN401  # what the function returns
+    """Call `function`, and count the calls that it makes in this thread."""
+    sys.setprofile(count)
+    try:
+        return function(*arguments)
+    finally:
+        sys.setprofile(None)
+
+
+def take_calls() -> dict[str, int]:
+    """Return the calls since the last time."""
+    taken = dict(calls)
+    calls.clear()
+    return taken
+
+
+@app.task
+async def coroutine(text: str) -> None:
+    """Do nothing."""
+
+
+@app.task(concurrency=1, isolation="process")
+def plain(text: str) -> dict[str, int] | None:
+    """Do nothing. Without a text, return the calls of this process."""
+    gc.disable()
+    sys.setprofile(count)
+    return None if text else take_calls()
+
+
+class Turns(selectors.DefaultSelector):
+    """Gives the store's thread a turn when the event loop is idle, and the process when both are."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.jobs: deque[Callable[[], None]] = deque()  # for threads
+        self.on_idle: Callable[[], bool] | None = None  # returns whether it has woken the loop; None: no turns
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        """Return the descriptors that are ready, if it is their turn."""
+        if self.on_idle is not None and timeout == 0:
+            return []
+        if self.jobs:
+            self.jobs.popleft()()
+            return []
+        if self.on_idle is None:
+            return super().select(timeout)
+        if self.on_idle():
+            return []
+        return super().select(PATIENCE_SEC) or sys.exit("the worker is stuck; does it now need a timer to go on?")
+
+
+class Loop(asyncio.SelectorEventLoop):
+    """An event loop that waits while a thread works for it."""
+
+    def __init__(self) -> None:
+        self.turns = Turns()
+        super().__init__(self.turns)
+
+    def run_in_executor(self, executor: Executor | None, func: Callable[..., Any], *args: object) -> asyncio.Future:
+        """Queue a call for the next turn of the threads."""
+        if self.turns.on_idle is None or executor is None:
+            return super().run_in_executor(executor, func, *args)
+        future = self.create_future()
+
+        def job() -> None:
+            done = executor.submit(counted, func, *args)
+            error = done.exception()
+            if future.cancelled():
+                return
+            if error is None:
+                future.set_result(done.result())
+            else:
+                future.set_exception(error)
+
+        self.turns.jobs.append(job)
+        return future
+
+
+class Batch:
+    """The tasks of one measurement. It has the calls for `submitting` and for `doing` them, and the last `result`."""
+
+    async def run(self, function: TaskFunction, texts: list[str], observer: TaskManager) -> Self:
+        """Fill the queue while the worker waits, then let it work until all tasks have ended."""
+        turns = asyncio.get_running_loop().turns
+        with ThreadPoolExecutor(1) as caller:
+            handles = caller.submit(counted, function.submit_many, texts).result()
+        self.submitting = take_calls()
+        unfinished, finished = deque(handle.id for handle in handles), asyncio.Event()
+
+        def check() -> bool:
+            sys.setprofile(None)
+            while unfinished and (task := observer.get_task(unfinished[0])).state.is_final:
+                if task.error:
+                    sys.exit(f"a task failed: {task.error}")
+                self.result = task.result
+                unfinished.popleft()
+            if unfinished:
+                sys.setprofile(count)
+            else:
+                finished.set()
+            return finished.is_set()
+
+        turns.on_idle = check
+        sys.setprofile(count)
+        await finished.wait()
+        turns.on_idle = None
+        self.doing = take_calls()
+        return self
+
+
+async def measure(observer: TaskManager) -> dict[str, Counter[str]]:
+    """Return the calls for each task, by figure and by place. `observer` has its own connection to the store."""
+
+    def per_task(tasks: int, *parts: dict[str, int]) -> Counter[str]:
+        return Counter({place: total / tasks for place, total in sum(map(Counter, parts), Counter()).items()})
+
+    async with app.workers():
+        now = time.monotonic()
+        with patch.object(time, "monotonic", lambda: now):
+            await Batch().run(coroutine, [TEXT] * 200, observer)  # the first tasks import modules and fill caches
+            coroutines = await Batch().run(coroutine, [TEXT] * 1000, observer)
+            await Batch().run(plain, [TEXT] * 50 + [""], observer)
+            functions = await Batch().run(plain, [TEXT] * 199 + [""], observer)
+    return {
+        "submit": per_task(1000, coroutines.submitting),
+        "coroutine": per_task(1000, coroutines.doing),
+        "plain": per_task(200, functions.doing, functions.result),
+    }
+
+
+def main() -> None:
+    """Print the figures, and exit with 1 if one is above its bar."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--list", action="store_true", help="list the calls, to compare two commits with diff")
+    arguments = parser.parse_args()
+    for name in [name for name in os.environ if name.startswith("CONVERGE_")]:
+        del os.environ[name]
+    gc.disable()  # the callbacks of the collector would count
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        patch.dict(os.environ, CONVERGE_STORE=f"sqlite:{folder}/calls.db"),
+        # Notices would race with the replies of the process.
+        patch.multiple(SQLiteStore, notices=lambda _: None, notices_under=lambda _, _prefix: None),
+        SQLiteStore(f"{folder}/calls.db") as store,
+        closing(TaskManager(store)) as observer,
+        asyncio.Runner(loop_factory=Loop) as runner,
+    ):
+        found = runner.run(measure(observer))
+    bars = BARS.get(sys.version_info[:2], {})
+    for name, places in found.items():
+        sys.stdout.write(f"{name}: {places.total():.2f} calls for each task; the bar is {bars.get(name, 'not set')}\n")
+        if arguments.list:
+            sys.stdout.writelines(f"{number:8.2f} {place}\n" for place, number in sorted(places.items()))
+    if above := [name for name, bar in bars.items() if found[name].total() > bar]:
+        sys.exit(f"above the bar: {', '.join(above)}; to find the new calls, compare --list with the last commit's")
+
+
+if __name__ == "__main__":
+    main()
