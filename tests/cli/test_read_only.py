@@ -203,7 +203,7 @@ STATES = [
     *(("file", state) for state in ("unfinished batch", "unfinished deletions", "lost counters", "damaged record")),
     *((kind, release) for release, kind in STORES if kind != "postgres"),
 ]
-QUICK = {("sqlite", "log of a killed writer"), ("file", "unfinished batch")}
+QUICK = {("sqlite", "log of a killed writer")}
 
 
 @pytest.mark.parametrize(
@@ -333,6 +333,7 @@ def test_plugins_that_do_not_know_read_only_are_opened_as_ever(parent, converge,
             assert converge("store", "get", made("mine:store", {"k": 7}), "k").out == "7\n"
 
 
+@soak
 def test_the_dashboard_needs_write_access_only_for_an_action(converge, scene, monkeypatch, tmp_path):
     def serve(dashboard, _listener):
         dashboard._pages.render("now", {})
