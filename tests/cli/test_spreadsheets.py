@@ -14,7 +14,7 @@ from uuid import UUID
 
 import pytest
 
-from converge.app import App
+from converge.app import App, GiveUp
 from converge.cli._cleaning import ReadOptions, RowCleaner
 from converge.cli._rows import RowReader
 from converge.coordination.task_manager import TaskManager
@@ -174,6 +174,8 @@ def test_any_combination_of_forms_gives_the_clean_rows_or_names_the_option_that_
         ("kg", "N/A", None),
         ("unit_price", '"12.345.678.901.234.567.890,10"', Decimal("12345678901234567890.10")),
         ("unit_price", "1_000", Decimal(1000)),
+        ("unit_price", " $-   ", Decimal(0)),
+        ("unit_price", "- €", Decimal(0)),
         ("grade", "12.0", 12),
         ("sizes", '" [""a  b""]"', ["a  b"]),
         ("stock", "SoldOut.", Stock.OUT),
@@ -198,6 +200,14 @@ def test_a_cell_with_one_meaning_is_read(submit, name, cell, value):
     ("text", "cause", "option", "last"),
     [
         ("day\n03/04/2030", "line 2: day is '03/04/2030': it is ambiguous", "--dates dmy", date(2030, 4, 3)),
+        (
+            "day\n04/13/2030\n03.04.2030",
+            "line 3: day is '03.04.2030': it is ambiguous",
+            "--dates mdy",
+            date(2030, 3, 4),
+        ),
+        ("name;unit_price\na;1.234 €", "it is ambiguous", "--decimal comma", Decimal(1234)),
+        ("name,kg\na,1\nb,2\nTotal weight,3", "It looks like a totals row", "--skip-line 4", 2.0),
         ("day\n47576", "line 2: day is '47576'", "--dates serial", date(2030, 4, 3)),
         ("sent\n47576.75", "day number", "--dates serial", datetime.fromisoformat("2030-04-03T18:00")),
         ('kg\n"1,234"', "line 2: kg is '1,234': it is ambiguous", "--decimal point", 1234.0),
@@ -262,6 +272,9 @@ def test_what_is_left_out_or_assumed_is_said(submit):
 def test_without_a_worker_a_title_and_the_form_of_dates_are_not_guessed(submit):
     assert "if line 1 is a title, add --skip-line 1" in submit("Orders,\nname,day\na,b", name="other")
     assert submit("Orders,\nname\na", "--skip-line", "1", name="other") == [{"name": "a"}]
+    with pytest.raises(GiveUp, match="no parameter 'Name'"):
+        submit("Name\na", name="other")
+    assert "'Name' is sent under exactly this name" in submit.err
     assert "start a worker" in submit("day\n03/04/2030", "--dates", "dmy", name="other")
 
 

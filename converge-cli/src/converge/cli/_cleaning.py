@@ -82,6 +82,9 @@ class RowCleaner:
         """Yield the rows of CSV. Raises `ValueError` for the row at `reader.line`."""
         names = reader.csv_header(self._parameters or (), self.parameter_of)
         self._conventions.has_semicolons = reader.delimiter == ";"
+        if self._parameters is None and (typed := [name for name in names if name != name.lower() or " " in name]):
+            advice = "start a worker first, so that it is matched to a parameter"
+            click.echo(f"Warning: the column {typed[0]!r:.60} is sent under exactly this name; {advice}.", err=True)
         numbers = [str(number) for number in range(1, len(names) + 1)]
         for folded, name in self._skipped.items():
             if names and folded not in {*numbers, *map(fold, names)}:

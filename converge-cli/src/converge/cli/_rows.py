@@ -29,7 +29,7 @@ _MAX_PIPED_CHARACTERS: Final = 2**30
 _MAX_TITLE_LINES: Final = 50
 _MAX_HEADER_CHARACTERS: Final = 2**16
 _TOTAL: Final = re.compile(
-    r"(?:(?i:(?:grand |sub-?)?totals?)|Sum|SUM|Summe|Gesamt|Totaal|Totale|Somme|Suma|合計|合计):?"
+    r"(?:(?i:(?:grand |sub-?)?totals?)|Sum|SUM|Summe|Gesamt|Totaal|Totale|Somme|Suma|合計|合计):?(?: .*)?"
 )
 _FENCE: Final = re.compile(r"```\w*\s*")
 _DELIMITERS: Final = ",;\t|"

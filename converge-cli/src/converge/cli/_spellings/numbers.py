@@ -37,6 +37,8 @@ def read_number(text: str, conventions: Conventions, *, column: str, unit: str |
     `unit` and a currency sign are dropped. Raises `ValueError` or `Undecided` if it has several readings.
     """
     bare = text if unit is None else text.removeprefix(unit).removesuffix(unit).strip()
+    if _is_accounting_zero(bare):
+        return "0"
     bare = re.sub(r"^([^\w\s(]) ?\(", r"(\1", bare)  # as in $ (12.50)
     in_brackets = bare.startswith("(") and bare.endswith(")")
     if (found := _NUMBER.fullmatch(bare[1:-1].strip() if in_brackets else bare)) is None:
@@ -49,7 +51,9 @@ def read_number(text: str, conventions: Conventions, *, column: str, unit: str |
             option = shlex.quote(f"{column}={beside}")
             raise ValueError(f"expected a number; to read it without {beside!r}, add --unit {option}")
         conventions.note(f"the currency of {column}", beside, text)
-    digits = read_digits(found["digits"], conventions, is_whole=is_whole, may_be_grouped=not found["exponent"])
+    digits = read_digits(
+        found["digits"], conventions, is_whole=is_whole, may_be_grouped=not found["exponent"], is_bare=not beside
+    )
     if digits is None:
         return None
     if is_whole and not found["exponent"]:
@@ -58,9 +62,9 @@ def read_number(text: str, conventions: Conventions, *, column: str, unit: str |
 
 
 def read_digits(
-    text: str, conventions: Conventions, *, is_whole: bool = False, may_be_grouped: bool = True
+    text: str, conventions: Conventions, *, is_whole: bool = False, may_be_grouped: bool = True, is_bare: bool = True
 ) -> str | None:
-    """Like `read_number` for digits and the marks between them."""
+    """Like `read_number` for digits and the marks between them. They are `is_bare` without a unit or currency."""
     readings = {}
     for mark, pattern in _BY_MARK.items():
         if (found := pattern.fullmatch(text)) and (may_be_grouped or not found["gap"]):
@@ -68,11 +72,17 @@ def read_digits(
     if len(readings) == 2:
         if readings["point"] == readings["comma"]:
             return readings["point"]
-        return readings[_mark_of_thousands(text, readings, conventions, is_whole=is_whole)]
+        return readings[_mark_of_thousands(text, readings, conventions, is_whole=is_whole, is_bare=is_bare)]
     for mark, reading in readings.items():
         conventions.note(DECIMAL_MARK, mark, text)
         return reading
     return None
+
+
+def _is_accounting_zero(text: str) -> bool:
+    """Return whether this is a dash beside a currency sign, as in `$ -`."""
+    sign = text.removeprefix("-").strip() if text.startswith("-") else text.removesuffix("-").strip()
+    return sign not in ("", text) and _is_currency(sign)
 
 
 def _is_currency(text: str) -> bool:
@@ -80,14 +90,16 @@ def _is_currency(text: str) -> bool:
     return unicodedata.category(text[-1]) == "Sc" and re.fullmatch("(?:[A-Z]{2}|[ACR])?[^¢]", text) is not None
 
 
-def _mark_of_thousands(text: str, readings: dict[str, str], conventions: Conventions, *, is_whole: bool) -> str:
+def _mark_of_thousands(
+    text: str, readings: dict[str, str], conventions: Conventions, *, is_whole: bool, is_bare: bool
+) -> str:
     """Return the decimal mark for a number such as `1,234` or `1.234`."""
     if (mark := conventions.ask(DECIMAL_MARK)) is not None:
         return mark
     usual = "comma" if conventions.has_semicolons else "point"
     if is_whole and "." not in readings[usual] and not text.endswith("000"):  # the other reading is a fraction
         return usual
-    if not is_whole and "." in text:  # as in JSON
+    if not is_whole and "." in text and (is_bare or not conventions.has_semicolons):  # as in JSON
         if conventions.has_semicolons and conventions.warning is None:
             conventions.warning = (
                 f"line {conventions.line}: the point in {text!r} does not mark thousands. "

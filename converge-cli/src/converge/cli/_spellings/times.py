@@ -90,7 +90,9 @@ def _parts_of_date(text: str, conventions: Conventions) -> tuple[str, ...] | Non
         return last, first, second
     if max(int(first), int(second)) > 12:
         conventions.note(DATE_ORDER, "dmy" if int(first) > 12 else "mdy", text)
-    if (order := conventions.ask(DATE_ORDER)) not in ("dmy", "mdy"):
+    order = conventions.ask(DATE_ORDER)
+    is_unusual = order == "mdy" and f"{first}." in text and conventions.dates is None  # points suggest the day first
+    if order not in ("dmy", "mdy") or (is_unusual and int(second) <= 12):
         raise ValueError("it is ambiguous; add --dates dmy if the day comes first, or --dates mdy if the month does")
     return (last, second, first) if order == "dmy" else (last, first, second)
 
