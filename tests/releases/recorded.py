@@ -11,9 +11,3 @@ DURABLE_STORES = sorted(
     (file.parents[1].name, file.parent.name, file.name.removesuffix(".tar.xz")) for file in FOLDER.glob("*/*/*.tar.xz")
 )
 """The release, how its workers ended ("stopped" or "killed"), and the kind of store."""
-
-
-def on_every_kind(test):
-    """Run a test on the file and PostgreSQL stores in `make test` too, not only in `make soak`."""
-    test.on_every_kind = True
-    return test

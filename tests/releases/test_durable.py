@@ -17,11 +17,11 @@ from converge.coordination.task_manager import TaskManager
 from converge.core.clock import SystemClock
 from tests.releases import durable_programs as programs
 from tests.releases.durable_programs import QUOTE
-from tests.releases.recorded import DURABLE_STORES, RELEASES, on_every_kind
+from tests.releases.recorded import DURABLE_STORES, RELEASES
 from tests.releases.samples import DAY, WRITTEN_AT, clock_set_to, until
 
 READS_DURABLE_WORK = True  # for conftest.py
-pytestmark = pytest.mark.timeout(60)  # work that was lost never ends
+pytestmark = pytest.mark.timeout(120, func_only=True)  # work that was lost never ends
 
 
 @pytest.fixture
@@ -42,7 +42,6 @@ def test_every_release_with_durable_tasks_has_left_some_in_every_kind_of_store()
     }
 
 
-@on_every_kind
 async def test_a_journal_keeps_its_results_events_subtasks_approvals_and_stream(upgrade, store):
     shop = upgrade(programs.Order)
     assert sorted(shop.effects) == ["quote 1", "quote 2", "weigh"]

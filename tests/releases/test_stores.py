@@ -38,7 +38,7 @@ from converge.runtime.dead_letters import DeadLetterQueue
 from converge.runtime.executor import StandardExecutor
 from converge.runtime.limits import DecisionLimits
 from converge.runtime.loop import AgentRuntime
-from tests.releases.recorded import FIRST_RELEASE, FOLDER, RELEASES, on_every_kind
+from tests.releases.recorded import FIRST_RELEASE, FOLDER, RELEASES
 from tests.releases.samples import (
     AGED_TASKS,
     CROWD,
@@ -60,6 +60,12 @@ ANN, BOB = identity("ann"), identity("bob")
 def tasks(store):
     with closing(TaskManager(store)) as manager:
         yield manager
+
+
+def on_every_kind(test):
+    """Run a test on the file and PostgreSQL stores in `make test` too, not only in `make soak`."""
+    test.on_every_kind = True
+    return test
 
 
 def finish(tasks, agent, task_id):
