@@ -88,7 +88,8 @@ def run_tests(release, tree, tests, workers):
     (tree / "plan.json").write_text(json.dumps(plan), "utf-8")
     (tree / "outcomes.jsonl").write_text("")
     options = ["-p", "release_plugin", "-W", "ignore::DeprecationWarning", "--continue-on-collection-errors"]
-    options += ["-n", workers, "--dist", "loadfile", "--tb", "short", "-q"]
+    options += ["-n", workers, "--dist", "loadfile", "-q"]
+    options += ["--tb", "native"]  # pytest's own styles parse each file, which can raise SystemError on Python 3.11
     files = sorted({test.partition("::")[0] for test in tests})
     with (tree / "pytest.log").open("a") as log:
         command = [sys.executable, "-m", "pytest", *options, *files]
@@ -123,7 +124,7 @@ def check(release, tree, tests, known, workers):
         f"{len(unlisted)} differ unlisted, {counts['private']} need a private name, {counts['skipped']} skipped"
     )
     for test in unlisted:
-        print(f"\n____ {release} {test}\n{outcomes[test][1]}")
+        print(f"\n____ {release} {test}", *outcomes[test][1].splitlines()[-25:], sep="\n")
     problems = [f"{release}: differs, and is not listed: {test}" for test in unlisted]
     return problems + [f"{release}: is listed, but does not differ: {test}" for test in stale]
 
