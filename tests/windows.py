@@ -12,6 +12,9 @@ import pytest
 
 NEEDS = {
     "processes for agents, plain functions or tools": """
+        core/app/test_app.py::test_a_caller_that_goes_away_ends_the_work
+        core/app/test_app.py::test_a_failure_has_the_type_and_the_text_*
+        core/app/test_app.py::test_a_script_without_a_main_guard_*
         core/app/test_task_processes.py
         core/application/test_endpoint.py::test_many_processes_*
         core/application/test_endpoint.py::test_a_task_is_counted_once_*
@@ -26,6 +29,9 @@ NEEDS = {
         core/runtime/test_traces.py::test_a_tool_sees_the_span_of_its_call_wherever_*
     """,
     "Unix signals, process groups or fork": """
+        core/app/test_app.py::test_ctrl_c_leaves_*
+        core/app/test_app.py::test_run_without_an_argument_*
+        core/app/test_faults.py::test_a_message_that_kills_*
         core/application/test_keys_and_lock.py::test_a_child_that_inherited_*
         core/application/test_signals.py::test_the_first_signal_*
         core/application/test_signals.py::test_a_request_that_came_*
@@ -50,6 +56,8 @@ NEEDS = {
     """,
     "to delete or replace an open file": """
         core/application/test_runs.py::test_a_run_ends_when_its_store_is_deleted
+        core/observability/test_logging.py::test_a_file_gets_whole_lines_and_a_new_one_*
+        core/observability/test_logging.py::test_a_file_that_can_no_longer_be_written_*
     """,
     "inotify, or an event loop that waits for descriptors; Windows polls": """
         core/core/test_notices.py::test_each_change_*

@@ -228,6 +228,9 @@ def test_a_new_project_works_with_the_line_that_init_prints_and_serves_its_dashb
 
 
 @pytest.mark.skipif(not IS_WINDOWS, reason="they work here")
-@pytest.mark.parametrize("command", ["mcp serve --pool fleet", "work", "fence 1 -- true", "store ls file:x"])
+@pytest.mark.parametrize("command", ["mcp serve --pool fleet", "work", "fence t#1 -- true", "store ls file:x"])
 def test_what_windows_lacks_is_refused_in_one_line(tmp_path, command):
-    assert "Linux or macOS" in Project(tmp_path)(*command.split(), code=2)
+    converge = Project(tmp_path)
+    converge.environment["CONVERGE_STORE"] = "sqlite:x.db"
+    SQLiteStore(tmp_path / "x.db").close()
+    assert "Linux or macOS" in converge(*command.split(), code=2)
