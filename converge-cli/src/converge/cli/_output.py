@@ -70,7 +70,7 @@ def is_in_foreground() -> bool:
 
 def shell_quoted(argument: str) -> str:
     """Return `argument` as it is typed in a shell: on Windows in cmd.exe, which knows only double quotes."""
-    if sys.platform != "win32":
+    if os.name != "nt":
         return shlex.quote(argument)
     if re.fullmatch(r"[\w.:/\\~+-]+", argument):
         return argument
