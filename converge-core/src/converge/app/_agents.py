@@ -61,7 +61,8 @@ class AgentFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
 
     def __init__(self, client: Client, function: Callable[P, C_co], *, timeout: float | None) -> None:
         super().__init__(function)
-        if timeout is not None and not (isinstance(timeout, Real) and timeout >= 0):
+        seconds: Any = timeout
+        if timeout is not None and not (isinstance(seconds, Real) and float(seconds) >= 0):
             raise ValueError(f"{self.name}: timeout must be a number of seconds from 0 up, or None, not {timeout!r}")
         self._client, self._timeout = client, timeout
         self._here: FunctionAgent | None = None

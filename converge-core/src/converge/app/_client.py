@@ -357,7 +357,7 @@ class Client:
                 return await results.wait(task.id)
         if agent is None:
             self._warn_if_unclaimable(None, task)
-        else:
+        elif agent._context is not None:  # a shielded wait may outlast its worker
             await agent.context.run(self._warn_if_unclaimable, agent, task)
         return await results.wait(task.id)
 

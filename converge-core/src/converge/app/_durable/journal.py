@@ -248,7 +248,7 @@ def receive(name: str, kind: object = object, *, timeout: float | timedelta | No
     """
     from converge.coordination._events import check_event_name  # as above
 
-    if isinstance(name, str) and name:  # first, because its limit is the lower one
+    if name and type(name) is str:  # first, because its limit is the lower one
         check_event_name(name)
     check_text(name, "the name of an event")
     seconds, journal = None if timeout is None else seconds_of(timeout, f"the timeout of {name!r}"), current_journal()

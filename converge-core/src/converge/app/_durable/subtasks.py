@@ -131,9 +131,10 @@ class Subtask(Handle[R_co]):
         elif self._is_protected and not self._is_shared:  # an awaited task in `except` is a fallback, and no cleanup
             await replay.writer.on_store(dependents.add, "abandon", [(parent.id, self._task.id)])
         ended = await replay.wait(Wait(self._call.name, subtask=self._task.id), self._client.wait(self._task, None))
-        is_cancelled = ended.state is TaskState.CANCELLED  # perhaps with its parent, which must not record a result
-        if is_cancelled and await replay.writer.on_store(replay.writer.tasks._ended_tasks, [parent.id]):
-            await asyncio.Future()  # until its worker notices
+        if ended.state is TaskState.CANCELLED:  # perhaps with its parent, which must not record that as a result
+            ended_parent = await replay.writer.on_store(replay.writer.tasks._ended_tasks, [parent.id])
+            if ended_parent:
+                await asyncio.Future()  # until its worker notices
         if ended.state is not TaskState.COMPLETED:
             return {"error": ended.error or f"the task was {ended.state.value}", "state": ended.state.value}
         result = ended._stored_result()
