@@ -90,6 +90,7 @@ def run_tests(release, tree, tests, workers):
     options = ["-p", "release_plugin", "-W", "ignore::DeprecationWarning", "--continue-on-collection-errors"]
     options += ["-n", workers, "--dist", "loadfile", "-q"]
     options += ["--tb", "native"]  # pytest's own styles parse each file, which can raise SystemError on Python 3.11
+    options += ["-W", "ignore::ResourceWarning"]  # a test that fails leaves sockets, and a later one gets the blame
     files = sorted({test.partition("::")[0] for test in tests})
     with (tree / "pytest.log").open("a") as log:
         command = [sys.executable, "-m", "pytest", *options, *files]
