@@ -8,6 +8,7 @@ import random
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -185,6 +186,16 @@ def test_simulated_threads_sleep_side_by_side_and_real_ones_keep_the_real_time()
     virtual, real = run_in_virtual_time(sleep())
     assert round(virtual) == 3600
     assert began <= real <= time.monotonic()
+
+
+def test_timers_do_not_fire_early_where_the_real_clock_is_coarse(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def sleep() -> float:
+        asyncio.get_running_loop().call_later(0.001, lambda: None)
+        await asyncio.sleep(0.01)
+        return time.monotonic()
+
+    monkeypatch.setattr(time, "get_clock_info", lambda _: SimpleNamespace(resolution=1 / 64))  # as on Windows
+    assert run_in_virtual_time(sleep()) == pytest.approx(0.01, abs=1e-4)
 
 
 def test_what_would_wait_forever_or_for_the_real_world_fails() -> None:

@@ -75,6 +75,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._busy_until: dict[object, float] = {}  # by executor: each makes its calls in order
         self.executor_delay: Callable[[], float] = lambda: 0.0
         super().__init__(self._clock)
+        self._clock_resolution = 1e-9  # asyncio takes the real clock's, and would fire timers 16 ms early on Windows
 
     def time(self) -> float:
         return self._clock.now
