@@ -29,7 +29,7 @@ TIME WARNING  converge.runtime.loop: count: attempt 1 {FAILED}; again in 1 s
 TIME ERROR    converge.runtime.loop: count: attempt 2 {FAILED}
     Traceback (most recent call last):
       File "{{project}}/jobs.py", line 19, in count
-        return len(Path(path).read_text().split())
+        return len(Path(path).read_text("utf-8").split())
 
     {ERROR}"""
 

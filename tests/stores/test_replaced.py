@@ -12,7 +12,7 @@ import pytest
 
 from converge.core.errors import StoreReplaced
 from converge.extensions.storage.file import FileStore
-from converge.extensions.storage.sqlite import SQLiteStore, _database
+from converge.extensions.storage.sqlite import SQLiteStore, _base
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def no_interval(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_database, "_CHECK_INTERVAL_SEC", 0)
+    monkeypatch.setattr(_base, "_CHECK_INTERVAL_SEC", 0)
 
 
 @pytest.fixture

@@ -7,8 +7,6 @@ from collections import deque
 from types import UnionType
 from typing import Any, Final
 
-from msgspec import inspect
-
 from converge.core._plain_form import for_msgspec, is_for_pydantic
 
 __all__ = ["decimal_schema"]
@@ -32,6 +30,8 @@ def decimal_schema(hint: Any) -> dict[str, Any]:  # noqa: ANN401  # a hint
 
 
 def _of_hint(hint: Any, definitions: dict[str, Any]) -> dict[str, Any]:  # noqa: ANN401  # as above
+    from msgspec import inspect  # core loads it only when it is needed
+
     origin, args = typing.get_origin(hint), typing.get_args(hint)
     if origin in (typing.Union, UnionType):
         return {"anyOf": [_of_hint(each, definitions) for each in args]}
@@ -47,6 +47,8 @@ def _of_hint(hint: Any, definitions: dict[str, Any]) -> dict[str, Any]:  # noqa:
 
 
 def _schema(info: Any, definitions: dict[str, Any]) -> dict[str, Any]:  # noqa: ANN401  # a type of `msgspec.inspect`
+    from msgspec import inspect  # as above
+
     match info:
         case inspect.Metadata():
             return _schema(info.type, definitions)
@@ -74,6 +76,8 @@ def _schema(info: Any, definitions: dict[str, Any]) -> dict[str, Any]:  # noqa: 
 
 
 def _of_class(info: Any, definitions: dict[str, Any]) -> dict[str, Any]:  # noqa: ANN401  # as above
+    from msgspec import inspect  # as above
+
     fields = {info.tag_field: {"const": info.tag}} if getattr(info, "tag_field", None) else {}
     fields |= {each.encode_name: _schema(each.type, definitions) for each in info.fields}
     if isinstance(info, inspect.NamedTupleType) or getattr(info, "array_like", False):
