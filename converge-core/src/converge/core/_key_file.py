@@ -6,6 +6,8 @@ import errno
 import os
 import secrets
 import stat
+import time
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -43,13 +45,16 @@ def write_private_key(path: Path, private_key: bytes, password: str | bytes | No
     temporary = path.with_name(f".{path.name[:100]}.{secrets.token_hex(8)}.tmp")
     _write_new(temporary, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, encryption))
     try:
-        os.link(temporary, path)  # unlike a rename, a link never replaces an existing file
+        if os.name == "nt":  # where a rename never replaces a file, and a link cannot be removed while the key is read
+            temporary.rename(path)
+        else:
+            os.link(temporary, path)  # unlike a rename, a link never replaces an existing file
     except FileExistsError:
         raise FileExistsError(
             errno.EEXIST, "the file exists, and keys are never overwritten; move it away or save elsewhere", str(path)
         ) from None
     finally:
-        temporary.unlink()
+        temporary.unlink(missing_ok=True)
     _sync_folder(path.parent)
 
 
@@ -96,9 +101,18 @@ def _encoded(password: str | bytes) -> bytes:
     return password.encode() if isinstance(password, str) else password
 
 
+def _open(path: Path) -> int:
+    # O_NONBLOCK: opening a FIFO would wait for its writer.
+    flags = os.O_RDONLY | getattr(os, "O_NONBLOCK", 0) | getattr(os, "O_BINARY", 0)
+    for _ in range(50 if os.name == "nt" else 0):  # Windows denies access until the writer's rename has returned
+        with suppress(PermissionError):
+            return os.open(path, flags)
+        time.sleep(0.01)
+    return os.open(path, flags)
+
+
 def _read(path: Path) -> bytes:
-    # O_NONBLOCK: opening a FIFO would wait for its writer. Checking the descriptor, not the path, leaves no race.
-    descriptor = os.open(path, os.O_RDONLY | getattr(os, "O_NONBLOCK", 0) | getattr(os, "O_BINARY", 0))
+    descriptor = _open(path)  # checking the descriptor, not the path, leaves no race
     try:
         status = os.fstat(descriptor)
         if not stat.S_ISREG(status.st_mode):
