@@ -49,7 +49,8 @@ clients: $(VENV)/developing  ## the real Claude Code and Codex (750 MB) as worke
 
 wine: $(VENV)/developing  ## every command, and the quick tests of core and SQLite, on a Windows Python under Wine
 	VENV=$(VENV) scripts/wine.sh -m pytest tests/cli/test_every_command.py
-	VENV=$(VENV) scripts/wine.sh -m pytest -m "not soak" tests/storage_sqlite tests/core
+	for part in tests/storage_sqlite "tests/core/test_*.py" tests/core/[a-z]*/; do \
+		VENV=$(VENV) scripts/wine.sh -m pytest -m "not soak" $$part || exit; done
 
 docs: $(VENV)/developing  ## build the documentation into docs/_build
 	$(BIN)/python -m pip install --quiet --group docs

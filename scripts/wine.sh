@@ -59,4 +59,5 @@ set_up() {
 if [ ! -e "$windows/installed" ] || [ -n "$(find "$root"/converge-*/pyproject.toml -newer "$windows/installed")" ]; then
     set_up >&2
 fi
+WINEDLLOVERRIDES+=';mountmgr.sys='  # asking this driver for the volume doubles the time of each stat
 wine "$python/python.exe" "$@"

@@ -15,6 +15,12 @@ NEEDS = {
         core/app/test_app.py::test_a_caller_that_goes_away_ends_the_work
         core/app/test_app.py::test_a_failure_has_the_type_and_the_text_*
         core/app/test_app.py::test_a_script_without_a_main_guard_*
+        core/app/test_app.py::test_plain_functions_run_in_processes_*
+        core/app/test_hooks.py::test_hooks_run_in_the_process_*
+        core/app/test_processes.py::test_functions_take_turns_*
+        core/app/test_processes.py::test_a_backlog_does_not_starve_*
+        core/app/test_programs.py::test_a_script_runs_a_wrapped_function_*
+        core/app/test_streams.py::test_a_plain_function_emits_from_its_process
         core/app/test_task_processes.py
         core/application/test_endpoint.py::test_many_processes_*
         core/application/test_endpoint.py::test_a_task_is_counted_once_*
@@ -27,6 +33,7 @@ NEEDS = {
         core/runtime/test_executor_contract.py::TestProcessExecutor::*
         core/runtime/test_tools_page.py::test_the_contract_on_the_page_*
         core/runtime/test_traces.py::test_a_tool_sees_the_span_of_its_call_wherever_*
+        core/test_imports.py::test_all_of_core_but_its_testing_kit_*
     """,
     "Unix signals, process groups or fork": """
         core/app/test_app.py::test_ctrl_c_leaves_*
@@ -45,6 +52,7 @@ NEEDS = {
         storage_sqlite/test_writing_threads.py::test_an_interrupted_caller_*
     """,
     "Unix file modes, links, named pipes or resource limits": """
+        core/app/test_programs.py::test_the_search_for_the_config_*
         core/application/test_keys_and_lock.py::test_a_key_that_others_may_read_*
         core/application/test_keys_and_lock.py::test_a_key_folder_that_others_*
         core/application/test_keys_and_lock.py::test_the_lock_of_a_run_does_not_follow_a_link
@@ -68,11 +76,15 @@ NEEDS = {
         core/core/test_notices.py::test_with_notices_*
         core/core/test_notices.py::test_many_writes_*
         core/core/test_notices.py::test_an_event_loop_*
-        core/runtime/test_waiting.py::test_a_watch_of_a_silent_store_*[memory]
+        core/runtime/test_waiting.py::test_a_watch_of_a_silent_store_*
+        core/testing/test_contract_catches.py::*[TellsForGood-*
         storage_sqlite/test_lanes.py::test_holds_reach_other_objects_and_send_no_notice
     """,
     "the file store": """
+        core/coordination/test_pool_processes.py::*[file]
+        core/network/transport/test_store_processes.py::*[file*]
         core/runtime/test_waiting.py::*[file]
+        core/test_public_names.py::test_all_is_*[converge.extensions.storage.file]
     """,
     "/proc to count open files": """
         core/runtime/test_cycles.py::test_cycles_under_traffic_*
@@ -82,8 +94,18 @@ NEEDS = {
         storage_sqlite/test_sqlite_store.py::test_store_objects_on_one_file_see_each_other_through_a_link_too
         storage_sqlite/test_sqlite_store.py::test_asking_for_changes_costs_microseconds
     """,
-    "the frameworks that `make wine` does not install": """
+    "the packages that `make wine` does not install": """
         core/app/test_kinds.py::test_the_stored_names_*
+        core/test_deprecated.py::test_every_name_in_the_table_*
+        core/test_public_names.py::test_all_is_*[converge.acp]
+        core/test_public_names.py::test_all_is_*[converge.langgraph]
+        core/test_public_names.py::test_all_is_*[converge.extensions.otel]
+        core/test_public_names.py::test_all_is_*[converge.pydantic_ai]
+    """,
+    "fcntl or Unix sockets, which the examples in the docs use": """
+        core/testing/test_write_a_store_page.py::test_the_stores_on_the_page_*
+        core/testing/test_write_a_store_page.py::test_a_damaged_file_*
+        core/testing/test_write_a_transport_page.py::test_the_t*_on_the_page_*
     """,
 }
 _ENTRIES = [(entry, need) for need, entries in NEEDS.items() for entry in entries.split()]

@@ -386,4 +386,4 @@ def test_every_other_folder_is_a_package_with_one_docstring() -> None:
             if folder.relative_to(source) not in shared:
                 init = folder / "__init__.py"
                 assert init.exists(), folder
-                assert init.read_text().startswith('"""'), init
+                assert init.read_text("utf-8").startswith('"""'), init

@@ -44,7 +44,7 @@ MODULES = modules()
 
 @cache
 def parsed(name: str) -> ast.Module:
-    return ast.parse(MODULES[name].read_text())
+    return ast.parse(MODULES[name].read_text("utf-8"))
 
 
 def assigned(statement: ast.stmt) -> list[str]:

@@ -21,9 +21,10 @@ for number in range(1, int(sys.argv[2]) + 1):
 
 @pytest.fixture
 def file(tmp_path):
-    with SQLiteStore(tmp_path / "a ?#%.db") as store:
+    path = tmp_path / ("a #%.db" if sys.platform == "win32" else "a ?#%.db")  # Windows allows no "?" in a name
+    with SQLiteStore(path) as store:
         store.put_many({f"key{key}": [0] for key in range(200)})
-    return tmp_path / "a ?#%.db"
+    return path
 
 
 @pytest.mark.parametrize("has_log", [False, True])

@@ -182,7 +182,7 @@ def test_a_token_that_cannot_be_written_fails_the_write_alone(
         raise OSError(28, "no space")
 
     with monkeypatch.context() as patched:
-        patched.setattr("os.pwrite", refuse)
+        patched.setattr("os.write" if sys.platform == "win32" else "os.pwrite", refuse)
         with pytest.raises(StoreFileError, match="no space"):
             store.put("k", 2)
     assert store.get_versioned("k") == (1, 1)

@@ -83,7 +83,7 @@ def test_what_cannot_run_is_refused_with_what_to_do(tmp_path: Path, name: str, t
     (tmp_path / name).write_text(text)
     with pytest.raises(ConfigError) as raised:
         load_target(str(tmp_path / name))
-    assert error.replace("{folder}", os.path.relpath(tmp_path)) in str(raised.value)
+    assert error.replace("{folder}/", os.path.relpath(tmp_path) + os.sep) in str(raised.value)
 
 
 def test_an_app_follows_the_retention_beside_it(tmp_path: Path) -> None:
@@ -101,7 +101,7 @@ def test_an_app_follows_the_retention_beside_it(tmp_path: Path) -> None:
 
 
 async def test_an_app_that_only_submits_leaves_the_retention_of_the_store_alone(tmp_path: Path) -> None:
-    (tmp_path / "shop.py").write_text(f"from converge.app import App\napp = App('sqlite:{tmp_path}/live.db')")
+    (tmp_path / "shop.py").write_text(f"from converge.app import App\napp = App(r'sqlite:{tmp_path}/live.db')")
     (tmp_path / "converge.toml").write_text("retention.completed_tasks_sec = 5")
     async with runpy.run_path(str(tmp_path / "shop.py"))["app"] as app:
         assert app.tasks.store.list("retention:") == []
@@ -199,7 +199,7 @@ def test_a_run_and_its_app_use_the_same_store(project, target, own, variable, se
     assert config.folder / config.store["path"] == project / path
     assert any("App(store=…)" in note for note in config.notes) == (own is not None)
     sys.modules["shop.tasks"].app.tasks.store.close()
-    assert [each.name for each in project.glob("*.db")] == [path]
+    assert [each.name for each in project.glob("*.db") if each.name != f"{path}.lock.db"] == [path]
 
 
 def test_code_cannot_silently_replace_a_setting_of_the_file(project):

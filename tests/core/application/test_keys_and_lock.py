@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import stat
 import subprocess
 import sys
@@ -133,7 +132,7 @@ def test_sigkill_frees_the_lock(tmp_path: Path) -> None:
             run_lock(tmp_path, timeout_sec=0),
         ):
             raise AssertionError("two runs at once")
-        holder.send_signal(signal.SIGKILL)
+        holder.kill()
         holder.wait(timeout=30)
     with run_lock(tmp_path, timeout_sec=0):
         pass

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import threading
 from typing import TYPE_CHECKING, Any
 
@@ -197,7 +196,7 @@ async def test_a_result_that_is_too_large_for_the_disk_keeps_out_no_other(tasks:
 async def test_a_reason_with_any_text_ends_the_task_and_spoils_no_other(tasks: TaskManager) -> None:
     tasks.submit_many([Task(id="bad"), Task(id="good")])
     tasks.claim_many("me", ["bad", "good"])
-    reason = os.fsdecode(b"cannot read caf\xe9.txt")  # a file name that is no UTF-8
+    reason = b"cannot read caf\xe9.txt".decode(errors="surrogateescape")  # a file name that is no UTF-8
     tasks.carry_out([FailMove("me", "bad", reason), ReportMove("me", "good", 1)])
     assert (tasks.wait("bad", 0).error, tasks.wait("good", 0).result) == (r"cannot read caf\udce9.txt", 1)
 

@@ -1,8 +1,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import signal
 import subprocess
 import sys
 import threading
@@ -205,7 +203,7 @@ def test_kill_9_at_any_moment_lets_nothing_be_handed_out_twice(tmp_path: Path) -
         worker.stdin.write("".join(f"{frame}\n" for frame in frames).encode())
         worker.stdin.flush()
         told = [worker.stdout.readline().decode().split() for _ in range(15 * (round_ + 1))]
-        os.kill(worker.pid, signal.SIGKILL)
+        worker.kill()
         told += [line.decode().split() for line in worker.stdout if line.endswith(b"\n")]
         worker.wait()
         worker.stdin.close()

@@ -243,6 +243,10 @@ class BeginsAnewWhereNothingIs(Sound):
     def __init__(self, path: Path) -> None:
         if not path.exists():
             time.sleep(0.03)
+            try:
+                path.with_name("first").touch(exist_ok=False)
+            except FileExistsError:
+                time.sleep(0.1)  # or all may have cleared before the first has made anything
             for part in path.parent.glob(f"{path.name}*"):
                 part.unlink(missing_ok=True)
         super().__init__(path)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
-import signal
 import sys
 from typing import TYPE_CHECKING
 
@@ -60,7 +59,7 @@ async def receive(store: Store, name: str, count: int, die_after: int) -> None:
                 message = await transport.receive_verified(timeout=60)
             say(f"{message.payload['from']} {message.payload['n']}")
             if number + 1 == die_after:
-                os.kill(os.getpid(), signal.SIGKILL)
+                os.kill(os.getpid(), 9)  # SIGKILL; on Windows, the exit code
             await transport.acknowledge([message])
 
 

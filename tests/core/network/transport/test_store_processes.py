@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import subprocess
 import sys
@@ -25,7 +26,7 @@ def start(*arguments: object) -> subprocess.Popen[str]:
 
 def output(process: subprocess.Popen[str]) -> list[str]:
     out, err = process.communicate(timeout=60)
-    assert process.returncode in (0, -9), err
+    assert process.returncode in (0, 9 if os.name == "nt" else -9), err
     return out.splitlines()
 
 
@@ -70,7 +71,7 @@ def test_what_a_killed_sender_was_told_is_sent_arrives(kind: str, tmp_path: Path
     assert sender.stdout is not None
     for _ in range(25):
         sender.stdout.readline()
-    sender.kill()
+    os.kill(sender.pid, 9)
     sent = 25 + len(sender.stdout.readlines())  # also what the lines above have read ahead
     output(sender)
 
