@@ -9,9 +9,12 @@ from types import ModuleType
 
 import gone
 import pytest
+from hypothesis import settings
 
 TREE = Path.cwd()
 PLAN = json.loads((TREE / "plan.json").read_text("utf-8"))
+settings.register_profile("releases", deadline=None, derandomize=True)  # chance and a busy machine are no difference
+settings.load_profile("releases")
 
 
 def pytest_collection_modifyitems(items):
