@@ -148,12 +148,17 @@ def submit(
         _wait_for_agents(manager.store, name, min(wait or 0.0, _STARTING_SEC))
         submitter = TaskSubmitter(manager)
         try:
-            if is_file:
-                given = _cleaner(submitter, name, reading).json(given)
-            task_id = submitter.submit(name, given, task_id=task_id, key=key, **options)
-        except (TypeError, ValueError) as error:
-            raise click.ClickException(printable(str(error))) from error
-        _report(manager, task_id, wait)
+            try:
+                if is_file:
+                    given = _cleaner(submitter, name, reading).json(given)
+                task_id = submitter.submit(name, given, task_id=task_id, key=key, **options)
+            except (TypeError, ValueError) as error:
+                raise click.ClickException(printable(str(error))) from error
+            _report(manager, task_id, wait)
+        except KeyboardInterrupt:  # between the commit and the wait
+            if task_id is None or not manager.open_among([task_id]):
+                raise
+            fail(f"interrupted; {_cancel_hint(task_id)}", EXIT_INTERRUPTED)
 
 
 def _by_column(pairs: tuple[str, ...]) -> dict[str, str]:
