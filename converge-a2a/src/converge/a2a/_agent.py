@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 from attrs import asdict, field, frozen, validators
 
 from converge.app import GiveUp, Retry, Worker, current_journal, emit, receive
+from converge.core.decisions import SubmitBid, Vote
 from converge.core.errors import OutcomeUnknown, StoreUnavailable, VersionConflict
 from converge.core.plain import fit_numbers, parse_json
 from converge.core.store import versioned
@@ -93,6 +94,7 @@ class A2AAgent(Worker):
 
     converge_options: ClassVar[type[A2AOptions]] = A2AOptions
     durable = True
+    answers_by_task = (Vote, SubmitBid)
     runs_own_tools = True
     _remote: Remote
     _sweeper: asyncio.Task[None] | None = None

@@ -22,11 +22,12 @@ from converge.app._client import NotOpen
 from converge.app._durable.journal import Journal, current_journal, receive, sleep
 from converge.app._durable.steps import Step
 from converge.app._endings import GiveUp, Retry
+from converge.app._finding import FoundAgent
 from converge.app._functions import TaskFunction
 from converge.app._handle import AnswerFailed, Batch, Handle, TaskFailed
 from converge.app._limits import Limit
 from converge.app._member import Member
-from converge.app._pools import AppPool, Sale
+from converge.app._pools import AppPool, BallotReport, BiddingReport, Sale
 from converge.app._spending import update_budget
 from converge.app._streams import emit
 from converge.app._topics import AppTopic
@@ -39,7 +40,10 @@ __all__ = [
     "App",
     "AppPool",
     "AppTopic",
+    "BallotReport",
     "Batch",
+    "BiddingReport",
+    "FoundAgent",
     "GiveUp",
     "Handle",
     "Journal",

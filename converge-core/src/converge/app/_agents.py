@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import copy
 import logging
-import random
 from contextlib import suppress
 from functools import partial
 from numbers import Real
@@ -17,6 +16,7 @@ from converge.app._durable.journal import current_journal
 from converge.app._endings import details_of, reason_of
 from converge.app._handle import AnswerFailed, Handle, LookedUp
 from converge.app._options import CallOptions, checked, with_options
+from converge.app._replicas import TAKES_TICKETS, Replicas, take_ticket
 from converge.app._typed_function import AppFunction
 from converge.app._worker import BackgroundAgent, Worker
 from converge.application._registry import Registered
@@ -27,6 +27,7 @@ from converge.core._tool_schema import with_integers
 from converge.core._typed_values import ValueType, as_plain
 from converge.core._user_code import call_in_thread, call_user_code
 from converge.core.agent import AgentState
+from converge.core.capability import Capability
 from converge.core.decisions import Decision, SendMessage
 from converge.core.message import Message
 from converge.core.plain import check_text
@@ -44,7 +45,6 @@ if TYPE_CHECKING:
     from converge.core.agent import Agent
     from converge.core.identity import Identity
     from converge.core.plain import Plain
-    from converge.runtime.context import AgentContext
 
 __all__ = ["AgentFunction", "AppAgent", "FunctionAgent", "PluginAgent"]
 
@@ -52,7 +52,7 @@ P = ParamSpec("P")
 C_co = TypeVar("C_co", covariant=True)
 R_co = TypeVar("R_co", covariant=True)
 _T = TypeVar("_T")
-_STARTING_SEC = (0.1, 0.2, 0.5, 1.0, 2.0, 0.0)  # retry delays while waiting for an agent that is still starting
+_NO_ANSWER = Decision()  # to a question that has gone to another replica
 _log = logging.getLogger(__name__)
 
 
@@ -66,6 +66,7 @@ class AgentFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
             raise ValueError(f"{self.name}: timeout must be a number of seconds from 0 up, or None, not {timeout!r}")
         self._client, self._timeout = client, timeout
         self._here: FunctionAgent | None = None
+        self._replicas = Replicas(self.name)
         self._key: str | None = None
 
     def options(self, *, key: str) -> Self:
@@ -103,23 +104,13 @@ class AgentFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
 
     async def _ask(self, inputs: dict[str, Plain]) -> Plain:
         context = self._client.require_agent().context
-        question = Message(recipient=await self._find(context), payload=inputs)
-        answer = (await context.network.request(question, self._timeout)).payload
-        if "error" in answer:
-            raise AnswerFailed(f"{self.name}: {answer['error']}")
-        return answer.get("result")
-
-    async def _find(self, context: AgentContext) -> str:
-        """Return the id of the agent that runs in this process, or else of one that runs elsewhere."""
         if self._here is not None and self._here.state is not AgentState.OFFLINE:
-            return self._here.id
-        from converge.network.discovery import DiscoveryQuery  # the processes of functions import this module
-
-        for pause in _STARTING_SEC:
-            if found := await context.discover(DiscoveryQuery(capabilities=[self.name])):
-                return random.choice(found).id  # noqa: S311  # to share the load
-            await asyncio.sleep(pause)
-        raise Undeliverable(self.name, "no such agent runs; start it with `converge run`")
+            answer = await context.network.request(Message(recipient=self._here.id, payload=inputs), self._timeout)
+        else:
+            answer = await self._replicas.ask(context, inputs, self._timeout)
+        if "error" in answer.payload:
+            raise AnswerFailed(f"{self.name}: {answer.payload['error']}")
+        return answer.payload.get("result")
 
     def agent(self, identity: Identity) -> FunctionAgent:
         """Create the agent with this identity."""
@@ -139,7 +130,7 @@ class FunctionAgent(BackgroundAgent):
     def __init__(self, identity: Identity, function: TypedFunction, timeout: float | None = None) -> None:
         super().__init__(identity)
         self.name = function.function.__name__
-        self.capabilities = [self.name]
+        self.capabilities = [Capability(self.name, constraints={TAKES_TICKETS: True})]
         self._function, self._timeout, self._one_at_a_time = function, timeout, asyncio.Lock()
         self._askers = WeakValueDictionary[str, asyncio.Lock]()  # so that each has one question next in line
 
@@ -150,13 +141,19 @@ class FunctionAgent(BackgroundAgent):
 
     def decide(self, messages: list[Message], tasks: list[Task]) -> Sequence[Decision]:
         """Send the answers that are ready, and start on the new questions."""
+        former = () if self._context is None else self._context.network.transport._former_ids
         for message in messages:
-            if message.recipient == self.id and message.is_signed:
+            if (message.recipient == self.id or message.recipient in former) and message.is_signed:
                 self.start_job(message, self._answer(message))
-        return [*self.ended_jobs().values()]
+        return [decision for decision in self.ended_jobs().values() if decision is not _NO_ANSWER]
+
+    def _way_to_answer(self, kind: str) -> str:
+        return "unable"
 
     async def _answer(self, question: Message) -> Decision:
         try:
+            if not await take_ticket(self, question):
+                return _NO_ANSWER
             with continuing(question.traceparent):  # a turn may have the questions of several traces
                 answer = {"result": await self._call(question.payload, question.sender)}
         except Exception as error:  # noqa: BLE001  # sent to the caller
@@ -181,6 +178,7 @@ class AppAgent(Registered):
         self._options: CallOptions = {}
         self._session: str | None = None
         self._has_sessions = True
+        self._capability = name  # that its tasks require
 
     def options(self, *, session: str | None = None, **options: Unpack[CallOptions]) -> Self:
         """Return this agent with options for the tasks that it is given, as `TaskFunction.options` does.
@@ -224,6 +222,12 @@ class AppAgent(Registered):
         """Submit a task and wait for its result. Equivalent to `await submit(…)`; mirrors `AgentFunction.ask`."""
         return self._untyped().ask(objective, **inputs)
 
+    def _at_seat(self, seat: str) -> Self:
+        """Return this agent with tasks that go to one of its seats."""
+        changed = copy.copy(self)
+        changed._capability = f"seat:{seat}"
+        return changed
+
     def _untyped(self) -> TypedAgent[Any]:
         return TypedAgent(self, None, plain_part)
 
@@ -256,7 +260,7 @@ class TypedAgent(Generic[R_co]):
 
     def handle(self, task_id: str) -> Handle[R_co]:
         """Return the handle of a task that was submitted elsewhere."""
-        return LookedUp(self._agent._client, self._agent.name, task_id, self._convert)
+        return LookedUp(self._agent._client, self._agent._capability, task_id, self._convert)
 
     def submit(self, objective: Plain, /, **inputs: object) -> Handle[R_co]:
         """Submit a task."""
@@ -266,7 +270,7 @@ class TypedAgent(Generic[R_co]):
             inputs={name: as_plain(value, f"the input {name!r}") for name, value in inputs.items()},
             outputs=self._schema,
             constraints={"claim_ttl_sec": APP_CLAIM_TTL_SEC},
-            required_capabilities=[agent.name],
+            required_capabilities=[agent._capability],
             pool_id=agent._pool_id,
         )
         if agent._session is not None:

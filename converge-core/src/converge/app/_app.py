@@ -9,11 +9,12 @@ import sys
 from contextlib import asynccontextmanager
 from functools import partial
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
 from converge.app._agents import AgentFunction, AppAgent, PluginAgent
 from converge.app._client import Client, in_event_loop
 from converge.app._durable.steps import Step
+from converge.app._finding import AgentsByName, FoundAgent, find_agents
 from converge.app._functions import TaskFunction
 from converge.app._hooks import TaskHooks
 from converge.app._member import Member
@@ -42,6 +43,7 @@ __all__ = ["App"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
+_Own = TypeVar("_Own", bound=Registered)
 _Start = TypeVar("_Start", bound="Callable[[], object]")
 _Around = TypeVar("_Around", bound="Callable[[], Iterator[object] | AsyncIterator[object]]")
 _Plugin = str | dict[str, Any]
@@ -118,8 +120,9 @@ class App(Program):
         self._steps: dict[str, Step[Any, Any]] = {}
         self._kinds: dict[str, object] = {}  # the names of the classes and plugins that `add` was given
         self._opening = Opening(self, self._client)
+        self._registered = AgentsByName()
         self.agents: dict[str, AppFunction[Any, Any] | AppAgent] = self._registered
-        """The app's task functions and agents, by name."""
+        """The app's task functions and agents, by name. `agents[sale.winner]` also finds one of several copies."""
         self._script = self._original() if caller.f_code.co_name == "<module>" else None
         if self._script is not None and caller.f_globals is not vars(sys.modules["__main__"]):
             self._client, self._opening = self._script._client, self._script._opening
@@ -313,6 +316,24 @@ class App(Program):
     def topic(self, name: str, kind: type[R], /) -> AppTopic[R]:
         """Declare a topic whose events have the type `kind`. Raises `TypeError` if that type cannot be stored."""
         return AppTopic(self._client, self._add, name, kind)
+
+    def keep_identity(self, agent: _Own, /, *, each: Literal["deployment", "machine"] = "deployment") -> _Own:
+        """Let an agent keep its key and its name however the app is started, as members of pools do, and return it.
+
+        With `each="machine"`, its copy on each machine is an agent of its own, with its own seat, trust and memory.
+        """
+        self._check_own(agent)
+        if each not in ("deployment", "machine"):
+            raise ValueError(f"{agent.name}: each must be 'deployment' or 'machine', not {each!r}")
+        agent._entry = {**agent._entry, "identity": each}
+        return agent
+
+    async def find(self, *, capability: str | None = None, topic: str | None = None) -> list[FoundAgent]:
+        """Return the running agents that have this capability and subscribe to this topic, one for each name.
+
+        They may run in any process on the store. Raises `NotOpen` unless the app is open, or this is one of its tasks.
+        """
+        return await find_agents(self._client, capability, topic)
 
     # -- running
 

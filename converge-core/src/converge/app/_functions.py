@@ -303,6 +303,8 @@ class FunctionWorker(Worker):
 
     converge_options: ClassVar[type[FunctionOptions]] = FunctionOptions
     journal_kind = "function"
+    _needs_name = False
+    _before_start: Callable[[], None] | None = None  # may wait for the store
 
     @classmethod
     def from_options(
@@ -356,6 +358,8 @@ class FunctionWorker(Worker):
 
     async def on_start(self) -> None:
         """Start submitting scheduled tasks."""
+        if self._before_start is not None:
+            await self.context.node.caller(self.context.tasks)(self._before_start)
         if self._timetable is not None:
             self._following = asyncio.create_task(self._timetable.follow(self.context))
 

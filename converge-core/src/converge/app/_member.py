@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import inspect
 import logging
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from converge.app._endings import details_of, reason_of
 from converge.app._worker import Worker
 from converge.core._user_code import call_in_thread, call_user_code
 from converge.core.decisions import Decision, SendMessage, SubmitBid, Vote
+from converge.core.plain import copied
 from converge.observability.logging import log_with_details
 
 if TYPE_CHECKING:
     import asyncio
     from collections.abc import Awaitable, Callable, Sequence
 
+    from converge.coordination._calls import Call
     from converge.core.message import Message
     from converge.core.task import Task
     from converge.runtime.context import AgentContext
@@ -29,7 +32,8 @@ class Member(Worker):
     """An agent for a pool: override `bid`, `vote` and `work`, or some of them.
 
     Each may be a coroutine function; a plain one runs in a thread. An exception in `bid` or `vote` is logged, and
-    counts as None. Bids and votes are decisions, so policies and approvals apply to them.
+    reported to the caller as a failure. Bids and votes are decisions, so policies and approvals apply to them. Of the
+    replicas of one name, one at a time bids and votes, and all of them work.
     """
 
     def bid(self, item: Any) -> float | Awaitable[float | None] | None:  # noqa: ANN401  # plain data, narrowed by overrides
@@ -58,12 +62,30 @@ class Member(Worker):
             job.cancel()
         self._answers: set[asyncio.Task[Decision]] = set()
 
+    def _way_to_answer(self, kind: str) -> str:
+        if not self._has_standard_turns():  # its `decide` may look at the calls, or at the decisions
+            return "message"
+        return "own" if self._overrides(kind) else super()._way_to_answer(kind)
+
+    def _is_bidder(self) -> bool:
+        return self._overrides("bid")
+
+    def _overrides(self, method: str) -> bool:
+        return getattr(getattr(self, method), "__func__", None) is not getattr(Member, method)
+
+    def _method_for(self, call: Call) -> Callable[[], Awaitable[object]] | None:
+        if not self._overrides(call.kind):
+            return None
+        if call.kind == "vote":
+            return partial(self._call, self.vote, copied(call.question), [*call.options])
+        return partial(self._call, self.bid, copied(call.question))
+
     async def _answer(self, call: Message) -> Decision:
         try:
             decision = await (self._bid(call) if "auction" in call.payload else self._vote(call))
         except Exception as error:  # noqa: BLE001  # the others still bid and vote
             log_with_details(_log, logging.ERROR, f"{self.name} cannot answer: {reason_of(error)}", details_of(error))
-            decision = None
+            return SendMessage(call.reply({"pass": True, "error": reason_of(error)}))
         return decision or SendMessage(call.reply({"pass": True}))
 
     async def _bid(self, call: Message) -> Decision | None:
@@ -77,13 +99,16 @@ class Member(Worker):
         return None if amount is None else SubmitBid(auction_id, amount, self.name)
 
     async def _vote(self, call: Message) -> Decision | None:
-        from converge.coordination.ballots import PoolBallots  # as above
+        from converge.coordination.ballots import PoolBallots, seat_in  # as above
 
         assert self.context.pools is not None  # an app has them
         ballot = await self.context.run(PoolBallots(self.context.pools).get, str(call.payload["ballot"]))
-        if ballot is None or ballot.is_closed or not ballot.is_elector(self.id) or self.id in ballot.votes:
+        if ballot is None or ballot.is_closed:
             return None
-        option = await self._call(self.vote, ballot.question, [*ballot.options, *ballot.extra_options.get(self.id, ())])
+        seat = await self.context.run(seat_in, self.context.pools.store, ballot, self.id)
+        if not ballot.is_elector(seat) or seat in ballot.votes:
+            return None
+        option = await self._call(self.vote, ballot.question, [*ballot.options, *ballot.extra_options.get(seat, ())])
         return None if option is None else Vote(ballot.id, option)
 
     async def _call(self, method: Callable[..., object], *args: object) -> Any:  # noqa: ANN401  # the executor checks it

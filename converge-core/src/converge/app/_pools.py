@@ -2,56 +2,85 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
 import math
 import time
+from datetime import timedelta
 from functools import partial
-from itertools import count
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
-from uuid import uuid4
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
+from attrs import field, frozen
+
+from converge.app._attempt import current_replay
 from converge.app._durable.journal import recorded
 from converge.app._handle import AnswerFailed
 from converge.application._registry import Program, Registered
-from converge.core._user_code import backoff
-from converge.core.message import Message
 from converge.core.plain import check
-from converge.network.errors import Undeliverable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
+    from collections.abc import Mapping, Sequence
 
     from converge.app._client import Client
+    from converge.app._durable.replay import Replay
+    from converge.coordination._calls import Call
+    from converge.coordination._protocols.auction_record import AuctionRecord
+    from converge.coordination._protocols.ballot_record import Ballot
     from converge.core.plain import Plain
-    from converge.runtime.context import AgentContext
 
-__all__ = ["AppPool", "Sale"]
+__all__ = ["AppPool", "BallotReport", "BiddingReport", "Sale"]
 
 _A = TypeVar("_A", bound=Registered)
 _O = TypeVar("_O", bound=str | float | bytes)
-_MAX_PAUSE_SEC = 0.5
-_log = logging.getLogger(__name__)
 
 
 class Sale(NamedTuple):
-    """The result of an auction: the name that the winner has signed its bid with, the price, and the winner's id."""
+    """The result of an auction: the name of the winner, the price, and the id of the key that made the bid.
+
+    A winner without a name, which is no agent of an app or a configuration, has its id as `winner`.
+    """
 
     winner: str
     price: float
     winner_id: str
 
 
+@frozen(kw_only=True)
+class BallotReport(Generic[_O]):
+    """How a vote has ended. Members are given by name."""
+
+    id: str
+    option: _O | None
+    """What the governance has decided, or None for no decision."""
+    reason: str | None = None
+    """Why nothing was decided."""
+    votes: dict[str, _O | str] = field(factory=dict)
+    abstained: list[str] = field(factory=list)
+    missing: dict[str, str] = field(factory=dict)
+    """For each member without an answer `"silent"`, or `"failed: "` and the error."""
+
+
+@frozen(kw_only=True)
+class BiddingReport:
+    """How an auction has ended. Members are given by name."""
+
+    id: str
+    sale: Sale | None
+    bids: dict[str, float] = field(factory=dict)
+    passed: list[str] = field(factory=list)
+    missing: dict[str, str] = field(factory=dict)
+    """As in `BallotReport`."""
+    distrusted: list[str] = field(factory=list)
+    """The bidders that were passed over, because their trust is below the pool's threshold."""
+
+
 class AppPool:
-    """A pool made by `App.pool`. Its auctions and votes reach the members in every process."""
+    """A pool made by `App.pool`. Its auctions and votes reach the members in every process. A name has one seat."""
 
     def __init__(self, program: Program, client: Client, name: str) -> None:
         self.name, self._program, self._client = name, program, client
 
     def add(self, agent: _A, /) -> _A:
         """Make an agent or a task function of the app a member, and return it. Also works as a decorator."""
-        if getattr(agent, "_program", None) is not self._program:
-            raise TypeError(f"{agent!r:.80} is not of this app; pass what app.add(…) or @app.task has returned")
+        self._program._check_own(agent)
         agent._entry = {**agent._entry, "pools": [*dict.fromkeys([*agent._entry.get("pools", ()), self.name])]}
         return agent
 
@@ -62,117 +91,150 @@ class AppPool:
         reverse: bool = False,
         second_price: bool = False,
         reserve_price: float | None = None,
-        timeout: float = 30.0,
+        timeout: float | timedelta = 30.0,
     ) -> Sale | None:
         """Ask the members for sealed bids on `item`, and return the best one, or None if there is none.
 
         The highest bid wins; with `reverse`, the lowest. With `second_price` the price is that of the next best bid. No
-        bid worse than `reserve_price` wins. It ends when all have bid or passed, or after `timeout` seconds.
+        bid worse than `reserve_price` wins. It ends when all have bid or passed, or after `timeout` (seconds or a
+        timedelta). A bidder below the pool's trust threshold counts only if no other has a valid bid.
         """
+        rules = {"reverse": reverse, "second_price": second_price, "reserve_price": reserve_price}
+        return (await self.bidding(item, **rules, timeout=timeout)).sale  # type: ignore[arg-type]  # as they were given
+
+    async def bidding(
+        self,
+        item: Plain,
+        *,
+        reverse: bool = False,
+        second_price: bool = False,
+        reserve_price: float | None = None,
+        timeout: float | timedelta = 30.0,
+    ) -> BiddingReport:
+        """Hold an auction like `auction`, and return its sale together with what each member has answered."""
         check(item, "item")
-        hold = partial(self._auction, item, reverse, second_price, reserve_price, timeout)
-        sale: Any = await recorded(f"auction in {self.name}", [item, reverse, second_price, reserve_price], hold)
-        return None if sale is None else Sale(*sale)
+        hold = partial(self._auction, current_replay.get(), item, reverse, second_price, reserve_price, timeout)
+        found: Any = await recorded(f"auction in {self.name}", [item, reverse, second_price, reserve_price], hold)
+        report: Any = found if isinstance(found, dict) else {"id": "", "sale": found}  # 0.2 recorded the sale alone
+        return BiddingReport(**report | {"sale": report["sale"] and Sale(*report["sale"])})
 
-    async def _auction(
-        self, item: Plain, reverse: bool, second_price: bool, reserve_price: float | None, timeout: float
-    ) -> Plain:
-        from converge.coordination.bidding import AuctionType, BiddingProtocol  # tasks alone do not need it
-
-        deadline, seller = _deadline(timeout), self._client.require_agent()
-        context = seller.context
-        assert context.pools is not None  # an app has them
-        pool = await context.run(context.pools.get_pool, self.name)
-        if pool is None or not (bidders := pool.agents - {seller.id}):
-            raise Undeliverable(self.name, "this pool has no members who could bid; start them with `converge run`")
-        auction = await context.run(
-            BiddingProtocol,
-            AuctionType.SECOND_PRICE_SEALED_BID if second_price else AuctionType.FIRST_PRICE_SEALED_BID,
-            context.store,
-            auction_id=str(uuid4()),
-            seller=seller.id,
-            bidders=bidders,
-            reverse=reverse,
-            reserve_price=reserve_price,
-        )
-
-        def have_bid() -> list[str]:
-            return [bid.agent_id for bid in auction._records.get(auction.auction_id).bids]
-
-        try:
-            await self._ask(context, bidders, {"auction": auction.auction_id, "item": item}, have_bid, deadline)
-        finally:
-            await context.run(auction.resolve)
-        result: Any = await context.run(auction.result)
-        if result.winner is None:
-            return None
-        name = next(bid.content for bid in await context.run(auction.bids) if bid.agent_id == result.winner)
-        return [name if isinstance(name, str) else result.winner, result.price, result.winner]
-
-    async def vote(self, question: Plain, options: Sequence[_O], *, timeout: float = 30.0) -> _O | None:
+    async def vote(
+        self,
+        question: Plain,
+        options: Sequence[_O],
+        *,
+        timeout: float | timedelta = 30.0,
+        rules: Mapping[str, Any] | None = None,
+    ) -> _O | None:
         """Ask the members to vote, and return the option that the pool's governance decides on, or None for none.
 
-        It ends when all have voted, or after `timeout` seconds. Raises `GovernanceUnavailable` for a pool without
-        governance, `BallotError` for one without members, and `AnswerFailed` if the governance plugin fails.
+        It ends when all have answered, or after `timeout` (seconds or a timedelta). Nothing is decided if a member that
+        failed or stayed silent could have changed the result. `rules` are those of `PoolBallots.open`, with names.
+
+        Raises `GovernanceUnavailable` for a pool without governance, `BallotError` for one without members, and
+        `AnswerFailed` if the governance plugin fails.
         """
-        hold = partial(self._vote, question, options, timeout)
-        return cast("_O | None", await recorded(f"vote in {self.name}", [question, [*options]], hold))
+        return (await self.ballot(question, options, timeout=timeout, rules=rules)).option
 
-    async def _vote(self, question: Plain, options: Sequence[_O], timeout: float) -> Plain:
-        from converge.coordination.ballots import PoolBallots  # as above
-
-        deadline, context = _deadline(timeout), self._client.require_agent().context
-        assert context.pools is not None  # an app has them
-        ballots = PoolBallots(context.pools)
-        ballot = await context.run(ballots.open, self.name, options, deadline=deadline, question=question)
-        call: dict[str, Plain] = {"ballot": ballot.id, "question": question, "options": ballot.options}
-        await self._ask(context, ballot.electorate, call, lambda: ballots.votes(ballot.id), deadline)
-        while (result := await context.run(ballots.result, ballot.id)) is None:  # noqa: ASYNC110  # an abstention
-            await asyncio.sleep(deadline - time.time())
-        if result.failure is not None:
-            raise AnswerFailed(f"the governance of pool {self.name!r}: {result.failure}")
-        return result.option
-
-    async def _ask(
+    async def ballot(
         self,
-        context: AgentContext,
-        members: Collection[str],
-        call: dict[str, Plain],
-        have_acted: Callable[[], Collection[str]],
-        deadline: float,
-    ) -> None:
-        """Send `call` to the members, and wait until each has acted on it or has passed by replying."""
-        requests = {member: asyncio.create_task(_request(context, member, call)) for member in members}
-        try:
-            for looks in count(1):
-                await asyncio.sleep(min(backoff(looks, _MAX_PAUSE_SEC, first=0.005), deadline - time.time()))
-                passed = {member for member, request in requests.items() if request.done() and request.result()}
-                missing = requests.keys() - passed - {*await context.run(have_acted)}
-                if not missing:
-                    return
-                if time.time() >= deadline:
-                    _log.warning("pool %s: timed out waiting for %s", self.name, ", ".join(sorted(missing)))
-                    return
-        finally:
-            for request in requests.values():
-                request.cancel()
-            await asyncio.gather(*requests.values(), return_exceptions=True)
+        question: Plain,
+        options: Sequence[_O],
+        *,
+        timeout: float | timedelta = 30.0,
+        rules: Mapping[str, Any] | None = None,
+    ) -> BallotReport[_O]:
+        """Hold a vote like `vote`, and return its result together with what each member has answered."""
+        hold = partial(self._vote, current_replay.get(), question, options, timeout, dict(rules or {}))
+        about: list[Plain] = [question, [*options], *([dict(rules)] if rules else [])]
+        found: Any = await recorded(f"vote in {self.name}", about, hold)
+        return BallotReport(**found) if isinstance(found, dict) else BallotReport(id="", option=found)  # as above
+
+    async def _auction(
+        self,
+        replay: Replay | None,
+        item: Plain,
+        reverse: bool,
+        second_price: bool,
+        reserve_price: float | None,
+        timeout: float | timedelta,
+    ) -> Plain:
+        from converge.app._poll import Poll  # tasks alone do not need these
+        from converge.coordination import _polls
+        from converge.coordination._protocols.auction_record import AuctionRules, AuctionType
+
+        call = self._call("bid", item, timeout, terms={"reverse": reverse, "second_price": second_price})
+        seller = self._client.require_agent()
+        pools = seller.context.pools
+        assert pools is not None  # an app has them
+        kind = AuctionType.SECOND_PRICE_SEALED_BID if second_price else AuctionType.FIRST_PRICE_SEALED_BID
+        rules = AuctionRules(type=kind, seller=seller.id, reverse=reverse, reserve_price=reserve_price)
+
+        def open_auction(call: Call) -> tuple[float, float]:
+            auction = _polls.open_auction(pools, call, rules, time.time())
+            return auction.opened_at, auction.closes_at or call.deadline
+
+        close = partial(_polls.close_auction, pools, self.name)
+        return _bidding_report(await Poll(seller.context, replay, call).hold(open_auction, close))
+
+    async def _vote(
+        self,
+        replay: Replay | None,
+        question: Plain,
+        options: Sequence[_O],
+        timeout: float | timedelta,
+        rules: dict[str, Any],
+    ) -> Plain:
+        from converge.app._poll import Poll  # as above
+        from converge.coordination import _polls
+
+        if not isinstance(options, list | tuple):
+            raise ValueError(f"options must be a list, not {options!r}")
+        call, context = self._call("vote", question, timeout, options=[*options]), self._client.require_agent().context
+        pools = context.pools
+        assert pools is not None  # an app has them
+
+        def open_ballot(call: Call) -> tuple[float, float]:
+            ballot = _polls.open_ballot(pools, call, rules)
+            return ballot.opened_at, ballot.deadline
+
+        ballot = await Poll(context, replay, call).hold(open_ballot, partial(_polls.close_ballot, pools))
+        if ballot.failure is not None:
+            raise AnswerFailed(f"the governance of pool {self.name!r}: {ballot.failure}")
+        return _ballot_report(ballot)
+
+    def _call(self, kind: str, question: Plain, timeout: float | timedelta, **fields: Any) -> Call:
+        from converge.coordination._calls import Call  # as above
+
+        seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+        if not 0 < seconds < math.inf:
+            raise ValueError(f"timeout must be a finite number of seconds above 0, not {timeout!r}")
+        blank: dict[str, Any] = {"poll": "", "who": "", "seat": "", "shown": "", "is_named": False}
+        return Call(kind=kind, pool=self.name, question=question, deadline=time.time() + seconds, **blank, **fields)
 
 
-async def _request(context: AgentContext, member: str, call: dict[str, Plain]) -> bool:
-    """Return True once `member` has replied to `call`."""
-    failures = 0
-    while True:
-        try:
-            await context.network.request(Message(recipient=member, payload=call), None)
-        except Undeliverable:  # it may still be starting
-            failures += 1
-            await asyncio.sleep(backoff(failures, _MAX_PAUSE_SEC))
-        else:
-            return True
+def _ballot_report(ballot: Ballot) -> Plain:
+    return {
+        "id": ballot.id,
+        "option": ballot.winner,
+        "reason": ballot.reason,
+        "votes": _by_name(ballot.votes, ballot.names),
+        "abstained": [*_by_name(dict.fromkeys(ballot.abstained), ballot.names)],
+        "missing": _by_name(ballot.missing, ballot.names),
+    }
 
 
-def _deadline(timeout: float) -> float:
-    if not 0 < timeout < math.inf:
-        raise ValueError(f"timeout must be a finite number of seconds above 0, not {timeout!r}")
-    return time.time() + timeout
+def _bidding_report(auction: AuctionRecord) -> Plain:
+    names, winner = auction.names, auction.winner
+    return {
+        "id": auction.id,
+        "sale": None if winner is None else [names.get(winner, winner), auction.price, auction.winning_key or winner],
+        "bids": _by_name({**{bid.agent_id: bid.amount for bid in auction.bids}, **auction.passed_over}, names),
+        "passed": [*_by_name(dict.fromkeys(auction.passed), names)],
+        "missing": _by_name(auction.missing, names),
+        "distrusted": [*_by_name(auction.passed_over, names)],
+    }
+
+
+def _by_name(by_seat: Mapping[str, Plain], names: Mapping[str, str]) -> dict[str, Plain]:
+    return dict(sorted(((names.get(seat, seat), value) for seat, value in by_seat.items()), key=lambda item: item[0]))

@@ -2,53 +2,100 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+import logging
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeVar, overload
 
+from converge.app._attempt import current_replay
 from converge.app._callables import Callee
 from converge.app._durable.journal import recorded
+from converge.app._functions import FunctionWorker, TaskFunction
 from converge.app._worker import current_agent
 from converge.application._registry import Registered
+from converge.coordination._subscriptions import Subscription, subscriptions_in
 from converge.core._exact_form import plain_part
 from converge.core._typed_values import ValueType
 from converge.core._user_code import call_in_thread, call_user_code
 from converge.core.agent import Agent
 from converge.core.message import Message
+from converge.core.store import versioned
+from converge.core.tools import current_call
 from converge.core.topic import Topic
 from converge.observability.tracing import continuing
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from typing import Unpack
 
     from converge.app._client import Client
+    from converge.app._functions import TaskOptions
+    from converge.app._hooks import TaskHooks
+    from converge.coordination.task_manager import TaskManager
     from converge.core.decisions import Decision
     from converge.core.identity import Identity
+    from converge.core.plain import Plain
     from converge.core.task import Task
 
 __all__ = ["AppTopic"]
 
 _E = TypeVar("_E")
 _R = TypeVar("_R")
+_Each = Literal["deployment", "machine"]
+_RETRIES = 4  # five tries, as for a message
+_TWICE = (
+    "each event is handled on each machine. To handle it once, write subscribe(each='deployment'); "
+    "to keep this without a warning, each='machine'"
+)
+_log = logging.getLogger(__name__)
+
+
+class _Decorator(Protocol[_E]):
+    def __call__(self, function: Callable[[_E], _R], /) -> Callable[[_E], _R]: ...
 
 
 class AppTopic(Generic[_E]):
-    """A topic made by `App.topic`. Its events are signed messages with the payload `{"event": …}`."""
+    """A topic made by `App.topic`. Its events are signed messages with the payload `{"event": …}`, and tasks."""
 
     def __init__(self, client: Client, register: Callable[[Registered], None], name: str, kind: type[_E]) -> None:
         self.name, self._client, self._register = name, client, register
+        self._own: dict[str, Subscription] = {}  # those for the deployment that this app declares, by name
         self._topic, self._type = Topic(name), ValueType(kind)
+        self._kind = kind
 
-    def subscribe(self, function: Callable[[_E], _R], /) -> Callable[[_E], _R]:
-        """Decorate a function to be called with each event, one at a time; a plain function runs in a thread.
+    @overload
+    def subscribe(
+        self, function: Callable[[_E], _R], /, *, each: _Each | None = None, **options: Unpack[TaskOptions]
+    ) -> Callable[[_E], _R]: ...
+    @overload
+    def subscribe(
+        self, function: None = None, /, *, each: _Each | None = None, **options: Unpack[TaskOptions]
+    ) -> _Decorator[_E]: ...
 
-        If it raises, it gets the event again. After five failures the event is a dead letter.
+    def subscribe(self, function: Any = None, /, *, each: _Each | None = None, **options: Unpack[TaskOptions]) -> Any:
+        """Decorate a function to be called with each event; a plain function runs in a thread.
+
+        With `each="deployment"` each event is a task, which one machine does, and which waits while none runs. It takes
+        the `options` of `App.task`, with 4 `retries` by default.
+
+        Otherwise the copy on each machine gets each event as a message, one at a time. If it raises, it gets the event
+        again; after five failures the event is a dead letter. Without `each="machine"`, a second copy logs a warning.
         """
+        if each not in (None, "deployment", "machine"):
+            raise ValueError(f"each must be 'deployment' or 'machine', not {each!r}")
+        if options and each != "deployment":
+            raise TypeError(f"the option {next(iter(options))} is for tasks; add each='deployment'")
+        if function is None:
+            return partial(self.subscribe, each=each, **options)
         callee = Callee(function)
         try:
             if callee.is_signature_certain:
                 callee.signature.bind(None)
         except TypeError as error:
             raise TypeError(f"{callee.function.__name__} must take one argument, the event: {error}") from None
-        self._register(_Subscription(self, callee))
+        subscriber = _Tasks(self, callee, options) if each == "deployment" else _Subscription(self, callee, each)
+        self._register(subscriber)
+        if isinstance(subscriber, _Tasks):
+            self._own[subscriber.name] = subscriber.subscription
         return function
 
     async def publish(self, event: _E, /) -> None:
@@ -57,19 +104,75 @@ class AppTopic(Generic[_E]):
             payload = {"event": self._type.to_plain(event)}
         except TypeError as error:
             raise TypeError(f"topic {self.name!r} cannot carry this event: {error}") from None
+        is_step = current_replay.get() is not None
 
         async def send() -> None:
-            await self._client.require_agent().context.network.send(Message(topics=[self._topic], payload=payload))
+            agent, message = self._client.require_agent(), Message(topics=[self._topic], payload=payload)
+            if is_step:  # one that was in flight runs again, and must not make a second task
+                message = message.evolve(id=current_call().once_key)
+            tasks = agent.context.tasks or self._client.tasks
+            await agent.context.node.caller(tasks)(self._submit, tasks, message.id, payload["event"], agent.id)
+            await agent.context.network.send(message)
 
         await recorded(f"publish to {self.name}", plain_part(payload["event"]), send)
+
+    def _submit(self, tasks: TaskManager, event_id: str, event: Plain, sender: str) -> None:
+        """Submit a task for each subscription in the store, and for those of this app that have not started yet."""
+        subscriptions = {*self._own.values(), *subscriptions_in(versioned(tasks.store), self.name)}
+        if new := [each.task(event_id, event) for each in sorted(subscriptions)]:
+            for task in new:
+                task.submitted_by = sender
+            tasks.submit_many(new)
+
+
+class _Tasks(Registered):
+    """A subscriber for the whole deployment: a task function that takes the event."""
+
+    _only_works = True
+
+    def __init__(self, topic: AppTopic[Any], callee: Callee, options: TaskOptions) -> None:
+        self.name, self.__module__ = options.get("name", callee.function.__name__), callee.function.__module__
+        self.subscription = Subscription(topic.name, self.name)
+        if options.get("isolation") == "process":
+            raise TypeError(f"{self.name}: a subscriber runs in a thread; let it submit a task function instead")
+
+        def handle(event: Any) -> None:  # noqa: ANN401  # replaced below
+            callee.call([event], {})
+
+        async def handle_async(event: Any) -> None:  # noqa: ANN401  # as above
+            await callee.call([event], {})
+
+        function = handle_async if callee.is_async else handle
+        function.__annotations__ = {"event": topic._kind, "return": None}
+        function.__name__ = function.__qualname__ = callee.function.__name__
+        defaults: TaskOptions = (
+            {"retries": _RETRIES} if callee.is_async else {"retries": _RETRIES, "isolation": "thread"}
+        )
+        options = defaults | options | {"name": self.subscription.capability}
+        self._task = TaskFunction[Any, Any, Any](topic._client, function, **options)
+
+    def agent(self, identity: Identity) -> Agent:
+        hooks: TaskHooks | None = getattr(self._program, "_hooks", None)
+        self._task._hooks = hooks or self._task._hooks
+        worker = self._task.agent(identity)
+        worker._before_start = partial(self._subscribe, worker)
+        return worker
+
+    def _subscribe(self, worker: FunctionWorker) -> None:
+        from converge.app._backlog import adopt_backlog  # only a worker needs it
+
+        assert worker.context.tasks is not None  # a worker has them
+        self.subscription.save(versioned(worker.context.tasks.store))
+        adopt_backlog(worker.context.tasks, self.subscription, self._origin)
 
 
 class _Subscription(Registered):
     _keeps_identity = True  # a second copy would handle each event again
 
-    def __init__(self, topic: AppTopic[Any], callee: Callee) -> None:
+    def __init__(self, topic: AppTopic[Any], callee: Callee, each: _Each | None) -> None:
         self.name, self.__module__ = callee.function.__name__, callee.function.__module__
         self._topic, self._callee = topic, callee
+        self._twin_warning = _TWICE if each is None else None
 
     def agent(self, identity: Identity) -> Agent:
         return _Subscriber(identity, self._topic, self._callee)
@@ -81,6 +184,15 @@ class _Subscriber(Agent):
         self.topics = [topic._topic]
         self._type, self._callee = topic._type, callee
         self._handled: set[tuple[str, str]] = set()  # of batches that failed later, which the runtime shows again
+
+    async def on_start(self) -> None:
+        store, left = self.context.store, Subscription(self.topics[0].namespace, self._callee.function.__name__)
+        if store is not None and await self.context.node.caller(store)(store.get, left.key) is not None:
+            text = "%s is also subscribed with each='deployment', so tasks pile up; run `converge topics remove %s %s`"
+            _log.warning(text, self.name, *left)
+
+    def _way_to_answer(self, kind: str) -> str:
+        return "unable"
 
     async def decide(self, messages: list[Message], tasks: list[Task]) -> list[Decision]:
         current_agent.set(self)

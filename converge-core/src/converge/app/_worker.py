@@ -8,6 +8,7 @@ import logging
 import math
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import partial
 from itertools import islice
 from numbers import Integral
 from typing import TYPE_CHECKING, Any
@@ -20,7 +21,7 @@ from converge.core._lineage import once_key_of
 from converge.core._user_code import call_in_thread, call_user_code, cancel_all
 from converge.core.agent import Agent
 from converge.core.clock import backoff
-from converge.core.decisions import ClaimTask, Decision, FailTask, ReleaseTask, ReportTask
+from converge.core.decisions import ClaimTask, Decision, FailTask, ReleaseTask, ReportTask, SubmitBid, Vote
 from converge.core.task import Task, TaskState
 from converge.core.tools import ToolCall, calling
 from converge.observability.tracing import continuing, get_current_traceparent, is_tracing, trace
@@ -28,9 +29,20 @@ from converge.runtime._agent.slots import CLEANUP_SEC, Slots
 from converge.runtime._emitting import on_wait
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Container, Coroutine, Hashable, Iterable, Iterator, Sequence
+    from collections.abc import (
+        Awaitable,
+        Callable,
+        Collection,
+        Container,
+        Coroutine,
+        Hashable,
+        Iterable,
+        Iterator,
+        Sequence,
+    )
     from contextlib import AbstractContextManager
 
+    from converge.coordination._calls import Call
     from converge.core.capability import Capability
     from converge.core.identity import Identity
     from converge.core.message import Message
@@ -131,6 +143,12 @@ class Worker(BackgroundAgent):
     kind is stored with the task, so keep it across deploys. Read at startup.
     """
 
+    answers_by_task: Collection[type[Decision]] = ()
+    """`Vote`, `SubmitBid` or both, for a worker that can do any task with a schema in its `outputs`, as a model can.
+
+    Its pools then ask it by such tasks, and make the decision from the result. Read at startup.
+    """
+
     if TYPE_CHECKING:  # so that a subclass can say `capabilities = ["review"]`
         capabilities: Iterable[Capability | str]  # type: ignore[assignment]  # wider than what an agent returns
 
@@ -148,8 +166,7 @@ class Worker(BackgroundAgent):
             _check_concurrency(self)
             self._journal_kind = _kind_of(self) if self.durable else None
         super().bind(context)
-        methods = [getattr(method, "__func__", None) for method in (self.decide, self.on_tick)]
-        takes_offers = methods == [type(self)._standard_decide, Agent.on_tick]
+        takes_offers = self._has_standard_turns()
         self._task_slots = None
         if context is not None:
             self._task_slots = Slots(self, context, takes_offers=takes_offers, share=self._process_share(context))
@@ -182,6 +199,31 @@ class Worker(BackgroundAgent):
         return [*slots.results(), *map(ClaimTask, wanted)]
 
     _standard_decide = decide
+
+    def _way_to_answer(self, kind: str) -> str:
+        if (Vote if kind == "vote" else SubmitBid) in self.answers_by_task:
+            return "own"
+        return "unable" if self._has_standard_turns() else "message"
+
+    def _has_standard_turns(self) -> bool:
+        methods = [getattr(method, "__func__", None) for method in (self.decide, self.on_tick)]
+        return methods == [type(self)._standard_decide, Agent.on_tick]
+
+    def _start_answer(self, call: Call, capability: str) -> asyncio.Task[None]:
+        from converge.app._answers import Answer  # most workers are in no pool
+
+        answer = Answer(self, call)
+        find = self._method_for(call) or partial(answer.by_task, capability)
+
+        async def give() -> None:
+            self._enter_job()
+            await answer.give(find)
+
+        return asyncio.create_task(give(), name=f"converge-{call.kind}-{self.name}")
+
+    def _method_for(self, call: Call) -> Callable[[], Awaitable[object]] | None:
+        """Return a function that finds the answer to `call` without a task, if it has one."""
+        return None
 
     def _lend(self, slots: Slots, count: int) -> list[str]:
         """Give `count` slots of waiting jobs to awaited tasks. Return the ids of those that must be claimed first."""

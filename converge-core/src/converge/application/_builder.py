@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack, ExitStack, contextmanager
+from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Self
 
 from converge.application._keys import Member
@@ -11,7 +11,7 @@ from converge.application._program_config import ProgramAgent
 from converge.application._removed_schedules import retire_removed_schedules
 from converge.application._threads import in_thread
 from converge.application._tool_rules import refuse_tool_rules
-from converge.application.config import AgentConfig, Config
+from converge.application.config import AgentConfig, Config, PoolConfig
 from converge.coordination.approvals import Approvals
 from converge.coordination.bidding import StoredAuctions
 from converge.coordination.delegation import DelegationProtocol
@@ -25,6 +25,7 @@ from converge.network.discovery import DiscoveryService
 from converge.network.transport.store import StoreMailboxes
 from converge.observability.metrics import MetricsCollector
 from converge.policy.limits import Limiter, Limits, SharedLimiter
+from converge.runtime._ended_keys import EndedKeys
 from converge.runtime.dead_letters import DeadLetterQueue
 from converge.runtime.errors import ConfigError
 from converge.runtime.limits import DecisionLimits
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
     from converge.plugins import PluginManager
     from converge.runtime.lifecycle import Lifecycle
 
-__all__ = ["RuntimeBuilder", "create_pools", "limits_of", "pool_limiters"]
+__all__ = ["RuntimeBuilder", "create_pools", "limits_of", "pool_limiters", "spec_of"]
 
 
 class RuntimeBuilder:
@@ -67,6 +68,8 @@ class RuntimeBuilder:
         self._pool_limiters = pool_limiters(config, store)
         self._node = Node(retention=config.retention)
         self._node._task_processes = config.run.task_processes
+        self._node._ended_keys = EndedKeys(store, self._node.caller(store))
+        self._changes_pools = False  # whether its application deals with the pools that have other settings
         self._opened = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
@@ -138,7 +141,12 @@ class RuntimeBuilder:
     def _open_managers(self) -> Iterator[None]:
         with ExitStack() as stack:
             stack.callback(self.tasks.close)
-            create_pools(self._config, self.pools)
+            if self._changes_pools:
+                for pool in self._config.pools:
+                    with suppress(PoolExists):
+                        self.pools.create_pool(spec_of(pool))
+            else:
+                create_pools(self._config, self.pools)
             if any(pool.trust is not None for pool in self._config.pools):
                 trust = TaskTrust(self._store, pools=self.pools)
                 stack.callback(trust.close)
@@ -150,18 +158,22 @@ class RuntimeBuilder:
 def create_pools(config: Config, pools: PoolManager) -> None:
     """Create the `[[pools]]` that are missing. Raises `ConfigError` when one exists with other settings."""
     for index, pool in enumerate(config.pools):
-        spec = {
-            "id": pool.id,
-            "topics": [Topic(name) for name in pool.topics],
-            "admission_policy": pool.admission,
-            "governance": pool.governance,
-            "trust_model": pool.trust,
-            "trust_threshold": pool.trust_threshold,
-        }
         try:
-            pools.create_pool(spec)
+            pools.create_pool(spec_of(pool))
         except PoolExists as error:
             raise ConfigError(config.place(f"[[pools]] {index}"), str(error)) from None
+
+
+def spec_of(pool: PoolConfig) -> dict[str, object]:
+    """Return a `[[pools]]` entry as a spec for `PoolManager.create_pool`."""
+    return {
+        "id": pool.id,
+        "topics": [Topic(name) for name in pool.topics],
+        "admission_policy": pool.admission,
+        "governance": pool.governance,
+        "trust_model": pool.trust,
+        "trust_threshold": pool.trust_threshold,
+    }
 
 
 def pool_limiters(config: Config, store: Store) -> dict[str, Limiter]:

@@ -25,6 +25,8 @@ from converge.application._replacing import replacing
 from converge.application._signals import signal_grace
 from converge.application.application import Application, _check_agents, log_as_configured
 from converge.application.config import Config, LogConfig, PluginsConfig
+from converge.coordination._names import Names
+from converge.core._names import read_keys
 from converge.core._user_code import FailureStreak
 from converge.core.agent import Agent
 from converge.core.identity import Identity
@@ -35,6 +37,7 @@ if TYPE_CHECKING:
 
     from converge.application._registry import Program
     from converge.application._signals import StopRequest
+    from converge.coordination.pool_manager import PoolManager
     from converge.coordination.task_manager import TaskManager
     from converge.core.store import Store
 
@@ -88,14 +91,13 @@ async def embedded(
 
     async with AsyncExitStack() as stack:
         here, busy = _choose_members(config, stack, is_shared=store.shared)
-        builder = await stack.enter_async_context(RuntimeBuilder(config, store, tasks=tasks))
+        builder = RuntimeBuilder(config, store, tasks=tasks)
+        builder._changes_pools = True
+        await stack.enter_async_context(builder)
         await stack.enter_async_context(builder.runtime(own, claim_ttl_interval_sec=None))
-        for member in here:
-            if member.config in busy or not store.shared:  # its identity ends here, so no ballot should wait for it
-                for pool in member.config.pools:
-                    leave = partial(builder.pools.leave_pool, member.identity.fingerprint, pool)
-                    stack.push_async_callback(own.context.run, leave)
         application = Application(config, watch=partial(_serving, config), agents=here)
+        if any(member.config.pools and member.key_file is None for member in here):
+            stack.push_async_callback(own.context.run, _leave, builder.pools, application)
         application._grace_sec = grace_sec
         await stack.enter_async_context(application._started(builder, asyncio.Event()))
         standby: list[Application] = []
@@ -114,6 +116,16 @@ async def embedded(
             for result in await asyncio.gather(*jobs, return_exceptions=True):
                 if isinstance(result, Exception):
                     raise result
+
+
+def _leave(pools: PoolManager, application: Application) -> None:
+    """Remove the members whose identities end with this run, so that no ballot waits for them."""
+    ended = [member for member in application._members if member.config.pools and member.key_file is None]
+    keys = read_keys(pools.store, (member.identity.fingerprint for member in ended))
+    for member in ended:
+        for pool in member.config.pools:
+            pools.leave_pool(member.identity.fingerprint, pool)
+    Names(pools.store).forget({key.name: key.id for key in keys.values() if key.name is not None})
 
 
 def _tell_of_store(program: Program) -> None:
@@ -196,7 +208,11 @@ def _choose_members(
 def _can_copy(config: Config, entry: ProgramAgent) -> bool:
     """Return whether a copy with a new identity gains no vote, and escapes no rule of a pool."""
     pools = [pool for pool in config.pools if pool.id in entry.pools]
-    return entry.source._only_works and not any(pool.governance or pool.admission or pool.trust for pool in pools)
+    return (
+        entry.source._only_works
+        and entry.identity is None
+        and not any(pool.governance or pool.admission or pool.trust for pool in pools)
+    )
 
 
 async def _stand_by(config: ProgramConfig, entry: ProgramAgent, started: list[Application]) -> None:

@@ -6,9 +6,10 @@ import os
 import time
 from contextlib import ExitStack, contextmanager, suppress
 from importlib.util import find_spec
+from pathlib import Path
 from typing import TYPE_CHECKING
 
-from attrs import frozen
+from attrs import evolve, field, frozen
 
 from converge.application._private import private
 from converge.application._program_config import ProgramAgent
@@ -19,9 +20,8 @@ from converge.runtime.errors import AlreadyRunning
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
-    from pathlib import Path
 
-__all__ = ["Member", "agent_names", "identity_at", "members", "reserve_identity", "run_lock"]
+__all__ = ["Member", "agent_names", "identity_at", "members", "reserve_identity", "run_lock", "with_new_key"]
 
 _LOCK_TIMEOUT_SEC = 5.0
 
@@ -33,6 +33,8 @@ class Member:
     config: AgentConfig
     number: int
     identity: Identity
+    key_file: Path | None = field(default=None, eq=False)
+    """None if its identity ends with the run."""
 
     @property
     def name(self) -> str:
@@ -53,10 +55,19 @@ def members(config: Config, process: int | None = None) -> list[Member]:
         make_key_folder(folder)
     everyone = [(agent, number) for agent in config.agents for number in range(1, agent.count + 1)]
     return [
-        Member(agent, number, identity_at(_key_file(config, agent, number)))
+        Member(agent, number, identity_at(file := _key_file(config, agent, number)), file)
         for n, (agent, number) in enumerate(everyone)
         if process is None or n % config.run.processes == process
     ]
+
+
+def with_new_key(member: Member) -> Member:
+    """Return `member` with a new identity, which replaces the one in its key file."""
+    identity = Identity.generate()
+    if member.key_file is not None:
+        identity.save(new := member.key_file.with_name(f"{identity.fingerprint[:16]}.new"))
+        new.replace(member.key_file)
+    return evolve(member, identity=identity)
 
 
 def agent_names(state: Path) -> dict[str, str]:

@@ -17,8 +17,8 @@ __all__ = ["ProgramAgent", "ProgramConfig"]
 class ProgramAgent(AgentConfig):
     """The entry of an agent that a program has registered.
 
-    `home` is the state folder of one whose identity must not depend on how the program was started: a member of a pool
-    or a subscriber. Its keys are there, and a lock that lets one run at a time use them.
+    `home` is the state folder of one whose identity must not depend on how the program was started: a member of a pool,
+    a subscriber, or one that asks for it. Its keys are there, and a lock that lets one run at a time use them.
     """
 
     source: Registered
@@ -29,7 +29,8 @@ class ProgramAgent(AgentConfig):
         """Return `entry` with its source."""
         fields = asdict(entry, recurse=False)
         fields["place"] = f"{entry.place.partition(' [[')[0]}, agent {entry.name}"
-        return cls(**fields, source=source, home=state if entry.pools or source._keeps_identity else None)
+        has_home = entry.pools or entry.identity or source._keeps_identity
+        return cls(**fields, source=source, home=state if has_home else None)
 
     @property
     def lock_folder(self) -> Path:

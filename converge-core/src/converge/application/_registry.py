@@ -35,10 +35,17 @@ class Registered:
     _was_copied = False
     """Whether `--processes` copied it in version 0.1, whatever else it does."""
     _keeps_identity = False
+    _twin_warning: str | None = None
+    """What to log when it runs on another machine too."""
 
     @property
     def _pool_id(self) -> str | None:
         return next(iter(self._entry.get("pools", ())), None)
+
+    @property
+    def _origin(self) -> str:
+        """Tells it from an agent of the same name in another program."""
+        return f"{self._program._module}:{self.name}"
 
     def agent(self, identity: Identity) -> Agent:
         """Create the agent with this identity."""
@@ -57,6 +64,10 @@ class Program:
         self._on_replaced: list[Callable[[str], None]] = []  # each gets the name of an agent that was defined again
         self._store_of_run: NamedStore | None = None
         self._store_notice: str | None = None  # for the first run, if the store was found in a folder above
+
+    def _check_own(self, agent: object) -> None:
+        if getattr(agent, "_program", None) is not self:
+            raise TypeError(f"{agent!r:.80} is not of this app; pass what app.add(…) or @app.task has returned")
 
     def _config_file(self) -> Path | None:
         """Return the nearest `converge.toml`. An installed package has no project, so the current folder counts."""

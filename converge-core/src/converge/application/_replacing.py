@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 from attrs import evolve
 
-from converge.application._plugins import ToolSources
 from converge.application._program import config_of_programs
 from converge.application._program_config import ProgramAgent
 
@@ -40,13 +39,7 @@ async def replacing(program: Program, application: Application, builder: Runtime
             try:
                 entries = config_of_programs([program], store=builder.tasks.store).agents
                 member = evolve(member, config=next(each for each in entries if each.name == member.config.name))
-                agent = application._plugins.agent(member)
-                builder._tool_sources = ToolSources()  # those of the other agents are open already
-                builder._opened.push_async_callback(builder._tool_sources.close)
-                interval = runtimes[member.name]._options.release_interval
-                runtimes[member.name] = builder._runtime(member, agent, claim_ttl_interval_sec=interval)
-                await builder._tool_sources.open()
-                await runtimes[member.name].start()
+                await application._restart(builder, member)
             except Exception:  # noqa: BLE001  # the cell that defined it has ended
                 _log.exception("%s is stopped, because its new definition cannot start", member.name)
 

@@ -9,6 +9,7 @@ from contextlib import (
     AbstractAsyncContextManager,
     AsyncExitStack,
     asynccontextmanager,
+    suppress,
 )
 from functools import partial
 from importlib.util import find_spec
@@ -19,14 +20,19 @@ from attrs import evolve
 
 from converge.application._builder import RuntimeBuilder, create_pools, limits_of, pool_limiters
 from converge.application._health import ProcessMonitor, check_http
+from converge.application._key_watch import following_keys
 from converge.application._keys import Member, members
-from converge.application._plugins import ConfiguredPlugins
+from converge.application._naming import Naming
+from converge.application._plugins import ConfiguredPlugins, ToolSources
+from converge.application._pool_changes import PoolChanges
 from converge.application._program_config import ProgramAgent
 from converge.application._signals import signal_grace
 from converge.application._store_wait import open_when_ready
 from converge.application._threads import in_thread
+from converge.coordination._names import HEARTBEAT_SEC
 from converge.coordination.retention import Sweeper
 from converge.coordination.task_manager import TaskManager, TaskProgress
+from converge.core._names import REVOKED
 from converge.core._user_code import call_in_thread
 from converge.core.errors import StoreError
 from converge.observability.logging import configure_logging
@@ -35,7 +41,6 @@ from converge.runtime.errors import AgentFailed, ConfigError
 
 if TYPE_CHECKING:
     from converge.application.config import Config
-    from converge.coordination.pool_manager import PoolManager
     from converge.plugins import PluginManager
     from converge.runtime.loop import AgentRuntime
 
@@ -62,6 +67,7 @@ _PROGRESS_INTERVAL_SEC = 0.1
 _START_TOGETHER = 256  # more would wait for each other until their start times out
 _LAST_PROGRESS_SEC = 1.0
 _DRAIN_CHECK_SEC = 0.02
+_ROTATION_RETRY_SEC = 5.0
 _log = logging.getLogger(__name__)
 
 
@@ -123,8 +129,12 @@ class Application:
         self._config, self._process, self._watch = config, process, watch
         self._plugins = ConfiguredPlugins(config, plugins)
         self._members = members(config, process) if agents is None else list(agents)
+        self._has_own_keys = agents is None
         self._until = {member.name for member in self._members if member.config.name == config.run.until}
         self._runtimes: dict[str, AgentRuntime] = {}  # once all have started
+        self._ending: dict[str, asyncio.Task[None]] = {}  # by name: the agents whose keys are rotated or revoked
+        self._is_stopping = False
+        self._naming: Naming  # once it runs
         self._grace_sec: Callable[[], float] = partial(signal_grace, config.run.grace_sec)  # may change during a stop
 
     @property
@@ -143,9 +153,9 @@ class Application:
             store = await open_when_ready(lambda: stack.enter_async_context(in_thread(self._plugins.open_store)), stop)
             if store is None:
                 return False
-            builder = await stack.enter_async_context(
-                RuntimeBuilder(self._config, store, plugins=self._plugins.manager)
-            )
+            builder = RuntimeBuilder(self._config, store, plugins=self._plugins.manager)
+            builder._changes_pools = True
+            await stack.enter_async_context(builder)
             if not await stack.enter_async_context(self._started(builder, stop)):
                 return False
             if on_progress is not None:
@@ -160,6 +170,9 @@ class Application:
             builder._node._place_in_run = self._process, config.run.processes
         if self._process == 0:
             await builder._node.run(Sweeper(builder.tasks.store, config.retention, tasks=builder.tasks)._log_retention)
+        self._is_stopping, self._ending = False, {}
+        self._naming = naming = Naming(builder.pools, builder._node.id, self._plugins.pool_token)
+        self._members = await builder._node.caller(builder.pools)(naming.with_usable_keys, self._members)
         inboxes = [Inbox() for _ in self._members]
         runtimes: dict[str, AgentRuntime] = {}
         for member, inbox in zip(self._members, inboxes, strict=True):
@@ -171,7 +184,9 @@ class Application:
                 on_last_turn=partial(self._has_ended, member.name),
             )
         async with AsyncExitStack() as stack:
+            following = await stack.enter_async_context(AsyncExitStack())  # seats are given up once agents have stopped
             stack.push_async_callback(_stop, runtimes.values())
+            stack.push_async_callback(self._cancel_endings)
             monitor = ProcessMonitor(
                 builder._metrics,
                 runtimes,
@@ -185,13 +200,81 @@ class Application:
             stack.callback(monitor.close)
             if self._watch is not None:
                 await stack.enter_async_context(self._watch(monitor))
-            if has_started := await self._start_unless_stopped(runtimes, builder, stop):
+            has_started = False
+            try:
+                has_started = await self._start_unless_stopped(runtimes, builder, stop)
+            finally:
+                if naming.here or (has_started and getattr(builder.tasks.store, "shared", False)):
+                    keys = following_keys(naming, builder, lambda: self._members, partial(self._end_key, builder))
+                    await following.enter_async_context(keys)
+            if has_started:
                 self._runtimes = runtimes
             yield has_started
 
+    def _end_key(self, builder: RuntimeBuilder, member: Member, why: str) -> None:
+        """Stop an agent whose key is revoked, or start it again with a new key."""
+        if member.name not in self._ending and member in self._members and self._runtimes and not self._is_stopping:
+            end = self._revoke(builder, member) if why == REVOKED else self._rotate(builder, member)
+            self._ending[member.name] = asyncio.create_task(end, name="converge-key")
+
+    async def _revoke(self, builder: RuntimeBuilder, member: Member) -> None:
+        advice = "" if member.key_file is None else f"; delete {member.key_file}, and start the run again"
+        _log.error("%s stops, because its key is revoked%s", member.name, advice)
+        await self._runtimes[member.name].stop()
+        with suppress(StoreError, OSError):  # the key is out of its pools anyway
+            await builder._node.caller(builder.pools)(self._naming.stop, [member])
+        await asyncio.Future()  # the run goes on, and is unhealthy
+
+    async def _rotate(self, builder: RuntimeBuilder, member: Member) -> None:
+        runtime, on_store = self._runtimes[member.name], builder._node.caller(builder.pools)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(signal_grace(self._config.run.grace_sec)):
+                while runtime._drain():  # noqa: ASYNC110  # as in `_drain`
+                    await asyncio.sleep(_DRAIN_CHECK_SEC)
+        await runtime.stop()
+        old = member
+        while True:
+            try:
+                await on_store(self._naming.stop, [old])
+                await on_store(self._naming.retire, old)
+                (member,) = await on_store(self._naming.with_usable_keys, [member])
+                await self._restart(builder, member)
+            except Exception as error:  # noqa: BLE001  # the store may be down
+                _log.error("%s cannot start with a new key, and tries again: %s", member.name, error)
+                await asyncio.sleep(_ROTATION_RETRY_SEC)
+            else:
+                break
+        _log.warning("%s has a new key, %s", member.name, member.identity.fingerprint[:8])
+        del self._ending[member.name]
+
+    async def _restart(self, builder: RuntimeBuilder, member: Member) -> None:
+        """Start an agent that has stopped, with the entry and the key of `member`."""
+        self._members = [member if each.name == member.name else each for each in self._members]
+        builder._tool_sources = ToolSources()  # those of the other agents are open already
+        builder._opened.push_async_callback(builder._tool_sources.close)
+        runtime = self._runtimes[member.name] = builder._runtime(
+            member,
+            self._plugins.agent(member),
+            claim_ttl_interval_sec=self._runtimes[member.name]._options.release_interval,
+            on_last_turn=partial(self._has_ended, member.name),
+        )
+        await builder._tool_sources.open()
+        await self._enrol(builder, [member], self._runtimes)
+        await builder._node.caller(builder.pools)(self._naming.join_pools, member)
+        await builder._node.caller(builder.pools)(self._naming.look)
+        await runtime.start()
+
+    async def _cancel_endings(self) -> None:
+        jobs = [*self._ending.values()]
+        self._is_stopping = True
+        for job in jobs:
+            job.cancel()
+        if jobs:
+            await asyncio.wait(jobs)
+
     def _has_ended(self, name: str) -> None:
         """Stop all agents once the last `until` agent has ended. Does so directly, as the event loop may be busy."""
-        if name in self._until:
+        if name in self._until and name not in self._ending:
             self._until.remove(name)
             if not self._until:
                 self._end_all()
@@ -243,12 +326,25 @@ class Application:
         tools = {member.config.name: runtimes[member.name].tool_names() for member in self._members}
         await self._plugins.check_approval_tools(tools)
         on_store = builder._node.caller(builder.pools)
-        for member in self._registered_members():  # first, so that no vote begins with a part of its electorate
-            await on_store(self._join_pools, builder.pools, member)
+        config, naming = self._config, self._naming
+        changes = PoolChanges(config, builder.pools, naming, builder._node.id, self._plugins.pool_token)
+        if config.pools:
+            everyone = members(config) if config.run.processes > 1 and self._has_own_keys else self._members
+            await on_store(partial(changes.apply, everyone, is_quiet=self._process > 0))
+        await self._enrol(builder, self._members, runtimes)
+        if config.pools:
+            await on_store(changes.check_answers)
+            # First, so that no vote begins with a part of its electorate.
+            for member in await on_store(naming.enrol_others, self._registered_members()):
+                await on_store(naming.join_pools, member)
+        if naming.here:
+            await on_store(naming.look)  # inherited messages come before new ones
+        if config.pools and self._process == 0:
+            await on_store(changes.report_omitted)
         for group in _start_groups(self._members):
             for member in group:
                 if member.config.pools:
-                    await on_store(self._join_pools, builder.pools, member)
+                    await on_store(naming.join_pools, member)
             with self._plugins.approval_errors(group[0].config):
                 await _start_together([runtimes[member.name] for member in group])
 
@@ -259,19 +355,34 @@ class Application:
             return members(evolve(self._config, agents=[*entries]))
         return [member for member in self._members if member.config in entries]
 
-    def _join_pools(self, pools: PoolManager, member: Member) -> None:
-        for pool in member.config.pools:
-            if not pools.join_pool(member.identity.fingerprint, pool, token=self._plugins.pool_token(pool)):
-                raise ConfigError(
-                    f"{member.config.place} pools",
-                    f"pool {pool!r} does not admit {member.name}, whose id is {member.identity.fingerprint}",
-                )
+    async def _enrol(self, builder: RuntimeBuilder, some: list[Member], runtimes: Mapping[str, AgentRuntime]) -> None:
+        """Give a name to the members of pools, and to the agents whose keys and store both outlast the run."""
+        node, is_shared = builder._node, getattr(builder.tasks.store, "shared", False)
+        named = [
+            (member, runtimes[member.name])
+            for member in some
+            if member.config.pools
+            or (is_shared and member.key_file and (member.config.identity or runtimes[member.name].agent._needs_name))
+        ]
+        if named:
+            node._heartbeat_sec = HEARTBEAT_SEC
+            await node.announce(builder._discovery)  # first, or other replicas would take these for dead
+            node._seat_ids |= await node.caller(builder.pools)(self._naming.enrol, named)
+
+    async def _wait_stopped(self, name: str) -> None:
+        """Wait until an agent has stopped, and is not about to start again with a new key."""
+        while True:
+            runtime = self._runtimes[name]
+            await runtime.wait_stopped()
+            if (ending := self._ending.get(name)) is None:
+                return
+            await asyncio.shield(ending)
 
     async def _wait_for_end(self, stop: asyncio.Event) -> bool:
         """Wait until the agents that `until` names have ended, or all; raises as soon as one has failed."""
         until = {member.name for member in self._members if member.config.name == self._config.run.until}
         running: set[asyncio.Task[object]] = {
-            asyncio.create_task(runtime.wait_stopped(), name=name) for name, runtime in self._runtimes.items()
+            asyncio.create_task(self._wait_stopped(name), name=name) for name in self._runtimes
         }
         stopped: asyncio.Task[object] = asyncio.create_task(stop.wait())
         stopped.add_done_callback(lambda _: stop.is_set() and self._end_if_drained())

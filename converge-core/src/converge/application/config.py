@@ -41,7 +41,7 @@ __all__ = [
 
 _ENVIRONMENT = "CONVERGE_"
 _TABLES = ("store", "transport", "run", "plugins", "http", "log", "retention", "approvals", "limits", "pools", "agents")
-_AGENT_FIELDS = ("name", "count", "pools", "capabilities", "approvals", "executor", "tools", "limits")
+_AGENT_FIELDS = ("name", "count", "pools", "capabilities", "approvals", "executor", "tools", "limits", "identity")
 _DRIVERS = ("class", "function", "use")
 _AGENT_KEYS = (*_DRIVERS, "options", *_AGENT_FIELDS)
 _Table = dict[str, Any]
@@ -145,7 +145,8 @@ class AgentConfig:
     plugin that they `use`, as `kind` says. For a function, `count` defaults to one per process. `options` is a table,
     or the name of a top-level table that several agents share; other keys of the entry are options, too. `executor`
     replaces that of `[run]`; `tools` are names of tool plugins, or `use` tables. `name` is for keys, logs and `until`;
-    by default the class or plugin name in lower case.
+    by default the class or plugin name in lower case. With `identity = "deployment"` the agent keeps its key and its
+    name however it is started; with `"machine"` also, but each machine's copy is an agent of its own.
     """
 
     name: str
@@ -158,6 +159,7 @@ class AgentConfig:
     executor: str | dict[str, object] | None = None
     tools: list[str | dict[str, object]] = field(factory=list)
     limits: Limits | None = None
+    identity: Literal["deployment", "machine"] | None = None
     options: dict[str, object] = field(factory=dict)
     place: str = ""
 

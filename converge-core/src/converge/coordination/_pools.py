@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import asdict, evolve, field, fields_dict, frozen, has
 
-from converge.core._store.updates import known_fields
+from converge.core._store.updates import known_fields, without_empty
 from converge.core.plain import pack, same, unpack
 from converge.core.pool import Pool
 from converge.core.topic import Topic
@@ -33,6 +33,7 @@ _NOT_COMPARED = {
     "admission_policy": ("verifier",),
     "trust_model": ("scores", "evidence", "name"),
 }
+_EARLIER_KEPT = 3
 _Table = dict[str, Any]
 _log = logging.getLogger(__name__)
 
@@ -41,7 +42,9 @@ _log = logging.getLogger(__name__)
 class PoolRecord:
     """The settings and the members of a pool. A policy is a table `{"use": name, …options}` or None.
 
-    With `allowed_task_types` None, tasks of any type are allowed.
+    With `allowed_task_types` None, tasks of any type are allowed. `members` are keys. `vacant` are the names that keep
+    their seats while they have no key, and `removed` those that may not join again. `earlier` are the latest settings
+    that were replaced, and `changed_on` is the node whose deploy has replaced the last of them.
     """
 
     id: str
@@ -52,6 +55,10 @@ class PoolRecord:
     governance: _Table | None = None
     trust_model: _Table | None = None
     allowed_task_types: list[str] | None = None
+    vacant: list[str] = field(factory=list)
+    removed: list[str] = field(factory=list)
+    earlier: list[dict[str, Any]] = field(factory=list)
+    changed_on: str | None = None
 
     @classmethod
     def from_plain(cls, data: object) -> PoolRecord:
@@ -64,7 +71,8 @@ class PoolRecord:
             raise ValueError(str(error)) from None
         _check_id(record.id)
         _check_threshold(record.trust_threshold)
-        _check_members(record.members)
+        for members in (record.members, record.vacant, record.removed):
+            _check_members(members)
         for topic in _listed(record.topics, "topics"):
             Topic.from_dict(topic)
         _check_types(record.allowed_task_types)
@@ -74,7 +82,19 @@ class PoolRecord:
 
     def to_plain(self) -> dict[str, Plain]:
         """Return the record as plain data."""
-        return asdict(self, recurse=False)
+        return without_empty(asdict(self, recurse=False), ("vacant", "removed", "earlier", "changed_on"))
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """All that a spec can set, except the id."""
+        return {name: getattr(self, name) for name in _SPEC_KEYS[1:]}
+
+    def with_settings(self, settings: Mapping[str, Any], node_id: str | None) -> PoolRecord:
+        """Return the pool with some settings replaced, by a deploy on this node or else by a person."""
+        if same(self.settings, changed := {**self.settings, **settings}):
+            return self
+        earlier = [each for each in self.earlier if not same(each, changed)]
+        return evolve(self, **settings, earlier=[*earlier, self.settings][-_EARLIER_KEPT:], changed_on=node_id)
 
     @property
     def policies(self) -> dict[str, _Table | None]:

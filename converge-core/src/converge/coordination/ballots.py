@@ -15,8 +15,14 @@ from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
-from converge.coordination._protocols.ballot_record import Ballot, BallotResult, check_option
+from attrs import evolve
+
+from converge.coordination._calls import ANSWERED, Call, Calls
+from converge.coordination._counting import count, with_answers
+from converge.coordination._names import Names
+from converge.coordination._protocols.ballot_record import Ballot, BallotResult, as_offered, check_option
 from converge.coordination._protocols.deadlines import Deadlines
+from converge.coordination._seats import Seats, with_ids
 from converge.coordination.errors import (
     BallotError,
     BallotExists,
@@ -24,20 +30,22 @@ from converge.coordination.errors import (
     ForeignRecord,
     GovernanceUnavailable,
     UnknownBallot,
-    UnknownPool,
     VoteRefused,
 )
+from converge.core._names import read_key
 from converge.core._store.records import Follower, Records
 from converge.core.clock import Clock, SystemClock
 from converge.core.store import DELETED, Store
 from converge.plugins import default_manager
-from converge.policy.governance import GovernanceModel, UnrestoredGovernance, decide
+from converge.policy.governance import GovernanceModel, UnrestoredGovernance
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, MutableMapping, Sequence
+    from collections.abc import Iterable, Mapping, MutableMapping, Sequence
 
     from converge.coordination.pool_manager import PoolManager
+    from converge.core._names import Key
     from converge.core.plain import Plain
+    from converge.core.store import VersionedStore
     from converge.plugins import PluginManager
 
 __all__ = ["Ballot", "BallotBox", "BallotResult", "PoolBallots", "recount"]
@@ -77,15 +85,20 @@ class BallotBox:
         if not vote_id or not agent_id:
             raise VoteRefused(vote_id, agent_id, "the ids of the ballot and the agent must be non-empty strings")
 
-        def vote(ballot: Ballot) -> Ballot:
-            return ballot.with_vote(agent_id, option, self._clock.time())
-
         if self._mapping is not None:
             with _mappings:
                 ballot = Ballot(id=vote_id, votes=self._mapping.get(vote_id, {}))
-                self._mapping[vote_id] = vote(ballot).votes
+                self._mapping[vote_id] = ballot.with_vote(agent_id, option, self._clock.time()).votes
             return
         assert self._records is not None  # there is a mapping or a store
+        store = self._records.store
+        key, call = _caller(store, vote_id, agent_id)
+
+        def vote(ballot: Ballot) -> Ballot:
+            return ballot.with_vote(_elector(store, ballot, key), option, self._clock.time())
+
+        if call is not None and _answer(store, call, agent_id, option, self._clock.time()):
+            return
         if self._records.create(vote(Ballot(id=vote_id))) is not None:  # there are votes, or it is a ballot of a pool
             self._records.change(vote_id, vote)
 
@@ -96,7 +109,7 @@ class BallotBox:
                 return deepcopy(self._mapping.get(vote_id, {}))
         assert self._records is not None  # there is a mapping or a store
         ballot = self._records.find(vote_id)
-        return {} if ballot is None else ballot.votes
+        return {} if ballot is None else _so_far(self._records.store, ballot).votes
 
 
 class PoolBallots:
@@ -138,7 +151,9 @@ class PoolBallots:
         `options` are 1 to 1,000 different strs, numbers, bools or bytes; `deadline` is in Unix seconds. `agent_id` is
         the member that opens it. `rules` are only allowed without `agent_id`, from your own code, because they
         influence the result: `tie_breaker` and `fallback` (options), `weights` (agent id -> number) and `chambers`
-        (`{"a": [agent ids], "b": [agent ids]}`), as the governance of the pool uses them.
+        (`{"a": [agent ids], "b": [agent ids]}`), as the governance of the pool uses them. Names can stand for ids.
+
+        The keys of one name have one vote together.
 
         Opening a ballot that exists with the same settings returns it. Raises `BallotExists` when the settings differ;
         `BallotError` when the agent is not a member or gives rules, or when the pool has no members;
@@ -148,30 +163,47 @@ class PoolBallots:
         ballot_id = str(uuid4()) if ballot_id is None else _check_id(ballot_id)
         if not isinstance(options, list | tuple):
             raise ValueError(f"options must be a list, not {options!r}")
-        pool = self._pools.get_pool(pool_id)
-        if pool is None:
-            raise UnknownPool(pool_id)
-        if agent_id is not None and agent_id not in pool.agents:
+        pool = self._pools._records.get(pool_id)
+        if agent_id is not None and agent_id not in pool.members:
             raise BallotError(f"{agent_id!r} is not a member of pool {pool_id!r} and cannot open a ballot", ballot_id)
         if agent_id is not None and rules:
             raise BallotError("an agent cannot give rules to a ballot; open it without agent_id", ballot_id)
-        if not pool.agents:
-            raise BallotError(f"pool {pool_id!r} has no members who could vote", ballot_id)
-        governance, extra_options = self._governance_of(pool_id, ballot_id, pool.agents)
-        ballot = Ballot(
+        draft = Ballot(
             id=ballot_id,
             pool_id=pool_id,
             question=question,
             options=list(options),
-            electorate=sorted(pool.agents),
-            governance=governance,
-            extra_options=extra_options,
             rules=dict(rules or {}),
             opened_by=agent_id,
-            opened_at=self._clock.time(),
             deadline=deadline,
         )
+        return self._create(self._seated(draft, Seats(self._store, pool)))
+
+    def _seated(self, draft: Ballot, seats: Seats, awaited: Iterable[str] = ()) -> Ballot:
+        """Return `draft` with its electorate and its governance. The `awaited` vote too, though they have no seat."""
+        assert draft.pool_id is not None  # the caller has set it
+        if not seats.all:
+            raise BallotError(f"pool {draft.pool_id!r} has no members who could vote", draft.id)
+        electorate = {*seats.all, *awaited}
+        governance, extra_options = self._governance_of(draft.pool_id, draft.id, electorate, seats)
+        rules = with_ids(draft.rules, ["weights"], seats.id_of)
+        if isinstance(chambers := rules.get("chambers"), dict):
+            rules["chambers"] = with_ids(chambers, chambers, seats.id_of)
+        ballot = evolve(
+            draft,
+            electorate=sorted(electorate),
+            names={seat.id: seat.shown for seat in seats.all.values() if seat.record is not None},
+            replicas={key: seat.id for seat in seats.all.values() for key in seat.keys if key != seat.id},
+            governance=governance,
+            extra_options=extra_options,
+            rules=rules,
+            opened_at=self._clock.time(),
+        )
         ballot.check()
+        return ballot
+
+    def _create(self, ballot: Ballot) -> Ballot:
+        ballot_id, deadline = ballot.id, ballot.deadline
         existing = self._records.find(ballot_id)
         if existing is None or existing.pool_id is None:
             if ballot.is_over(self._clock.time()):
@@ -185,7 +217,7 @@ class PoolBallots:
     def get(self, ballot_id: str) -> Ballot | None:
         """Return the ballot from the store, or None if the pools have none with this id."""
         ballot = self._records.find(ballot_id)
-        return None if ballot is None or ballot.pool_id is None else ballot
+        return None if ballot is None or ballot.pool_id is None else _so_far(self._store, ballot)
 
     def vote(self, ballot_id: str, agent_id: str, option: Plain) -> bool:
         """Count the vote of `agent_id`, whom the caller has authenticated. Return False if already counted.
@@ -193,12 +225,15 @@ class PoolBallots:
         The last vote closes the ballot. If its governance is not available in this process, the vote still counts and
         a warning is logged. Raises `VoteRefused` with the reason, and `UnknownBallot`.
         """
+        key, call = _caller(self._store, ballot_id, agent_id)
+        if call is not None and _answer(self._store, call, agent_id, option, self._clock.time()):
+            return call.state != ANSWERED  # the app that waits for this ballot closes it
         before: Ballot | None = None
 
         def vote(ballot: Ballot) -> Ballot:
             nonlocal before
             before = ballot
-            return _of_pool(ballot).with_vote(agent_id, option, self._clock.time())
+            return _of_pool(ballot).with_vote(_elector(self._store, ballot, key), option, self._clock.time())
 
         ballot = self._records.change(ballot_id, vote)
         if not ballot.is_closed and ballot.is_due(self._clock.time()):
@@ -233,15 +268,21 @@ class PoolBallots:
             now = self._clock.time()
             if _of_pool(ballot).is_closed:
                 return ballot
-            if not ballot.is_due(now):
+            if not _so_far(self._store, ballot).is_due(now):
                 raise BallotOpen(
                     f"ballot {ballot_id!r} is open until {ballot.deadline} or until all {len(ballot.electorate)} "
                     "members have voted",
                     ballot_id,
                 )
-            return ballot.with_result(_count(ballot, self._model(ballot)), now)
+            model = self._model(ballot)
+            if ballot.has_calls:
+                ballot = with_answers(ballot, Calls(self._store).close(ballot_id), model)
+            result, reason = count(ballot, model)
+            return evolve(ballot.with_result(result, now), reason=reason)
 
         closed = self._records.change(ballot_id, close)
+        if closed.has_calls:
+            Calls(self._store).delete(ballot_id)
         self._unlist(ballot_id)
         return closed
 
@@ -262,14 +303,14 @@ class PoolBallots:
         The cost depends on the number of open ballots, not on how many have ended.
         """
         now = self._clock.time()
-        return [
-            ballot
-            for ballot in self._list(after=now)
-            if not ballot.is_over(now) and (agent_id is None or ballot.is_elector(agent_id))
-        ]
+        ballots = [ballot for ballot in self._list(after=now) if not ballot.is_over(now)]
+        if agent_id is None or not ballots:
+            return ballots
+        key = read_key(self._store, agent_id)
+        return [each for each in ballots if key.ending is None and each.is_elector(_elector(self._store, each, key))]
 
     def _known(self, ballot_id: str) -> Ballot:
-        return _of_pool(self._records.get(ballot_id))
+        return _so_far(self._store, _of_pool(self._records.get(ballot_id)))
 
     def _list(self, after: float = -math.inf) -> list[Ballot]:
         """Return the unclosed ballots, except those whose deadline is known to be no later than `after`.
@@ -321,11 +362,14 @@ class PoolBallots:
         return model
 
     def _governance_of(
-        self, pool_id: str, ballot_id: str, members: set[str]
+        self, pool_id: str, ballot_id: str, members: set[str], seats: Seats
     ) -> tuple[dict[str, Any], dict[str, list[Plain]]]:
-        """Return the table of the model, and the extra options that it gives to members."""
+        """Return the table of the model with ids for names, and the extra options that it gives to members."""
         table = self._pools.governance_table(pool_id)
         model = None if table is None else self._pools.governance(pool_id, table)
+        if table is not None and model is not None and model.member_options:
+            table = with_ids(table, model.member_options, seats.id_of)
+            model = self._pools.governance(pool_id, table)
         if table is None or model is None or isinstance(model, UnrestoredGovernance):
             problem = (
                 "the pool has no governance" if table is None else "its governance cannot be restored in this process"
@@ -363,16 +407,52 @@ def recount(
         if not isinstance(built, GovernanceModel):
             raise ValueError(f"governance: {type(built).__qualname__} is not a GovernanceModel")
         model = built
-    return _count(known, model)
+    return count(known, model)[0]
 
 
-def _count(ballot: Ballot, model: GovernanceModel) -> BallotResult:
-    decided = decide(model, ballot.context())
-    if decided.failure is not None or decided.option is None:
-        return BallotResult(failure=decided.failure)
-    if not ballot.may_win(decided.option):
-        return BallotResult(failure=f"{type(model).__qualname__} returned {decided.option!r}, which is not an option")
-    return BallotResult(check_option(decided.option))
+def _caller(store: VersionedStore, ballot_id: str, agent_id: str) -> tuple[Key, Call | None]:
+    """Return the key of a voter, and the call that it answers if there is one. Raises `VoteRefused`."""
+    key, call = Calls(store).find(ballot_id, agent_id)
+    if key.ending is not None:
+        raise VoteRefused(ballot_id, agent_id, f"its key is {key.ending.state}")
+    if call is not None and call.seat != agent_id != call.by and not _is_member(store, call.pool, agent_id):
+        raise VoteRefused(ballot_id, agent_id, f"pool {call.pool!r} has not admitted this key")
+    return key, call
+
+
+def _answer(store: VersionedStore, call: Call, agent_id: str, option: Plain, now: float) -> bool:
+    """Store a vote as the answer to `call`, unless its ballot has just closed. Raises `VoteRefused`."""
+    try:
+        offered = as_offered(option, call.options)
+        return bool(Calls(store).change([call], lambda known: known.answered(agent_id, offered, None, now)))
+    except ValueError as error:
+        raise VoteRefused(call.poll, agent_id, str(error)) from None
+
+
+def seat_in(store: VersionedStore, ballot: Ballot, agent_id: str) -> str:
+    """Return the id under which an agent votes in `ballot`."""
+    elector = _elector(store, ballot, read_key(store, agent_id))
+    return ballot.replicas.get(elector, elector)
+
+
+def _elector(store: VersionedStore, ballot: Ballot, key: Key) -> str:
+    """Return the id under which a key votes: that of its name, if the key has joined the pool since the opening."""
+    if ballot.pool_id is None or key.name is None or ballot.is_elector(key.id):
+        return key.id
+    record = Names(store).find([key.name]).get(key.name)
+    spellings = (key.name, None if record is None else record.shown)
+    found = [seat for seat, name in ballot.names.items() if name in spellings]
+    return found[0] if found and _is_member(store, ballot.pool_id, key.id) else key.id
+
+
+def _is_member(store: VersionedStore, pool_id: str, agent_id: str) -> bool:
+    pool: Any = store.get(f"pool:{pool_id}")
+    return pool is not None and agent_id in pool["members"]
+
+
+def _so_far(store: VersionedStore, ballot: Ballot) -> Ballot:
+    """Return `ballot` with the answers that its calls have by now."""
+    return with_answers(ballot, Calls(store).of(ballot.id)) if ballot.has_calls and not ballot.is_closed else ballot
 
 
 class _BallotRecords(Records[Ballot]):

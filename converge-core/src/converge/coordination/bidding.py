@@ -8,22 +8,29 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Self
 
+from converge.coordination._calls import Calls
+from converge.coordination._counting import with_bids
+from converge.coordination._names import Names
 from converge.coordination._protocols.auction_record import (
+    MAX_CONTENT_BYTES,
     AuctionRecord,
     AuctionResult,
     AuctionRules,
     AuctionType,
     Bid,
 )
+from converge.coordination._protocols.checks import amount_of, bounded, check_agent
 from converge.coordination.errors import AuctionExists, AuctionRefused, UnknownAuction
 from converge.core._store.records import Records
 from converge.core.clock import Clock, SystemClock
 from converge.core.store import versioned
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
+    from converge.coordination._calls import Call
     from converge.coordination._protocols.checks import Amount
+    from converge.core._names import Key
     from converge.core.plain import Plain
     from converge.core.store import Store
 
@@ -120,13 +127,48 @@ class BiddingProtocol:
         In a sealed auction each agent has one bid, which is final. Repeating a bid while the auction is open is not an
         error. `content` is stored with the bid, at most 16 KiB. Raises `AuctionRefused` when the rules do not allow the
         bid, and `TypeError` for an agent id that is not a str or a content that is not plain data.
+
+        In a second-price auction the keys of one name have one bid together. A retired or revoked key has none.
         """
-        record = self._records.change(
-            self.auction_id, lambda record: record.accept(agent_id, amount, content, self._clock.time())
-        )
-        bid = record.bid_of(agent_id)
+        key, call = Calls(self._records.store).find(self.auction_id, check_agent(agent_id))
+        if key.ending is not None:
+            raise self._refused(agent_id, f"its key is {key.ending.state}")
+        if call is not None:
+            return self._answer(call, agent_id, amount, content)
+        twins = self._twins_of(key)
+
+        def accept(record: AuctionRecord) -> AuctionRecord:
+            if any(map(record.bid_of, twins)):
+                raise self._refused(agent_id, f"another replica of {key.name} has made its bid")
+            return record.accept(agent_id, amount, content, self._clock.time())
+
+        bid = self._records.change(self.auction_id, accept).bid_of(agent_id)
         assert bid is not None  # it was accepted
         return bid
+
+    def _answer(self, call: Call, agent_id: str, amount: Amount, content: Plain) -> Bid:
+        if agent_id not in (call.seat, call.by):
+            raise self._refused(agent_id, f"another replica answers for {call.shown}")
+        try:
+            amount, content = amount_of(amount, "amount"), bounded(content, MAX_CONTENT_BYTES, "content")
+            now = self._clock.time()
+            stored = Calls(self._records.store).change([call], lambda it: it.answered(agent_id, amount, content, now))
+        except ValueError as error:
+            raise self._refused(agent_id, str(error)) from None
+        if not stored:
+            raise self._refused(agent_id, "the auction has ended")
+        return Bid(agent_id, amount, content, stored[0].at or now)
+
+    def _twins_of(self, key: Key) -> set[str]:
+        """Return the other keys of a name, where a bid of theirs would set the price for this one."""
+        if key.name is None or self.auction_type is not AuctionType.SECOND_PRICE_SEALED_BID:
+            return set()
+        records = Names(self._records.store).find([key.name]).values()
+        return {other for record in records for other in record.replicas} - {key.id}
+
+    def _refused(self, agent_id: str, reason: str) -> AuctionRefused:
+        text = f"the bid of {agent_id!r} in auction {self.auction_id!r} is refused: {reason}"
+        return AuctionRefused(text, self.auction_id)
 
     def resolve(self, *, agent_id: str | None = None) -> str | None:
         """End the auction, unless it has ended, and return the winner's id; None when there was no valid bid.
@@ -135,9 +177,21 @@ class BiddingProtocol:
         without is ended by this call; if `agent_id` is given and the auction has a seller, they must be the same.
         Raises `AuctionRefused` otherwise.
         """
-        return self._records.change(
-            self.auction_id, lambda record: record.resolved(self._clock.time(), agent_id)
-        ).winner
+        return self._resolve(agent_id, lambda _: True).winner
+
+    def _resolve(self, agent_id: str | None, is_trusted: Callable[[str], bool]) -> AuctionRecord:
+        calls = Calls(self._records.store)
+
+        def resolve(record: AuctionRecord) -> AuctionRecord:
+            resolved = record.resolved(self._clock.time(), agent_id)  # first: it raises for one who may not end it
+            if record.pool_id is None or not record.is_open:
+                return resolved
+            return with_bids(record, calls.close(self.auction_id), is_trusted, self._clock.time())
+
+        record = self._records.change(self.auction_id, resolve)
+        if record.pool_id is not None:
+            calls.delete(self.auction_id)
+        return record
 
     def result(self) -> AuctionResult | None:
         """Return the winner, the price to pay and the time of the end; None while the auction is not resolved."""

@@ -16,6 +16,7 @@ from attrs import evolve
 
 from converge.coordination._pools import PoolPolicies, PoolRecord, read_spec
 from converge.coordination.errors import ForeignRecord, PoolExists, UnknownPool
+from converge.core._names import Key, read_key, read_keys
 from converge.core._store.memory import MemoryStore
 from converge.core._store.notices import LastRead
 from converge.core._store.records import Follower, Records
@@ -89,6 +90,14 @@ class PoolManager:
         self._policies.share(existing, policies)
         return pool
 
+    def change_pool(self, spec: Mapping[str, Any]) -> Pool:
+        """Replace the settings that `spec` has, in the pool of its `id`, and return the pool. None removes a policy.
+
+        Members stay, and open ballots keep their rules. Raises `UnknownPool`, and the other errors of `create_pool`.
+        """
+        settings = {name: value for name, value in self._described(spec).settings.items() if name in spec}
+        return self._pool(self._records.change(spec["id"], lambda record: record.with_settings(settings, None)))
+
     def get_pool(self, pool_id: str) -> Pool | None:
         """Return the pool from the store, with its policies, or None if there is none with this id.
 
@@ -100,23 +109,27 @@ class PoolManager:
     def join_pool(self, agent_id: str, pool_id: str, *, token: str | None = None) -> bool:
         """Join the pool if its admission policy and trust threshold allow. Return whether the agent is a member.
 
-        A member is not checked again. Raises `UnknownPool`.
+        A member is not checked again. A new key of a name that has a seat must pass admission, but not the threshold.
+        A retired or revoked key is refused, and so is a name that was removed from the pool. Raises `UnknownPool`.
         """
         _check_agent(agent_id)
+        key = read_key(self._store, agent_id)
         asked: PoolRecord | None = None
 
         def join(record: PoolRecord) -> frozenset[str] | None:
             nonlocal asked
             members = frozenset(record.members)
+            if key.ending is not None or key.who in record.removed:
+                return None
             if agent_id in members:
                 return members
             if asked is None or asked.policies != record.policies or self._depends_on_members(record):
                 asked = record
-                if not _may_join(self._pool(record), agent_id, token):
+                if not self._may_join(record, key, token):
                     return None
             return members | {agent_id}
 
-        return self._change_members(pool_id, join) is not None
+        return self._change_members(pool_id, join, seated=key.name) is not None
 
     def leave_pool(self, agent_id: str, pool_id: str) -> bool:
         """Leave the pool; False when `agent_id` was not a member. Raises `UnknownPool`."""
@@ -190,6 +203,32 @@ class PoolManager:
         for agent_id in now - before:
             self._pools_of.setdefault(agent_id, set()).add(pool_id)
 
+    def _described(self, spec: Mapping[str, Any]) -> PoolRecord:
+        """Return the record that `create_pool` would store."""
+        bare, given = read_spec(spec)
+        policies = self._policies.build(given)
+        self._policies.check(policies)
+        return self._policies.described(bare, policies)
+
+    def _may_join(self, record: PoolRecord, key: Key, token: str | None) -> bool:
+        if not self._admits(record, key, token):
+            return False
+        trusts = is_trusted(self._policies.of(record).trust_model, key.id, record.trust_threshold)
+        if trusts or key.name is None:
+            return trusts
+        return key.name in (*record.vacant, *(each.name for each in read_keys(self._store, record.members).values()))
+
+    def _admits(self, record: PoolRecord, key: Key, token: str | None) -> bool:
+        policy = self._policies.of(record).admission_policy
+        if policy is None:
+            return True
+        members: Collection[str] = record.members
+        if policy.depends_on_members:  # one key for each other seat, so that replicas take up no room
+            seats = {each.who: each.id for each in read_keys(self._store, members).values() if each.who != key.who}
+            members = seats.values()
+        context = {"token": token, "pool_id": record.id, "members": frozenset(members)}
+        return admits(policy, key.id, context if key.name is None else context | {"name": key.name})
+
     def _depends_on_members(self, record: PoolRecord) -> bool:
         policy = self._policies.of(record).admission_policy
         return policy is not None and policy.depends_on_members
@@ -214,9 +253,12 @@ class PoolManager:
         return pool
 
     def _change_members(
-        self, pool_id: str, change: Callable[[PoolRecord], frozenset[str] | None]
+        self, pool_id: str, change: Callable[[PoolRecord], frozenset[str] | None], seated: str | None = None
     ) -> frozenset[str] | None:
-        """Store `change(record)` as the members. Return who joined or left, or None if `change` refused."""
+        """Store `change(record)` as the members. Return who joined or left, or None if `change` refused.
+
+        If they have changed, the seat of the name `seated` is no longer vacant.
+        """
         moved: frozenset[str] | None = None
         attempts = 0
 
@@ -225,7 +267,9 @@ class PoolManager:
             attempts += 1
             members, changed = frozenset(record.members), change(record)
             moved = None if changed is None else members ^ changed
-            return evolve(record, members=sorted(changed)) if changed is not None and moved else record
+            if changed is None or not moved:
+                return record
+            return evolve(record, members=sorted(changed), vacant=[name for name in record.vacant if name != seated])
 
         self._records.change(pool_id, move)
         with self._lock:
@@ -237,10 +281,3 @@ class PoolManager:
 def _check_agent(agent_id: object) -> None:
     if not isinstance(agent_id, str) or not agent_id:
         raise ValueError(f"an agent id must be a non-empty str, not {agent_id!r}")
-
-
-def _may_join(pool: Pool, agent_id: str, token: str | None) -> bool:
-    context = {"token": token, "pool_id": pool.id, "members": frozenset(pool.agents)}
-    if pool.admission_policy is not None and not admits(pool.admission_policy, agent_id, context):
-        return False
-    return is_trusted(pool.trust_model, agent_id, pool.trust_threshold)

@@ -43,6 +43,8 @@ _RECORDS = {
     "delegation:": ("delegations_sec", "revoked_at", "expires_at"),
     "deliveries:": ("dead_letters_sec", "since", "since"),  # of an agent that crashed and never came back
     "negotiation:": ("negotiations_sec", "ended_at", "deadline"),
+    "pool-call:": ("ballots_sec", "deadline", "deadline"),  # of a ballot or an auction that nobody has closed
+    "question-ticket:": ("dead_letters_sec", "since", "since"),  # of an asker that crashed
 }
 """Prefix of the keys -> the option, the field with the time of the end, and the one with the time limit."""
 _log = logging.getLogger(__name__)

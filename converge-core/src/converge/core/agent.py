@@ -11,8 +11,10 @@ from converge.core.capability import CapabilitySet
 from converge.core.decisions import Decision
 
 if TYPE_CHECKING:
+    import asyncio
     from collections.abc import Awaitable, Iterable, Sequence
 
+    from converge.coordination._calls import Call
     from converge.core.capability import Capability
     from converge.core.identity import Identity
     from converge.core.message import Message
@@ -80,6 +82,7 @@ class Agent:
     """
 
     _journal_kind: str | None = None  # of a durable worker, once it is bound; see `Worker.journal_kind`
+    _needs_name = True  # False if nothing of it has to outlive its key, unless it is in a pool
     _step_names: Sequence[str] = ()  # approval rules may name them like tools
     _capabilities_of_class: tuple[Capability, ...] = ()
 
@@ -160,6 +163,18 @@ class Agent:
     def on_tick(self, messages: list[Message], tasks: list[Task]) -> Awaitable[None] | None:
         """Called each time the runtime checks for work, even if `decide` is not called afterwards."""
         return None
+
+    def _way_to_answer(self, kind: str) -> str:
+        """Return how it answers its pool's call for a "vote" or a "bid": "message", "own" or "unable"."""
+        return "message"
+
+    def _is_bidder(self) -> bool:
+        """Return whether it was written to bid, which suggests that its pool holds auctions."""
+        return False
+
+    def _start_answer(self, call: Call, capability: str) -> asyncio.Task[None]:
+        """Begin to answer `call`, if that is its own way. Tasks with `capability` reach its name."""
+        raise NotImplementedError
 
     def sign_message(self, message: Message) -> Message:
         """Return `message` signed by this agent."""

@@ -328,14 +328,22 @@ class Requests:
 
     def take(self, message: Message) -> bool:
         """If the verified `message` answers a request, hand it to the waiter and return True."""
-        if not message.headers or (asked := message.in_reply_to) is None:
+        return bool(message.headers) and self._take(message, message.sender)
+
+    def _asked_by(self, message: Message) -> str | None:
+        """Return the recipient of the pending request that `message` claims to answer, if there is one."""
+        found = self._waiting.get(message.in_reply_to or "")
+        return None if found is None else found[0].recipient
+
+    def _take(self, message: Message, recipient: str) -> bool:
+        if (asked := message.in_reply_to) is None:
             return False
         if self._given_up.get(asked) == message.sender:
             del self._given_up[asked]
             self.counters["late_answers"] += 1
             return True
         request, answer = self._waiting.get(asked, (None, None))
-        if request is None or answer is None or answer.done() or message.sender != request.recipient:
+        if request is None or answer is None or answer.done() or recipient != request.recipient:
             return False
         if request.is_signed and not (message.is_signed and message.verify()):
             return False

@@ -185,6 +185,13 @@ class NodeDirectory:
             self._refresh()
             return node_id in self._alive()
 
+    def _last_heard(self) -> dict[str, float]:
+        """Return the seconds since the last heartbeat of each process that has a record, dead or alive."""
+        with self._lock:
+            self._refresh()
+            now = self._clock.monotonic()
+            return {node_id: now - each.alive_until + each.record.ttl_sec for node_id, each in self._observed.items()}
+
     def _alive(self) -> set[str]:
         now = self._clock.monotonic()
         return {node_id for node_id, observed in self._observed.items() if now < observed.alive_until}

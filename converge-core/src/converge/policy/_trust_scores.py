@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from attrs import evolve, frozen
 
+from converge.core._names import read_key
 from converge.core._store.records import update
 from converge.core.errors import ForeignRecord
 from converge.policy._common import is_amount
@@ -184,7 +185,7 @@ class MemoryScores:
 
 
 class StoredScores:
-    """Keeps one record per agent in a store, `trust:<name>:<agent id>`.
+    """Keeps one record per agent in a store, `trust:<name>:<agent id>`. The keys of one name share that of its seat.
 
     An outcome with a key is counted once by all processes together. Its key is written into the agent's record together
     with the outcome, and then as a mark of its own, `trust-counted:<name>:<key>`. The record keeps the latest 32 keys;
@@ -199,17 +200,18 @@ class StoredScores:
 
     def read(self, agent_id: str) -> Standing | None:
         """See `Scores`. Raises `ForeignRecord` when the record cannot be read."""
-        key = self._records + agent_id
+        key, given = self._place_of(agent_id)
         found = self.store.get_versioned(key)
-        return self._given.get(agent_id) if found is None else _read(key, found[0])[0]
+        return given if found is None else _read(key, found[0])[0]
 
     def change(self, agent_id: str, move: Callable[[Standing | None], Standing | None], key: str | None) -> bool:
         """See `Scores`. Raises `ForeignRecord` when the record cannot be read."""
-        record_key, counted = self._records + agent_id, False
+        record_key, given = self._place_of(agent_id)
+        counted = False
 
         def count(value: Plain) -> Plain:
             nonlocal counted
-            known, recent = (self._given.get(agent_id), list[str]()) if value is None else _read(record_key, value)
+            known, recent = (given, list[str]()) if value is None else _read(record_key, value)
             counted = key is not None and (key in recent or self.store.get_versioned(self._mark(key)) is not None)
             if counted:
                 return value
@@ -237,6 +239,12 @@ class StoredScores:
     def initial(self) -> dict[str, Standing]:
         """See `Scores`."""
         return dict(self._given)
+
+    def _place_of(self, agent_id: str) -> tuple[str, Standing | None]:
+        """Return the key of an agent's record, and its standing while there is no record."""
+        agent = read_key(self.store, agent_id)
+        given = (self._given[each] for each in (agent_id, agent.seat, agent.who) if each in self._given)
+        return self._records + agent.seat, next(given, None)
 
     def _set_mark(self, key: str) -> None:
         self.store.put_if_absent(self._mark(key), value=True)

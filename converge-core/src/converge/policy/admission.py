@@ -10,6 +10,7 @@ from typing import ClassVar
 from attrs import field, frozen
 
 from converge.core._describe import class_name, describe_answer
+from converge.core._names import is_fingerprint
 from converge.plugins import Secret
 from converge.policy._common import NoOptions, check_agent_id, describe_error
 from converge.policy._scrypt import check_verifier, make_verifier, verifies
@@ -45,7 +46,8 @@ class AdmissionPolicy(ABC):
 
         `context` has `pool_id`, `members` (a frozenset of the current ones), and `token`, which is None when the agent
         gave none. An agent joins only if it was admitted with exactly the members that the pool has at that moment, so
-        a policy can limit their number.
+        a policy can limit their number. An enrolled key comes with its `name`, and `members` has one key of each other
+        name.
 
         Only True admits. Any other answer, and any exception, denies.
         """
@@ -84,7 +86,7 @@ class OpenAdmission(AdmissionPolicy):
 
 @frozen
 class WhitelistOptions:
-    """Options of `WhitelistAdmission`: the ids of the agents that may join."""
+    """Options of `WhitelistAdmission`: the ids or names of the agents that may join."""
 
     agents: list[str]
 
@@ -97,7 +99,7 @@ def _agent_ids(value: object) -> frozenset[str]:
 
 @frozen
 class WhitelistAdmission(AdmissionPolicy):
-    """Admits the agents in the list."""
+    """Admits the agents in the list. An id admits that key alone, and a name every key that is enrolled for it."""
 
     depends_on_members: ClassVar[bool] = False
     converge_options: ClassVar[type[WhitelistOptions]] = WhitelistOptions
@@ -110,7 +112,10 @@ class WhitelistAdmission(AdmissionPolicy):
 
     def can_admit(self, agent_id: str, context: Mapping[str, object]) -> bool:
         """Return whether the agent is in the list."""
-        return agent_id in self.agents
+        if agent_id in self.agents:
+            return True
+        name = context.get("name") if context else None
+        return isinstance(name, str) and name in self.agents and not is_fingerprint(name)
 
 
 @frozen

@@ -71,6 +71,12 @@ class GovernanceModel(ABC):
     fields are the arguments of the constructor, `to_options()`, and an entry point in the group `converge.governance`.
     """
 
+    member_options: ClassVar[tuple[str, ...]] = ()
+    """The options that refer to members: by one id, a list of ids, or the keys of a table.
+
+    A configuration can give names there, and each ballot replaces them by the ids in its electorate.
+    """
+
     @abstractmethod
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
         """Return the option that wins, or None for no decision. An exception counts as None."""
@@ -136,7 +142,7 @@ class DemocraticGovernance(GovernanceModel):
 
 @frozen
 class DictatorialOptions:
-    """Options of `DictatorialGovernance`: `leader_id` is the agent that decides."""
+    """Options of `DictatorialGovernance`: `leader_id` is the id or name of the agent that decides."""
 
     leader_id: str
 
@@ -149,6 +155,7 @@ class DictatorialGovernance(GovernanceModel):
     """
 
     converge_options: ClassVar[type[DictatorialOptions]] = DictatorialOptions
+    member_options: ClassVar[tuple[str, ...]] = ("leader_id",)
 
     leader_id: str = field()
 
@@ -170,23 +177,49 @@ class DictatorialGovernance(GovernanceModel):
 
 
 @frozen
+class _BicameralOptions:
+    """Options of `BicameralGovernance`: the ids or names of the members of each chamber."""
+
+    chamber_a: list[str] = field(factory=list)
+    chamber_b: list[str] = field(factory=list)
+
+
+def _chamber(members: object) -> tuple[str, ...]:
+    if not isinstance(members, list | tuple):
+        raise PolicyOptionError("BicameralGovernance", "a chamber", f"is {members!r}; give a list of ids or names")
+    return tuple(check_agent_id("BicameralGovernance", "a member of a chamber", each) for each in members)
+
+
+@frozen
 class BicameralGovernance(GovernanceModel):
     """Chooses the option that has more than half of the votes in each of two chambers.
 
     `chamber_a_votes` and `chamber_b_votes` have the form of `votes`. When the chambers have majorities for different
     options, `tie_breaker` decides if it is one of them. When a chamber has no majority, nothing is decided.
+    Where the context has no votes for a chamber, they are those of `chamber_a` or `chamber_b` among `votes`.
     """
 
-    converge_options: ClassVar[type[NoOptions]] = NoOptions
+    converge_options: ClassVar[type[_BicameralOptions]] = _BicameralOptions
+    member_options: ClassVar[tuple[str, ...]] = ("chamber_a", "chamber_b")
 
-    def to_options(self) -> dict[str, str]:
-        """Return an empty dict: there are no options."""
-        return {}
+    chamber_a: tuple[str, ...] = field(default=(), converter=_chamber, kw_only=True)
+    chamber_b: tuple[str, ...] = field(default=(), converter=_chamber, kw_only=True)
+
+    def __attrs_post_init__(self) -> None:
+        if bool(self.chamber_a) != bool(self.chamber_b):
+            raise PolicyOptionError(type(self).__name__, "chamber_a", "and chamber_b must be given together")
+        if both := sorted({*self.chamber_a} & {*self.chamber_b}):
+            raise PolicyOptionError(type(self).__name__, "chamber_b", f"has {both[0]!r}, who sits in chamber_a")
+
+    def to_options(self) -> dict[str, list[str]]:
+        """Return the chambers, if it has any."""
+        return {"chamber_a": [*self.chamber_a], "chamber_b": [*self.chamber_b]} if self.chamber_a else {}
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
         """Return the common majority, else `fallback`, else None."""
         first, second = (
-            strict_majority(tally(_given(context, key, ()), key)) for key in ("chamber_a_votes", "chamber_b_votes")
+            strict_majority(tally(_given(context, key, _votes_of(members, context)), key))
+            for key, members in (("chamber_a_votes", self.chamber_a), ("chamber_b_votes", self.chamber_b))
         )
         casting, fallback = _option(context, "tie_breaker"), _fallback(context)
         if first is None or second is None:
@@ -198,7 +231,7 @@ class BicameralGovernance(GovernanceModel):
 
 @frozen
 class VetoOptions:
-    """Options of `VetoGovernance`: `veto_agent_id` is the agent that may veto."""
+    """Options of `VetoGovernance`: `veto_agent_id` is the id or name of the agent that may veto."""
 
     veto_agent_id: str
 
@@ -212,6 +245,7 @@ class VetoGovernance(GovernanceModel):
     """
 
     converge_options: ClassVar[type[VetoOptions]] = VetoOptions
+    member_options: ClassVar[tuple[str, ...]] = ("veto_agent_id",)
 
     veto_agent_id: str = field()
 
@@ -241,26 +275,42 @@ class VetoGovernance(GovernanceModel):
 
 
 @frozen
+class _EmpiricalOptions:
+    """Options of `EmpiricalGovernance`: the weight of each member, by id or name."""
+
+    weights: dict[str, float] = field(factory=dict)
+
+
+@frozen
 class EmpiricalGovernance(GovernanceModel):
     """Chooses the option with the most evidence: the greatest sum of the weights of its votes.
 
     `weights` has the form of `votes`: a list of the same length, or a mapping agent id -> weight, in which a missing
     agent has weight 0. Not given: every vote weighs 1. A weight is finite and not negative. Sums that differ by less
     than one part in 10⁹ are a tie. With a tie, or if all weights are 0, nothing is decided; there is no casting vote.
+    The model's own `weights` apply where the context has none.
     """
 
-    converge_options: ClassVar[type[NoOptions]] = NoOptions
+    converge_options: ClassVar[type[_EmpiricalOptions]] = _EmpiricalOptions
+    member_options: ClassVar[tuple[str, ...]] = ("weights",)
 
-    def to_options(self) -> dict[str, str]:
-        """Return an empty dict: there are no options."""
-        return {}
+    weights: Mapping[str, float] = field(factory=dict, kw_only=True, hash=False)
+
+    @weights.validator
+    def _check_weights(self, _: object, value: object) -> None:
+        if not isinstance(value, Mapping) or not all(map(is_amount, value.values())):
+            raise PolicyOptionError(type(self).__name__, "weights", f"is {value!r}; give each a number, at least 0")
+
+    def to_options(self) -> dict[str, dict[str, float]]:
+        """Return the weights, if it has any."""
+        return {"weights": {**self.weights}} if self.weights else {}
 
     def resolve_dispute(self, context: Mapping[str, object]) -> Option | None:
         """Return the option with the most evidence, else `fallback`, else None."""
         votes, fallback = _given(context, "votes", ()), _fallback(context)
         tally(votes)
         evidence: dict[Hashable, tuple[Option, list[float]]] = {}
-        for option, weight in _weighed(votes, context.get("weights")):
+        for option, weight in _weighed(votes, _given(context, "weights", self.weights or None)):
             evidence.setdefault(option_key(option, "votes"), (option, []))[1].append(weight)
         sums = [(option, _exact_sum(weights)) for option, weights in evidence.values()]
         return _first(_greatest(sums), fallback)
@@ -321,6 +371,13 @@ def _given(context: object, key: str, default: object) -> object:
         raise PolicyContextError(key, f"is missing: the context must be a mapping, not {type(context).__name__}")
     value: object = context.get(key)
     return default if value is None else value
+
+
+def _votes_of(members: Iterable[str], context: Mapping[str, object]) -> list[object]:
+    votes = _given(context, "votes", {}) if members else {}
+    if not isinstance(votes, Mapping):
+        raise PolicyContextError("votes", "does not say who voted; chambers need a mapping agent id -> option")
+    return [votes[member] for member in members if member in votes]
 
 
 def _option(context: Mapping[str, object], key: str) -> Option | None:

@@ -9,7 +9,7 @@ import math
 import threading
 from collections import deque
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from converge.coordination.retention import Retention, Sweeper
 from converge.coordination.task_manager import TaskBatcher
@@ -39,6 +39,7 @@ _APPROVAL_INTERVAL_SEC = 0.25  # how often the store is asked whether somebody h
 _MAX_APPROVAL_PAUSE_SEC = 5.0
 _SWEEP_INTERVAL_SEC = 60.0
 _SWEEP_PAUSE_SEC = 0.05  # between steps while there is more to delete: the store is for the agents
+_T = TypeVar("_T")
 _is_worker_commit = contextvars.ContextVar("converge_is_worker_commit", default=False)
 _log = logging.getLogger("converge.runtime.node")  # the public name that users configure
 
@@ -368,7 +369,7 @@ class ApprovalService:
                 _log.exception("following the approvals failed (%d in a row)", failures)
 
 
-def start_job(work: Coroutine[None, None, None], name: str) -> asyncio.Task[None]:
+def start_job(work: Coroutine[None, None, _T], name: str) -> asyncio.Task[_T]:
     """Start a job that serves all agents: its log lines do not name the agent that happened to need it first."""
     context = contextvars.copy_context()
     context.run(logged_agent.set, None)

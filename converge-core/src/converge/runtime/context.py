@@ -37,12 +37,13 @@ class AgentContext:
     Managers on a store that blocks must not be called from the event loop: an async `decide` awaits
     `context.run(manager.method, …)`; one that is `blocking = True` calls them directly. A manager that the runtime was
     not given is None, and so are `metrics` and `store`, where an agent keeps state that must survive a restart (under
-    keys that end in its id).
+    keys that end in its `seat_id`).
     """
 
     is_draining = False
     """Whether the runtime is about to stop: it lets running work end, and a durable task begins no more steps."""
 
+    _seat_id: str | None = None
     _gate: ApprovalGate | None = None
     _decisions: DecisionRunner | None = None
 
@@ -64,6 +65,11 @@ class AgentContext:
         self.tasks, self.pools, self.ballots = tasks, pools, ballots
         self.store, self.metrics = store, metrics
         self._call_again, self._wake = call_again, wake
+
+    @property
+    def seat_id(self) -> str:
+        """An id that all keys of the agent's name share, on any machine: that of its first key. Else the agent's id."""
+        return self._seat_id or self.network.transport.agent_id
 
     async def run(self, call: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
         """Run `call` in the store thread and return its result."""

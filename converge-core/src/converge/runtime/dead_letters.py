@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
     from converge.core.plain import Plain
-    from converge.core.store import Store
+    from converge.core.store import Store, VersionedStore
 
     OnStore: TypeAlias = Callable[..., Awaitable[Any]]
 
@@ -200,6 +200,13 @@ class DeadLetterQueue:
         except ValueError:
             _log.warning("the record %r is not a dead letter; it is left alone", key)
         return None
+
+
+def hand_over_dead_letters(store: VersionedStore, old: str, heir: str) -> None:
+    """Move the dead letters of a key to the key that has replaced it."""
+    if found := store.get_many(store.list(f"{_PREFIX}{old}:")):
+        store.put_many({key.replace(old, heir, 1): value for key, (value, _) in found.items()})
+        store.delete_many(found)
 
 
 def _digest(message: Message) -> str:

@@ -244,6 +244,7 @@ class AgentRuntime:
             reporter=self._reporter,
             on_store=self._on_store,
             trial_lock=self._node._trial_lock,
+            ended_keys=self._node._ended_keys,
         )
         self._network.read = self._intake.receive
         view = TaskView(self.agent.id)
@@ -491,6 +492,8 @@ class AgentRuntime:
             )
         )
         agent.context._gate, agent.context._decisions = self._gate, self._decisions
+        if (seat_id := node._seat_ids.get(agent.id)) is not None:
+            agent.context._seat_id = seat_id
 
         if self._tasks is not None:
             service = node.tasks(self._tasks)

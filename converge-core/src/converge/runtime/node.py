@@ -29,8 +29,11 @@ if TYPE_CHECKING:
     from converge.coordination.approvals import Approvals
     from converge.coordination.retention import Retention
     from converge.coordination.task_manager import TaskManager
+    from converge.core.store import Store
     from converge.core.task import Task
     from converge.network.discovery import DiscoveryService
+    from converge.runtime._calls import CallFeed
+    from converge.runtime._ended_keys import EndedKeys
     from converge.runtime._tools.pool import ToolPool
 
 __all__ = ["HEARTBEAT_TTL_SEC", "ApprovalService", "Node", "TaskService"]
@@ -80,6 +83,10 @@ class Node:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._tasks: dict[TaskManager, TaskService] = {}
         self._approvals: dict[Approvals, ApprovalService] = {}
+        self._calls: dict[Store, CallFeed] = {}
+        self._ended_keys: EndedKeys | None = None  # whose messages its agents refuse
+        self._seat_ids: dict[str, str] = {}  # of the agents that have names, by id
+        self._heartbeat_sec = ttl_sec / _HEARTBEATS_PER_TTL
         self._tool_pool: ToolPool | None = None
         self._task_processes = TaskProcesses()
         self._place_in_run = 0, 1  # the number of this process, and how many the run has
@@ -108,11 +115,16 @@ class Node:
                 await tasks.close()
             for approvals in self._approvals.values():
                 await approvals.close()
+            for calls in self._calls.values():
+                await calls.close()
+            if self._ended_keys is not None:
+                await self._ended_keys.close()
             for discovery in self._discoveries:
                 await self._remove_record(discovery)
         finally:
             self._heartbeat = self._tool_pool = None
             self._tasks, self._approvals, self._discoveries = {}, {}, []
+            self._calls = {}
             thread, self._thread = self._thread, None
             if thread is not None:
                 thread.shutdown(wait=False)  # what was begun is still finished
@@ -168,6 +180,14 @@ class Node:
             service = self._approvals[approvals] = ApprovalService(approvals, self.caller(approvals))
             service.open()
         return service
+
+    def _call_feed(self, store: Store) -> CallFeed:
+        """Return the shared view of the ballots and auctions that wait for answers in `store`."""
+        if store not in self._calls:
+            from converge.runtime._calls import CallFeed  # most nodes have no pool
+
+            self._calls[store] = CallFeed(store, self.caller(store))
+        return self._calls[store]
 
     def tool_pool(self) -> ToolPool:
         """Return the shared pool of tool processes. It is created on first use and closed with the node."""
@@ -230,7 +250,7 @@ class Node:
     async def _beat(self) -> None:
         failures = 0
         while True:
-            interval = self._ttl_sec / _HEARTBEATS_PER_TTL
+            interval = self._heartbeat_sec
             try:
                 async with asyncio.timeout(min(backoff(failures, interval), interval) if failures else interval):
                     await asyncio.sleep(min(_MIN_HEARTBEAT_PAUSE_SEC, interval))

@@ -9,6 +9,7 @@ from attrs import field, frozen, validators
 
 from converge.app import Worker
 from converge.application import import_object
+from converge.core.decisions import SubmitBid, Vote
 from converge.extensions.llm import Budget
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ class LangGraphAgent(Worker):
 
     converge_options: ClassVar[type[_Options]] = _Options
     durable = True
+    answers_by_task = (Vote, SubmitBid)
     runs_own_tools = True
 
     @classmethod

@@ -10,6 +10,7 @@ from attrs import asdict, field, frozen, validators
 
 from converge.app import Worker
 from converge.application import import_object
+from converge.core.decisions import SubmitBid, Vote
 from converge.extensions.llm import MemoryWindow
 from converge.runtime.errors import ConfigError
 
@@ -61,6 +62,7 @@ class PydanticAIAgent(Worker):
 
     converge_options: ClassVar[type[PydanticAIOptions]] = PydanticAIOptions
     durable = True
+    answers_by_task = (Vote, SubmitBid)
 
     @classmethod
     def from_options(cls, options: PydanticAIOptions, *, identity: Identity, config_folder: Path = Path()) -> Self:

@@ -18,7 +18,7 @@ from attrs import asdict, evolve, field, fields, frozen
 
 from converge.coordination._protocols.checks import Amount, agent_ids, amount_of, bounded, check_agent, is_time
 from converge.coordination.errors import AuctionRefused
-from converge.core._store.updates import known_fields
+from converge.core._store.updates import known_fields, without_empty
 from converge.core.plain import MAX_INT, Plain, same
 
 __all__ = ["MAX_BIDDERS", "MAX_CONTENT_BYTES", "MAX_HISTORY", "AuctionRecord", "AuctionResult", "AuctionType", "Bid"]
@@ -33,6 +33,17 @@ MAX_CONTENT_BYTES = 16 * 1024
 """The maximum encoded size of a bid's content."""
 
 _OPEN, _SOLD, _UNSOLD = "open", "sold", "unsold"
+_OF_AN_APP = (
+    "pool_id",
+    "item",
+    "closes_at",
+    "names",
+    "passed",
+    "missing",
+    "passed_over",
+    "winning_key",
+    "is_withdrawn",
+)
 
 
 class AuctionType(Enum):
@@ -180,7 +191,12 @@ class AuctionResult:
 
 @frozen(kw_only=True)
 class AuctionRecord:
-    """A stored auction. Times are Unix seconds."""
+    """A stored auction. Times are Unix seconds.
+
+    That of an app has a `pool_id`, and takes its bids as answers to calls until `closes_at`. It has the `names` of its
+    bidders, and once it has ended who has `passed`, why each of the `missing` gave no answer, the amounts that were
+    `passed_over` for lack of trust, and the key that made the winning bid.
+    """
 
     id: str
     rules: AuctionRules
@@ -190,6 +206,15 @@ class AuctionRecord:
     winner: str | None = None
     price: Amount | None = None
     ended_at: float | None = None
+    pool_id: str | None = None
+    item: Plain = None
+    closes_at: float | None = None
+    names: dict[str, str] = field(factory=dict)
+    passed: list[str] = field(factory=list)
+    missing: dict[str, str] = field(factory=dict)
+    passed_over: dict[str, Amount] = field(factory=dict)
+    winning_key: str | None = None
+    is_withdrawn: bool = False
 
     @classmethod
     def from_plain(cls, data: object) -> AuctionRecord:
@@ -206,7 +231,7 @@ class AuctionRecord:
         """Return the record as plain data."""
         plain = asdict(self, recurse=False)
         plain.update(rules=self.rules.to_plain(), bids=plain.pop("_bids"))
-        return plain
+        return without_empty(plain, _OF_AN_APP) if self.pool_id is None else plain
 
     @property
     def bids(self) -> list[Bid]:

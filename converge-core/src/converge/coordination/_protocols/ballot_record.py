@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from attrs import asdict, evolve, field, frozen
 
 from converge.coordination.errors import VoteRefused
-from converge.core._store.updates import known_fields
+from converge.core._store.updates import known_fields, without_empty
 from converge.core.plain import Plain, same
 from converge.policy._common import is_amount
 from converge.policy._votes import option_key
@@ -27,7 +27,7 @@ from converge.policy.errors import PolicyContextError
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-__all__ = ["Ballot", "BallotResult", "check_option"]
+__all__ = ["Ballot", "BallotResult", "as_offered", "check_option"]
 
 MAX_OPTIONS = 1000
 _SCALARS = (bool, int, float, str, bytes)
@@ -35,10 +35,11 @@ _RULES = ("tie_breaker", "fallback", "weights", "chambers")
 _SETTINGS = ("pool_id", "question", "options", "deadline", "rules", "opened_by")
 _TYPES: dict[str, type | tuple[type, ...]] = {
     "id": str,
-    **dict.fromkeys(("pool_id", "opened_by", "failure"), (str, type(None))),
-    **dict.fromkeys(("options", "electorate"), list),
-    **dict.fromkeys(("votes", "governance", "extra_options", "rules"), dict),
+    **dict.fromkeys(("pool_id", "opened_by", "failure", "reason"), (str, type(None))),
+    **dict.fromkeys(("options", "electorate", "abstained", "blocking"), list),
+    **dict.fromkeys(("votes", "governance", "extra_options", "rules", "names", "replicas", "missing"), dict),
 }
+_OPTIONAL = ("names", "replicas", "has_calls", "abstained", "missing", "blocking", "is_withdrawn", "reason")
 
 
 @frozen
@@ -56,6 +57,11 @@ class Ballot:
     `votes` maps agent ids to options. The other fields belong to ballots of pools: `electorate` are the members when it
     was opened, sorted; `governance` is the table of the model that decides; `extra_options` are what that model lets
     some agents vote for besides `options`. `winner` and `failure` are the result once `closed_at` is set.
+
+    A name has one id in the electorate. `names` has the name of such an id, and `replicas` that id for each other key
+    of the name. The ballot of an app `has_calls`: it also tells who has `abstained`, why each of the `missing` gave no
+    answer, and which of those count as `blocking` if their vote could have changed the result. `reason` says why it has
+    decided nothing.
     """
 
     id: str
@@ -73,6 +79,14 @@ class Ballot:
     winner: Plain = None
     failure: str | None = None
     closed_at: float | None = None
+    names: dict[str, str] = field(factory=dict)
+    replicas: dict[str, str] = field(factory=dict)
+    has_calls: bool = False
+    abstained: list[str] = field(factory=list)
+    missing: dict[str, str] = field(factory=dict)
+    blocking: list[str] = field(factory=list)
+    is_withdrawn: bool = False
+    reason: str | None = None
 
     @classmethod
     def from_plain(cls, data: object) -> Ballot:
@@ -90,7 +104,7 @@ class Ballot:
 
     def to_plain(self) -> dict[str, Plain]:
         """Return the ballot as plain data."""
-        return asdict(self, recurse=False)
+        return without_empty(asdict(self, recurse=False), _OPTIONAL)
 
     def check(self) -> None:
         """Raise `ValueError` if a field is invalid."""
@@ -129,16 +143,19 @@ class Ballot:
         return now >= self.deadline
 
     def is_due(self, now: float) -> bool:
-        """Return whether it can be closed: the deadline has passed, or all have voted."""
-        return self.is_over(now) or (self.pool_id is not None and len(self.votes) == len(self.electorate))
+        """Return whether it can be closed: the deadline has passed, or no vote is awaited."""
+        settled = len(self.votes) + len(self.abstained) + len(self.missing)
+        return self.is_over(now) or (self.pool_id is not None and settled == len(self.electorate))
 
     def is_elector(self, agent_id: str) -> bool:
         """Return whether the agent was a member of the pool when the ballot was opened."""
+        agent_id = self.replicas.get(agent_id, agent_id)
         place = bisect_left(self.electorate, agent_id)
         return place < len(self.electorate) and self.electorate[place] == agent_id
 
     def with_vote(self, agent_id: str, option: Plain, now: float) -> Ballot:
         """Return the ballot with this vote, unchanged if it was already counted. Raises `VoteRefused`."""
+        agent_id = self.replicas.get(agent_id, agent_id)
         try:
             offered = self._offered(agent_id, option)
         except ValueError as error:
@@ -186,12 +203,16 @@ class Ballot:
             return _check_countable(option)
         if not self.is_elector(agent_id):
             raise ValueError(f"it was not a member of pool {self.pool_id!r} when the ballot was opened")
-        offers: list[Plain] = [*self.options, *self.extra_options.get(agent_id, ())]
-        if _is_option(option, offers):
-            return offers[offers.index(option)]
-        shown = ", ".join(repr(offered) for offered in self.options[:10])
-        more = ", …" if len(self.options) > 10 else ""
-        raise ValueError(f"{option!r} is not an option; vote for one of {shown}{more}")
+        return as_offered(option, [*self.options, *self.extra_options.get(agent_id, ())])
+
+
+def as_offered(option: Plain, offers: list[Plain]) -> Plain:
+    """Return `option` as it is among `offers`. Raises `ValueError` if it is none of them."""
+    if _is_option(option, offers):
+        return offers[offers.index(option)]
+    shown = ", ".join(repr(offered) for offered in offers[:10])
+    more = ", …" if len(offers) > 10 else ""
+    raise ValueError(f"{option!r:.200} is not an option; vote for one of {shown}{more}")
 
 
 def check_option(option: object) -> Plain:

@@ -46,7 +46,8 @@ class Dependents:
     processes sees both writes. An edge is deleted last, so `sweep` finds what a crash has left undone.
 
     An edge without `then` is a dependency. The others say "cancel" (a subtask, if its parent is cancelled), "abandon"
-    (a subtask, unless its parent has completed), "wake" (a parked parent) or "withdraw" (an approval).
+    (a subtask, unless its parent has completed), "wake" (a parked parent), "withdraw" (an approval) or "close" (a
+    ballot or an auction, if the task that waits for it is cancelled).
     """
 
     def __init__(self, tasks: TaskStore, cache: TaskCache, writer: TaskWriter, clock: AwakeClock) -> None:
@@ -148,6 +149,8 @@ class Dependents:
                 woken.add(target)
             elif action == "withdraw":
                 self._withdraw(target, f"its task is {state}")
+            elif action == "close":
+                self._close(target, state)
             elif action is None and state == "completed":
                 changes.setdefault(target, Change(target, self._release))
             elif action is None:
@@ -171,6 +174,12 @@ class Dependents:
         from converge.coordination.approvals import Approvals  # few tasks have any
 
         Approvals(self._tasks.store, clock=self._clock)._close(approval_id, why)
+
+    def _close(self, poll_id: str, state: str) -> None:
+        from converge.coordination._polls import withdraw  # as above
+
+        if state == "cancelled":  # the retry of a failed task goes on with its poll
+            withdraw(self._tasks.store, poll_id, self._clock.time())
 
     def _release(self, record: TaskRecord, now: float) -> TaskRecord:
         if not record.blocked or not record.is_pending:

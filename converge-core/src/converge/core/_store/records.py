@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeVar
 from converge.core._store.format import FormatGate
 from converge.core._store.memory import MemoryStore
 from converge.core._store.updates import resolve, with_unknown_fields
-from converge.core.errors import CursorExpired, ForeignRecord
+from converge.core.errors import CursorExpired, ForeignRecord, OutcomeUnknown
 from converge.core.plain import check_text
-from converge.core.store import Store, update, versioned
+from converge.core.store import Store, Write, update, versioned
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from converge.core.plain import Plain
     from converge.core.store import Change, VersionedStore
@@ -107,6 +107,39 @@ class Records(Generic[_R]):
         update(self.store, self.prefix + record_id, replace)
         assert moved is not None  # `replace` has run
         return moved
+
+    def find_many(self, record_ids: Iterable[str]) -> dict[str, _R]:
+        """Return those of the records that exist, by id, with one store call."""
+        if not (keys := [self.prefix + record_id for record_id in record_ids]):
+            return {}
+        self.format.check()
+        records = (self.decoded(key, value) for key, (value, _) in self.store.get_many(keys).items())
+        return {record.id: record for record in records}
+
+    def change_many(self, record_ids: Iterable[str], move: Callable[[str, _R | None], _R | None]) -> dict[str, _R]:
+        """Like `change` for each id, in one commit unless there are conflicts. None stands for an absent record."""
+        results: dict[str, _R] = {}
+        waiting = [*record_ids]
+        while waiting:
+            self.format.migrate()
+            found = self.store.get_many(self.prefix + record_id for record_id in waiting)
+            writes: list[Write] = []
+            for record_id in waiting:
+                value, version = found.get(key := self.prefix + record_id, (None, 0))
+                record = self.decoded(key, value) if version else None
+                results.pop(record_id, None)
+                if (moved := move(record_id, record)) is not None:
+                    results[record_id] = moved
+                if moved is not None and moved is not record:
+                    known = None if record is None else record.to_plain()
+                    writes.append(Write(key, with_unknown_fields(moved.to_plain(), known, value), version))
+            try:
+                versions = self.store.compare_and_set_many(writes) if writes else []
+            except OutcomeUnknown as unknown:
+                versions = resolve(self.store, writes, unknown)
+            conflicts = (write.key for write, version in zip(writes, versions, strict=True) if version is None)
+            waiting = [key.removeprefix(self.prefix) for key in conflicts]
+        return results
 
     def decoded(self, key: str, value: Plain) -> _R:
         """Return the record in the stored `value` of `key`."""

@@ -12,12 +12,21 @@ from converge.core.errors import OutcomeUnknown, StoreCorruption
 from converge.core.plain import pack, same
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from converge.core.plain import Plain
     from converge.core.store import Store, VersionedStore, Write
 
-__all__ = ["UNREADABLE", "copy_aside", "known_fields", "read_some", "resolve", "scan", "with_unknown_fields"]
+__all__ = [
+    "UNREADABLE",
+    "copy_aside",
+    "known_fields",
+    "read_some",
+    "resolve",
+    "scan",
+    "with_unknown_fields",
+    "without_empty",
+]
 
 UNREADABLE: Final = (AttributeError, KeyError, TypeError, ValueError)
 """What reading a damaged record, or one of another shape, raises."""
@@ -69,6 +78,12 @@ def known_fields(kind: type, stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields of `stored` that the attrs class `kind` takes. A later version may have added others."""
     names = _argument_names(kind)
     return {name: value for name, value in stored.items() if name in names}
+
+
+def without_empty(plain: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:
+    """Return a record without those of the fields `names` that are empty: most records have no use for them."""
+    unused = {name for name in names if not plain[name]}
+    return {name: value for name, value in plain.items() if name not in unused}
 
 
 @cache

@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
 from attrs import define, field
 
+from converge.core._names import read_keys
 from converge.core._store.notices import POLL_INTERVAL_SEC, Pace
 from converge.core._store.records import Follower
 from converge.core.clock import SystemClock, backoff
 from converge.core.message import new_id
 from converge.core.store import DELETED, versioned
+from converge.core.text import shorten_ids
 from converge.core.topic import Topic
 
 if TYPE_CHECKING:
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
     from converge.core.store import Change, Store
 
 _CLEAN_SEC = 30.0
+_REPORT_SEC = 60.0  # between warnings about one full mailbox
 _MAX_PAUSE_SEC = 5.0
 _MAIL, _BOX, _READ = "mail:", "mailbox:", "read:"
 _FOLLOWED = "mail"  # both messages and mailboxes
@@ -67,6 +70,9 @@ class Receiver(Protocol):
 class _Box:
     topics: tuple[Topic, ...] = ()
     until: float = 0.0
+    has_heir: bool = False  # another key gets what this one misses
+    dropped: int = 0  # copies since the last warning
+    report_at: float = 0.0
     items: dict[str, tuple[float, int]] = field(factory=dict)  # key -> when it expires, bytes
     size: int = 0
     by_sender: dict[str, tuple[int, int]] = field(factory=dict)  # tag -> items, bytes
@@ -102,6 +108,7 @@ class StoreMailboxes:
         self._subscribers: dict[Topic, dict[str, None]] = {}
         self._receivers: dict[str, Receiver] = {}
         self._sent: dict[str, dict[str, int]] = {}  # by mailbox: items that the feed has not shown yet, and their bytes
+        self._full: dict[str, str] = {}  # the mailboxes whose drops are not logged yet, with the latest topics
         self._writes: list[_Write] = []
         self._wake = asyncio.Event()
         self._job: tuple[asyncio.Task[None], asyncio.Event] | None = None  # and its stop event
@@ -167,6 +174,15 @@ class StoreMailboxes:
         sent = [each for key, each in self._sent.get(agent_id, {}).items() if key.endswith(sender)]
         return items + len(sent), size + sum(sent)
 
+    def report_full(self, agent_ids: Iterable[str], topics: Sequence[Topic]) -> None:
+        """Log that these mailboxes had no room for a copy of a message: at once, and then every minute."""
+        for agent_id in agent_ids:
+            if (box := self._boxes.get(agent_id)) is not None and not box.has_heir:
+                box.dropped += 1
+                self._full[agent_id] = ", ".join(map(str, topics)) or "everybody"
+                if self._now() >= box.report_at:
+                    self._wake.set()
+
     # -- writing
 
     async def keep_box(self, receiver: Receiver) -> None:
@@ -231,6 +247,7 @@ class StoreMailboxes:
             cursor = self._follower.cursor
             try:
                 changed = await self.catch_up()
+                await self._report_drops(is_last=stop.is_set())
                 await self._clean()
                 failures = 0
             except Exception:  # noqa: BLE001  # the store may be down; log it and retry with backoff
@@ -321,6 +338,7 @@ class StoreMailboxes:
             if not agents:
                 self._subscribers.pop(topic, None)
         box.topics, box.until = _box_of(record)
+        box.has_heir = isinstance(record, dict) and "heir" in record
         for topic in box.topics:
             self._subscribers.setdefault(topic, {})[agent_id] = None
 
@@ -329,6 +347,19 @@ class StoreMailboxes:
         _, changes = self.store.changes(0, f"{_MAIL}{agent_id}:")
         found = (_item(change.key, change.value) for change in changes if _agent_of(change.key) == agent_id)
         return [item for item in found if item is not None]
+
+    async def _report_drops(self, *, is_last: bool) -> None:
+        for agent_id, topics in [*self._full.items()]:
+            box = self._boxes.get(agent_id) or _Box()
+            if is_last or self._now() >= box.report_at:
+                name = await self._name_of(agent_id)
+                del self._full[agent_id]
+                dropped, box.dropped, box.report_at = box.dropped, 0, self._now() + _REPORT_SEC
+                text = "the mailbox of %s is full, and it misses %d messages to %s; start it, or raise maxsize"
+                _log.warning(text, name, dropped, topics)
+
+    async def _name_of(self, agent_id: str) -> str:
+        return (await self._call(read_keys, self.store, [agent_id]))[agent_id].name or shorten_ids(agent_id)
 
     async def _clean(self) -> None:
         """Remove what has expired: messages, digests of read ones, and mailboxes that nobody has opened."""
@@ -339,12 +370,16 @@ class StoreMailboxes:
         self._renew(now)
         self._boxes = {agent_id: box for agent_id, box in self._boxes.items() if box.until or box.items}
         old: list[str] = []
-        for agent_id, box in self._boxes.items():
+        counters = next(iter(self._receivers.values())).counters
+        for agent_id, box in [*self._boxes.items()]:
             expired = [key for key, (expires_at, _) in box.items.items() if expires_at <= now]
             old += expired
             if expired and agent_id not in self._receivers:  # a transport that reads here counts them itself
-                next(iter(self._receivers.values())).counters["expired"] += len(expired)
-                _log.info("%d messages to %s expired while it was offline", len(expired), agent_id)
+                counters["expired"] += len(expired)
+                level = logging.WARNING if box.topics and not box.has_heir else logging.INFO
+                _log.log(
+                    level, "%d messages to %s expired while it was offline", len(expired), await self._name_of(agent_id)
+                )
         for agent_id, receiver in self._receivers.items():
             old += [_read_key(agent_id, digest, until) for digest, until in receiver.forget_read(now)]
         for agent_id, box in [*self._boxes.items()]:
@@ -352,6 +387,9 @@ class StoreMailboxes:
                 continue
             if box.until:  # its messages stay until they expire themselves
                 old.append(_BOX + agent_id)
+                if box.topics and not box.has_heir:
+                    text = "%s has been offline for too long; until it starts, it misses the messages to %s"
+                    _log.warning(text, await self._name_of(agent_id), ", ".join(map(str, box.topics)))
                 old += await self._call(self.store.list, f"{_READ}{agent_id}:")
         if old:
             await self._call(self.store.delete_many, list(dict.fromkeys(old)))

@@ -44,6 +44,8 @@ class Transport(ABC):
     redelivers: ClassVar[bool] = False
     """Whether messages that were received and not acknowledged come again after a stop and the next start."""
 
+    _former_ids: frozenset[str] = frozenset()  # of the keys that its agent has replaced
+
     def __init__(self, agent_id: str) -> None:
         self.agent_id = agent_id
         self.counters: Counter[str] = Counter()
@@ -166,7 +168,7 @@ class Transport(ABC):
         return self._misaddressed(message) or self.replay_window.refusal(message)
 
     def _misaddressed(self, message: Message) -> str | None:
-        if message.recipient == self.agent_id:
+        if message.recipient == self.agent_id or message.recipient in self._former_ids:
             return None
         if message.recipient is not None:
             return "misdelivered"

@@ -53,8 +53,8 @@ class StoreTransport(Transport):
     that was offline finds its messages when it starts. A message older than `retention_sec`, or than its `ttl_ms`, is
     dropped and counted as `expired`. A mailbox holds `maxsize` messages and `max_bytes` bytes, and a little more when
     several processes send at the same instant; beyond that, a direct message is `Undeliverable`, and a copy of a topic
-    message or broadcast is dropped and counted as `dropped_mailbox_full`. A full mailbox has a reserve of the same size
-    for senders that have little in it, and when many messages wait, their senders take turns.
+    message or broadcast is dropped, logged and counted as `dropped_mailbox_full`. A full mailbox has a reserve of the
+    same size for senders that have little in it, and when many messages wait, their senders take turns.
 
     `send` returns when the message is committed to the store. Agents of other processes see it at their next poll.
     Anyone who can write to the store can write into mailboxes: `receive_verified` checks authenticity.
@@ -218,6 +218,7 @@ class StoreTransport(Transport):
         taking = [agent for agent in audience if self._has_room(mailboxes, agent, size)]
         if len(taking) < len(audience):
             self.counters["dropped_mailbox_full"] += len(audience) - len(taking)
+            mailboxes.report_full({*audience} - {*taking}, message.topics)
         if audience and not taking:
             raise Undeliverable(None, f"the mailboxes of all {len(audience)} agents it is for are full")
         return taking

@@ -97,9 +97,9 @@ class DecisionRunner:
         forbids = getattr(self._executor, "_forbids", None)
         return forbids is not None and bool(forbids(decision))
 
-    async def execute_for_job(self, decision: Decision) -> Outcome:
-        """Execute a decision of a durable job, beside the turns. Its journal has asked for any approval."""
-        cleared = set() if self._gate is None else self._gate.cleared
+    async def execute_for_job(self, decision: Decision, *, may_wait: bool = False) -> Outcome:
+        """Execute a decision of a job, beside the turns. Unless it `may_wait`, a journal has asked for any approval."""
+        cleared = set() if self._gate is None or may_wait else self._gate.cleared
         cleared.add(id(decision))
         try:
             outcomes: Any = await call_user_code(self._executor.execute, [decision])

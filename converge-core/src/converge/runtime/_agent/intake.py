@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from converge.network.transport.base import Transport
     from converge.observability.replay import ReplayLog
     from converge.runtime._agent.reporter import Reporter
+    from converge.runtime._ended_keys import EndedKeys
     from converge.runtime.dead_letters import DeadLetterQueue
     from converge.runtime.scheduler import Scheduler
 
@@ -47,6 +48,7 @@ class Intake:
         reporter: Reporter,
         on_store: Callable[..., Awaitable[Any]],
         trial_lock: asyncio.Lock,
+        ended_keys: EndedKeys | None = None,
     ) -> None:
         self._agent = agent
         self._transport = transport
@@ -59,6 +61,7 @@ class Intake:
         self._reporter = reporter
         self._on_store = on_store
         self._trial_lock = trial_lock
+        self._ended_keys = ended_keys
         self._unfinished: dict[asyncio.Future[Any], Message] = {}  # shown, and still handled by jobs of the agent
         self.crashes = CrashRecord(agent.id, dead_letters._store, on_store)
         self.backlog = Backlog(inbox, is_suspect=self.crashes.is_suspect if transport.redelivers else None)
@@ -86,9 +89,15 @@ class Intake:
             raise TypeError(
                 f"receive_verified() of {type(self._transport).__name__} returned a {type(message).__name__}"
             )
+        if self._ended_keys is not None and (state := await self._ended_keys.refusal(message)) is not None:
+            _log.warning("%s refuses a message from %s, whose key is %s", self._agent.name, message.sender, state)
+            self._transport.counters[f"refused_{state}"] += 1
+            self._reporter.count("converge_messages_refused_total")
+            await call_user_code(self._transport.discard, message)
+            return
         if self._replay_log is not None:
             self._record(self._replay_log, message)
-        if self._network.requests.take(message):
+        if self._network.requests.take(message) or (message.headers and await self._take_from_heir(message)):
             self._reporter.count("converge_answers_received_total")
             await self.acknowledge([message])
             return
@@ -100,6 +109,18 @@ class Intake:
         self._reporter.count("converge_messages_received_total")
         if self._reporter.lifecycle is not None:
             await self._reporter.emit("message_received", message=message)
+
+    async def _take_from_heir(self, message: Message) -> bool:
+        """Take `message` as an answer if its sender has inherited the request, with the mailbox of another key."""
+        requests = self._network.requests
+        asked = requests._asked_by(message)
+        if asked is None or self._ended_keys is None:
+            return False
+        try:
+            return await self._ended_keys.have_one_name(asked, message.sender) and requests._take(message, asked)
+        except Exception as error:  # noqa: BLE001  # the store may be down; the agent is shown the message instead
+            _log.warning("%s cannot tell who has answered its request: %s", self._agent.name, error)
+            return False
 
     def _record(self, log: ReplayLog, message: Message) -> None:
         try:

@@ -16,6 +16,8 @@ from converge.core.decisions import (
     FailTask,
     InvokeTool,
     ReportTask,
+    SubmitBid,
+    Vote,
 )
 from converge.extensions.llm._agent.budget import CALLS_IN_A_ROW, Budget, Exhausted, Ledger, Spent
 from converge.extensions.llm._agent.decisions import MAX_DECISIONS, DecisionRules
@@ -140,6 +142,8 @@ class LLMAgent(Host):
         super().__init__(identity)
         self.tools = tuple(tools)
         self.rules = DecisionRules() if rules is None else rules
+        # A model that is offered the decision itself gets the pool's message, and answers with that decision.
+        self.answers_by_task = [kind for kind in (Vote, SubmitBid) if kind.__name__ not in self.rules.offered]
         self.provider = as_chat_provider(provider)
         self.metrics = metrics
         self.verbose = verbose

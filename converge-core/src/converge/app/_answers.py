@@ -1,0 +1,176 @@
+"""How a worker answers a call of its pool: by a method, or by a task for its model, and then with a decision."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from attrs import evolve
+
+from converge.app._endings import details_of, reason_of
+from converge.app._writes import outlast_outage
+from converge.coordination._calls import ABSTAINED, FAILED, VOTE, Call, Calls
+from converge.coordination._protocols.approval_record import ApprovalState
+from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC
+from converge.coordination.errors import TaskConflict
+from converge.core._budgets import inherit_budgets
+from converge.core._user_code import FailureStreak
+from converge.core.decisions import Decision, SubmitBid, Vote
+from converge.core.task import Task, TaskState
+from converge.observability.logging import log_with_details, logged_agent
+from converge.observability.tracing import continuing
+from converge.runtime._agent.approvals import why_refused
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from converge.core.agent import Agent
+    from converge.core.plain import Plain
+
+__all__ = ["Answer"]
+
+_PRIORITY = 1_000  # somebody waits for it, so it goes before the agent's other tasks
+_APPROVAL_SEC = 0.5
+_MAX_REASON = 500
+_JSON_TYPES = {bool: "boolean", int: "integer", float: "number", str: "string"}
+_T = TypeVar("_T")
+_log = logging.getLogger("converge.app._member")  # the name under which failed answers are logged
+
+
+class _NoAnswer(Exception):
+    """The text says why."""
+
+
+class Answer:
+    """The answer of `agent` to a call that it has taken."""
+
+    def __init__(self, agent: Agent, call: Call) -> None:
+        assert agent.context.store is not None  # an app has one
+        self._agent = agent
+        self._call = call
+        self._context = agent.context
+        self._calls = Calls(agent.context.store)
+
+    async def give(self, find: Callable[[], Awaitable[Any]]) -> None:
+        """Vote for or bid what `find` returns. None abstains, and an exception is stored as a failure."""
+        agent, call = self._agent, self._call
+        logged_agent.set(agent.name)
+        try:
+            with continuing(call.traceparent):
+                if call.approval is not None:  # from before a restart
+                    await self._wait_for_approval(call.approval)
+                elif (found := await find()) is None:
+                    await self._end(ABSTAINED, None)
+                else:
+                    await self._cast(
+                        Vote(call.poll, found) if call.kind == VOTE else SubmitBid(call.poll, found, agent.name)
+                    )
+        except Exception as error:  # noqa: BLE001  # the others still bid and vote
+            reason = str(error) if isinstance(error, _NoAnswer) else reason_of(error)
+            details = None if isinstance(error, _NoAnswer) else details_of(error)
+            log_with_details(_log, logging.ERROR, f"{agent.name} cannot answer: {reason}", details)
+            await self._end(FAILED, reason[:_MAX_REASON].encode(errors="backslashreplace").decode())
+
+    async def by_task(self, capability: str) -> Plain:
+        """Return the result of a task for the agent's name. After a takeover, the new holder finds the same task."""
+        tasks, task = self._context.tasks, _task_for(self._call, capability)
+        assert tasks is not None  # a worker has them
+        with suppress(TaskConflict):  # another version of the agent has submitted it
+            await self._on_store(partial(tasks.submit, task))
+        (ended,) = await outlast_outage(task.id, partial(self._context.wait_for_tasks, [task.id]))
+        if ended.state is not TaskState.COMPLETED:
+            raise _NoAnswer(ended.error or f"its task was {ended.state.value}")
+        return ended.result
+
+    async def _cast(self, decision: Decision) -> None:
+        assert self._context._decisions is not None  # a runtime sets it
+        streak = FailureStreak()
+        while (outcome := await self._context._decisions.execute_for_job(decision, may_wait=True)).is_temporary:
+            streak.failed()
+            await asyncio.sleep(streak.pause)
+        if outcome.status == "waiting":
+            await self._change(lambda call: evolve(call, approval=str(outcome.value)) if call.is_open else call)
+            await self._wait_for_approval(str(outcome.value))
+        elif outcome.status != "done":
+            raise _NoAnswer(outcome.error)
+
+    async def _wait_for_approval(self, approval_id: str) -> None:
+        """Wait until the runtime has executed the decision. Raises `_NoAnswer` if it never will."""
+        gate = self._context._gate
+        while True:
+            record = None if gate is None else await self._on_store(partial(gate.approvals.get, approval_id))
+            if record is None:
+                raise _NoAnswer("its approval is gone")
+            if record.standing in (ApprovalState.DENIED, ApprovalState.EXPIRED):
+                raise _NoAnswer(f"it was not approved: {why_refused(record)}")
+            if record.standing is ApprovalState.DONE:
+                if record.outcome != "done":
+                    raise _NoAnswer(record.error)
+                return
+            await asyncio.sleep(_APPROVAL_SEC)
+
+    async def _end(self, state: str, reason: str | None) -> None:
+        await self._change(lambda call: call.ended(state, reason, by=self._agent.id))
+
+    async def _change(self, move: Callable[[Call], Call]) -> None:
+        await self._on_store(partial(self._calls.change, [self._call], move))
+
+    async def _on_store(self, work: Callable[[], _T]) -> _T:
+        on_store = self._context.node.caller(self._calls.store)
+        done: _T = await outlast_outage(f"{self._call.kind} of {self._agent.name}", lambda: on_store(work))
+        return done
+
+
+def _task_for(call: Call, capability: str) -> Task:
+    inputs: dict[str, Plain]
+    if call.kind == VOTE:
+        objective, inputs = _how_to_vote(call), {"question": call.question, "options": call.options}
+        schema = _one_of(call.options)
+    else:
+        objective, inputs = _how_to_bid(call), {"item": call.question}
+        schema = {"anyOf": [{"type": "number", "minimum": 0}, {"type": "null"}]}
+    task = Task(
+        id=call.task_id,
+        objective=objective,
+        inputs=inputs,
+        outputs=schema,
+        constraints={"claim_ttl_sec": APP_CLAIM_TTL_SEC, "deadline": call.deadline},
+        evaluator=call.kind,
+        required_capabilities=[capability],
+        priority=_PRIORITY,
+        traceparent=call.traceparent,
+    )
+    if call.parent is not None:
+        task.constraints["parent"] = call.parent
+    inherit_budgets(task, call.budgets)
+    return task
+
+
+def _how_to_vote(call: Call) -> str:
+    text = f"You are {call.shown}, a member of {call.pool!r}. Vote on the question: your result is one of the options."
+    if call.terms.get("governance") == "veto" and call.terms.get("extra_options"):
+        text += " You hold a veto: the option 'veto' blocks the decision, whatever the others vote."
+    return text
+
+
+def _how_to_bid(call: Call) -> str:
+    best = "lowest" if call.terms.get("reverse") else "highest"
+    price = "the next best bid" if call.terms.get("second_price") else "that bid"
+    return (
+        f"You are {call.shown}, a member of {call.pool!r}. Make a sealed bid for the item. The {best} bid wins, at the "
+        f"price of {price}. Your result is the amount, or null to pass."
+    )
+
+
+def _one_of(options: list[Plain]) -> dict[str, Plain]:
+    by_type: dict[str, list[Plain]] = {}
+    for option in options:
+        name = next((name for kind, name in _JSON_TYPES.items() if isinstance(option, kind)), None)
+        if name is None:
+            raise _NoAnswer(f"a model cannot vote for {option!r:.80}; give texts or numbers as options")
+        by_type.setdefault(name, []).append(option)
+    schemas: list[dict[str, Plain]] = [{"type": name, "enum": values} for name, values in by_type.items()]
+    return schemas[0] if len(schemas) == 1 else {"anyOf": [*schemas]}

@@ -1,0 +1,95 @@
+"""Finding agents: those that run anywhere by capability and topic, and the app's own by the name of a seat."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any
+
+from attrs import frozen
+
+from converge.app._agents import AppAgent
+from converge.app._durable.journal import recorded
+from converge.core._names import read_keys
+from converge.core.plain import check_text
+from converge.core.topic import Topic
+
+if TYPE_CHECKING:
+    from converge.app._client import Client
+    from converge.core.plain import Plain
+    from converge.runtime.context import AgentContext
+
+__all__ = ["AgentsByName", "FoundAgent", "find_agents"]
+
+_SEAT = re.compile(r"(?P<entry>.+?)(?:-(?P<number>[1-9]\d*))?(?P<machine>@[0-9a-f]{8})?")
+
+
+@frozen(kw_only=True)
+class FoundAgent:
+    """An agent that runs, with the `ids` of its replicas. An agent without a name has its id as `name`."""
+
+    name: str
+    ids: list[str]
+    capabilities: list[str]
+    topics: list[str]
+    pools: list[str]
+
+
+class AgentsByName(dict[str, Any]):
+    """The agents of an app. It also finds the seats of an agent with several: `van-2`, or `van@9ae1c0de`."""
+
+    def __missing__(self, name: object) -> AppAgent:
+        if isinstance(name, str) and (match := _SEAT.fullmatch(name)) is not None:
+            whole, entry, machine = name.removesuffix(match["machine"] or ""), match["entry"], match["machine"] or ""
+            if machine and isinstance(agent := self.get(whole), AppAgent):
+                return agent._at_seat(name)
+            if isinstance(agent := self.get(entry), AppAgent) and agent._pool_id is not None:
+                return agent._at_seat(entry + machine if match["number"] == "1" else name)
+        raise KeyError(name)
+
+
+async def find_agents(client: Client, capability: str | None, topic: str | None) -> list[FoundAgent]:
+    """See `App.find`. In a durable task it is a step."""
+    for what, text in (("capability", capability), ("topic", topic)):
+        if text is not None:
+            check_text(text, f"the {what}")
+
+    async def find() -> Plain:
+        context = client.require_agent().context
+        return await context.run(_found, context, capability, topic)
+
+    rows: Any = await recorded("find agents", [capability, topic], find)
+    return [FoundAgent(**row) for row in rows]
+
+
+def _found(context: AgentContext, capability: str | None, topic: str | None) -> Plain:
+    from converge.coordination._subscriptions import subscriptions_in  # the processes of functions import this module
+    from converge.network.discovery import DiscoveryQuery
+
+    discovery, pools = context.network.discovery, context.pools
+    assert pools is not None  # an app has them
+    descriptors = context.network.discover(DiscoveryQuery(capabilities=[] if capability is None else [capability]))
+    subscriptions = {each.capability: each for each in subscriptions_in(pools.store)}
+    nodes = [] if discovery is None or discovery.nodes is None else discovery.nodes.nodes()
+    names = {agent.id: agent.name for node in nodes for agent in node.agents}
+    keys = read_keys(pools.store, (each.id for each in descriptors))
+    found: dict[str, dict[str, set[str]]] = {}
+    for each in descriptors:
+        offers = {offer.name for offer in each.capabilities if not offer.name.startswith("seat:")}
+        topics = [*each.topics, *(Topic(subscriptions[name].topic) for name in offers & subscriptions.keys())]
+        is_wanted = topic is None or any(Topic(topic).matches(own) for own in topics)
+        if is_wanted and (offers or topics or keys[each.id].name) and keys[each.id].ending is None:
+            name = keys[each.id].name or _name_by_capability(offers, names.get(each.id, each.id))
+            row = found.setdefault(name, {"ids": set(), "capabilities": set(), "topics": set(), "pools": set()})
+            row["ids"].add(each.id)
+            row["capabilities"] |= offers
+            row["topics"].update(own.namespace for own in topics)
+            row["pools"].update(pools.get_pools_for_agent(each.id))
+    return [{"name": name, **{key: [*sorted(texts)] for key, texts in found[name].items()}} for name in sorted(found)]
+
+
+def _name_by_capability(offers: set[str], otherwise: str) -> str:
+    """Return the name of an agent that has enrolled none: an app's agent has its name as a capability."""
+    entry = re.sub(r"-\d+$", "", otherwise)
+    if len(offers) == 1 and (entry in offers or len(otherwise) == 64):  # the node's record lags behind by a second
+        return next(iter(offers))
+    return entry if entry in offers else otherwise

@@ -1,0 +1,133 @@
+"""Asking one of the replicas of an agent that runs elsewhere, so that a live one answers and no two begin.
+
+The asker stores a ticket under the id of its question. A replica takes the ticket before it begins. If that has not
+happened after a while, the asker takes the ticket back and asks another replica. Both are compare-and-set.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from converge.core.errors import StoreError, VersionConflict
+from converge.core.message import Message, new_id
+from converge.core.store import update, versioned
+from converge.network.errors import Undeliverable
+
+if TYPE_CHECKING:
+    from converge.core.agent import Agent
+    from converge.core.plain import Plain
+    from converge.core.store import VersionedStore
+    from converge.network.discovery import AgentDescriptor
+    from converge.runtime.context import AgentContext
+
+__all__ = ["TAKES_TICKETS", "Replicas", "take_ticket"]
+
+TAKES_TICKETS: Final = "takes_tickets"
+"""The constraint of a capability by which an agent says that it follows this protocol."""
+
+_TICKET: Final = "question-ticket:"
+_MARK: Final = ".ticket"  # ends the id of a question that has one
+_STARTING_SEC = (0.1, 0.2, 0.5, 1.0, 2.0, 0.0)  # retry delays while waiting for an agent that is still starting
+_PATIENCE_SEC = 2.0
+_AVOIDED_SEC = 60.0  # until discovery has dropped a dead replica
+
+
+class Replicas:
+    """The agents that offer the capability `name`."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._missed_at: dict[str, float] = {}  # when each has last left a ticket, by the monotonic clock
+
+    async def ask(self, context: AgentContext, inputs: dict[str, Plain], timeout: float | None) -> Message:
+        """Return the answer of one replica. Raises `Undeliverable` if none runs, and `TimeoutError`."""
+        replica: AgentDescriptor | None = await self._first(context)
+        limit = asyncio.timeout(timeout)
+        try:
+            async with limit:
+                while True:
+                    assert replica is not None  # another has taken the place of one that did not answer
+                    asked = replica.id
+                    answer, replica = await self._ask(context, replica, inputs, timeout)
+                    if answer is not None:
+                        return answer
+        except TimeoutError as error:
+            raise TimeoutError(f"{asked} has not answered within {timeout} s") from error
+
+    async def _ask(
+        self, context: AgentContext, replica: AgentDescriptor, inputs: dict[str, Plain], timeout: float | None
+    ) -> tuple[Message | None, AgentDescriptor | None]:
+        """Return the answer of `replica`, or else the replica to ask in its place."""
+        takes_tickets = any(TAKES_TICKETS in each.constraints for each in replica.capabilities)
+        if context.store is None or not takes_tickets:
+            return await context.network.request(Message(recipient=replica.id, payload=inputs), None), None
+        store, on_store, ticket = versioned(context.store), context.node.caller(context.store), new_id() + _MARK
+        version = await on_store(store.compare_and_set, _TICKET + ticket, {"since": time.time()}, 0)
+        question = Message(id=ticket, recipient=replica.id, payload=inputs)
+        request = asyncio.create_task(context.network.request(question, None))
+        patience = _PATIENCE_SEC if timeout is None else min(_PATIENCE_SEC, timeout / 3)
+        try:
+            while True:
+                await asyncio.wait({request}, timeout=patience)
+                is_lost = request.done() and isinstance(request.exception(), Undeliverable)
+                if request.done() and not is_lost:
+                    return request.result(), None
+                other = self._choose(await self._discover(context), besides=replica.id)
+                if is_lost and (other is None or self._is_avoided(other.id)):
+                    return request.result(), None
+                if other is not None:
+                    if not await on_store(_take_back, store, _TICKET + ticket, version):
+                        return await request, None  # it has begun
+                    self._missed_at[replica.id] = time.monotonic()
+                    return None, other
+        finally:
+            request.cancel()
+            with suppress(StoreError, OSError, RuntimeError):  # retention deletes it; the node may have closed
+                await on_store(store.delete, _TICKET + ticket)
+
+    async def _first(self, context: AgentContext) -> AgentDescriptor:
+        for pause in _STARTING_SEC:
+            if (replica := self._choose(await self._discover(context))) is not None:
+                return replica
+            await asyncio.sleep(pause)
+        raise Undeliverable(self._name, "no such agent runs; start it with `converge run`")
+
+    async def _discover(self, context: AgentContext) -> list[AgentDescriptor]:
+        from converge.network.discovery import DiscoveryQuery  # the processes of functions import this module
+
+        return await context.discover(DiscoveryQuery(capabilities=[self._name]))
+
+    def _choose(self, found: list[AgentDescriptor], besides: str | None = None) -> AgentDescriptor | None:
+        self._missed_at = {each: at for each, at in self._missed_at.items() if self._is_avoided(each)}
+        others = [each for each in found if each.id != besides]
+        best = [each for each in others if each.id not in self._missed_at]
+        if not best:
+            return min(others, key=lambda each: self._missed_at[each.id], default=None)
+        return random.choice(best)  # noqa: S311  # to share the load
+
+    def _is_avoided(self, agent_id: str) -> bool:
+        return agent_id in self._missed_at and time.monotonic() - self._missed_at[agent_id] < _AVOIDED_SEC
+
+
+async def take_ticket(agent: Agent, question: Message) -> bool:
+    """Return whether `agent` is to answer `question`. It is, again, if a crash has interrupted an earlier answer."""
+    if not question.id.endswith(_MARK) or (store := agent.context.store) is None:
+        return True
+
+    def take(record: Any) -> Plain:  # noqa: ANN401  # what a store holds
+        return record if record is None or "by" in record else record | {"by": agent.id}
+
+    record = await agent.context.node.caller(store)(update, versioned(store), _TICKET + question.id, take)
+    return record is not None and record["by"] is not None
+
+
+def _take_back(store: VersionedStore, key: str, version: int) -> bool:
+    try:
+        store.compare_and_set(key, {"since": time.time(), "by": None}, version)
+    except VersionConflict:
+        return False
+    return True

@@ -1,0 +1,86 @@
+"""Following the names and keys of one process's agents while they run."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING
+
+from converge.application._answering import Answering
+from converge.coordination._calls import BID, VOTE
+from converge.coordination._names import HEARTBEAT_SEC
+from converge.coordination._polls import UNABLE
+from converge.core._names import REVOKED
+from converge.core._user_code import FailureStreak
+from converge.runtime._services import start_job
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterable
+
+    from converge.application._builder import RuntimeBuilder
+    from converge.application._keys import Member
+    from converge.application._naming import Naming
+
+__all__ = ["following_keys"]
+
+_LOOK_SEC = 1.0
+_STOP_SEC = 2.0
+_log = logging.getLogger(__name__)
+
+
+@asynccontextmanager
+async def following_keys(
+    naming: Naming, builder: RuntimeBuilder, members: Callable[[], Iterable[Member]], end: Callable[[Member, str], None]
+) -> AsyncIterator[None]:
+    """During the block, answer calls, and `end` each of `members` whose key is "revoked" or is to be "rotated"."""
+    node, store = builder._node, builder.pools.store
+    jobs = [start_job(_follow(naming, builder, members, end), name="converge-keys")]
+    answering = None
+    if any(each.runtime.agent._way_to_answer(kind) != UNABLE for each in naming.here.values() for kind in (VOTE, BID)):
+        answering = Answering(naming, builder.pools, node._call_feed(store), node.id)
+        jobs.append(start_job(answering.run(), name="converge-answering"))
+    try:
+        yield
+    finally:
+        for job in jobs:
+            job.cancel()
+        await asyncio.wait(jobs)
+        try:
+            async with asyncio.timeout(_STOP_SEC):
+                if answering is not None:
+                    await node.caller(store)(answering.give_back)
+                if naming.here:
+                    await node.caller(store)(naming.stop)
+        except Exception as error:  # noqa: BLE001  # the store may be down
+            _log.warning("could not give up the seats of this process; others take them within 30 s: %s", error)
+
+
+async def _follow(
+    naming: Naming, builder: RuntimeBuilder, members: Callable[[], Iterable[Member]], end: Callable[[Member, str], None]
+) -> None:
+    node, streak, now = builder._node, FailureStreak(), asyncio.get_running_loop().time
+    assert node._ended_keys is not None  # a builder sets it
+    looked_at = trusts_silence_at = now()
+    while True:
+        await asyncio.sleep(_LOOK_SEC)
+        await node._ended_keys.refresh()
+        if ended := node._ended_keys.known:
+            for member in [*members()]:
+                if (ending := ended.get(member.identity.fingerprint)) is not None:
+                    end(member, REVOKED if ending.state == REVOKED else "rotated")
+        if not naming.here:
+            continue
+        if now() - looked_at > 2 * HEARTBEAT_SEC:  # after an outage, the others need a moment to be heard again
+            trusts_silence_at = now() + 2 * HEARTBEAT_SEC
+        try:
+            due = await node.caller(builder.pools)(lambda: naming.look(may_replace=now() >= trusts_silence_at))  # noqa: B023  # awaited at once
+        except Exception as error:  # noqa: BLE001  # the store may be down; retry
+            streak.failed()
+            level = logging.WARNING if streak.failures == 1 else logging.DEBUG
+            _log.log(level, "following the replicas of its agents failed: %s", error)
+            continue
+        streak.succeeded()
+        looked_at = now()
+        for member in due:
+            end(member, "rotated")

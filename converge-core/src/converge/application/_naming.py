@@ -1,0 +1,260 @@
+"""The names of one process's agents: their keys are enrolled, join their pools, and replace the keys that are gone."""
+
+from __future__ import annotations
+
+import logging
+import math
+import platform
+import time
+from typing import TYPE_CHECKING, NamedTuple
+
+from converge.application._keys import Member, with_new_key
+from converge.application._program_config import ProgramAgent
+from converge.coordination._calls import BID, VOTE
+from converge.coordination._names import SILENT_SEC, Enrolment, NameRecord, Names
+from converge.coordination._polls import OWN
+from converge.core._names import NAME, RETIRED, REVOKED, read_key, read_keys
+from converge.core._store.records import Follower, decoded
+from converge.core.store import DELETED
+from converge.network.nodes import NodeDirectory
+from converge.network.transport._inheritance import Inheritance
+from converge.network.transport.store import StoreTransport
+from converge.runtime.dead_letters import hand_over_dead_letters
+from converge.runtime.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+
+    from converge.application.config import AgentConfig
+    from converge.coordination._names import Replica
+    from converge.coordination.pool_manager import PoolManager
+    from converge.runtime.loop import AgentRuntime
+
+__all__ = ["Named", "Naming", "name_of"]
+
+_OVERLAP_SEC = 600.0  # a key that goes on for longer beside a newer one is its peer, and is not replaced by it
+_log = logging.getLogger(__name__)
+
+
+class Named(NamedTuple):
+    """An agent of this process that has a name. Tasks that require `capability` reach that name."""
+
+    name: str
+    member: Member
+    runtime: AgentRuntime
+    capability: str
+
+    @property
+    def key(self) -> str:
+        """The id of its key."""
+        return self.member.identity.fingerprint
+
+
+def name_of(entry: AgentConfig, number: int) -> str:
+    """Return the name in the store. That of an entry's first agent does not depend on `count`, nor does its key."""
+    return entry.name if number == 1 else f"{entry.name}-{number}"
+
+
+class Naming:
+    """For the agents on the node `node_id`. `token_of` returns the token for a pool, if there is one.
+
+    Its methods may wait for the store, and are for one thread at a time.
+    """
+
+    def __init__(self, pools: PoolManager, node_id: str, token_of: Callable[[str], str | None]) -> None:
+        self._pools = pools
+        self._node_id = node_id
+        self._token_of = token_of
+        self._store = pools.store
+        self.names = Names(pools.store)
+        self.nodes = NodeDirectory(pools.store)
+        self.here: dict[str, Named] = {}
+        """The enrolled agents, by name."""
+        self._former_names: dict[str, str] = {}  # by the names of members whose keys were rotated
+        self._follower = Follower(pools.store, NAME)
+        self._records: dict[str, NameRecord] = {}  # of the names here, as of the last look
+        self._inheritances: dict[tuple[str, str], Inheritance] = {}  # by old key and heir
+        self._told: set[object] = set()  # what has been logged
+
+    def with_usable_keys(self, members: Sequence[Member]) -> list[Member]:
+        """Return `members` with new keys in place of retired ones. Raises `ConfigError` for a revoked one."""
+        keys = read_keys(self._store, (member.identity.fingerprint for member in members))
+        usable = []
+        for member in members:
+            key = keys[member.identity.fingerprint]
+            if key.ending is not None and key.ending.state == REVOKED:
+                advice = "" if member.key_file is None else f"; to start it with a new one, delete {member.key_file}"
+                raise ConfigError(member.config.place, f"the key {key.id[:8]} of {member.name} is revoked{advice}")
+            if key.name is not None:
+                self._former_names[member.name] = key.name
+            usable.append(member if key.ending is None else with_new_key(member))
+        return usable
+
+    def enrol(self, runtimes: Iterable[tuple[Member, AgentRuntime]]) -> dict[str, str]:
+        """Enrol the keys of agents that are about to start here. Return the seat of each key."""
+        named = [self._named(member, runtime) for member, runtime in runtimes]
+        self.here |= {each.name: each for each in named}
+        records = self._enrol(named)
+        return {each.key: records[each.name].seat for each in named}
+
+    def enrol_others(self, members: Sequence[Member]) -> list[Member]:
+        """Enrol the keys of agents that other processes of this run start. Return those that may join pools."""
+        keys = read_keys(self._store, (member.identity.fingerprint for member in members))
+        members = [member for member in members if keys[member.identity.fingerprint].ending is None]
+        new = [member for member in members if keys[member.identity.fingerprint].name is None]
+        self.names.enrol([self._enrolment(member, self._name_for(member)) for member in new])
+        return members
+
+    def join_pools(self, member: Member) -> None:
+        """Join the pools of its entry. Raises `ConfigError` for one that does not admit it."""
+        key = member.identity.fingerprint
+        for pool in member.config.pools:
+            if self._pools.join_pool(key, pool, token=self._token_of(pool)):
+                continue
+            if (who := read_key(self._store, key).who) in self._pools._records.get(pool).removed:
+                text = "%s was removed from pool %r, and stays out; `converge pools add %s %s` lets it in again"
+                self._warn_once(text, member.name, pool, pool, who)
+                continue
+            text = f"pool {pool!r} does not admit {member.name}, whose id is {key}"
+            raise ConfigError(f"{member.config.place} pools", text)
+
+    def look(self, *, may_replace: bool = True) -> list[Member]:
+        """Act on what has changed among the replicas of the names here. Return the members that are to be rotated."""
+        self._follow()
+        shared = [record for record in self._records.values() if len(record.replicas) > 1]
+        heard = self.nodes._last_heard() if shared else {}
+        due, returned = [], []
+        for name, named in self.here.items():
+            own = self._records[name].replicas.get(named.key) if name in self._records else None
+            if own is None or own.heir is not None:  # this process was taken for dead
+                returned.append(named)
+            elif own.is_due:
+                due.append(named.member)
+        if returned:
+            self._enrol(returned)
+            for named in returned:
+                self.join_pools(named.member)
+        for record in shared:
+            if (named := self.here[record.id]) not in returned:
+                self._look_at_replicas(named, record, heard if may_replace else dict.fromkeys(heard, 0.0))
+        return due
+
+    def retire(self, member: Member) -> None:
+        """Retire the key of an agent that has stopped to be rotated."""
+        if read_key(self._store, member.identity.fingerprint).ending is None:
+            self.names.end(member.identity.fingerprint, RETIRED, "its rotation")
+
+    def stop(self, members: Iterable[Member] | None = None) -> None:
+        """Record that these agents, by default all, no longer run. Other replicas then take over at once."""
+        keys = None if members is None else {member.identity.fingerprint for member in members}
+        stopped = {name: each.key for name, each in self.here.items() if keys is None or each.key in keys}
+        self.here = {name: each for name, each in self.here.items() if name not in stopped}
+        self._records = {name: each for name, each in self._records.items() if name not in stopped}
+        self.names.stop(stopped, self._node_id)
+
+    def _named(self, member: Member, runtime: AgentRuntime) -> Named:
+        agent, name, entry = runtime.agent, self._name_for(member), member.config
+        is_program = isinstance(entry, ProgramAgent)
+        if is_program and name == member.name == entry.name and name in agent.capabilities:
+            return Named(name, member, runtime, name)
+        capability = f"seat:{name}"
+        may_win = is_program and entry.pools and agent._way_to_answer(BID) != "unable"
+        if may_win or (entry.pools and OWN in map(agent._way_to_answer, (VOTE, BID))):
+            agent.capabilities.add(capability)
+        return Named(name, member, runtime, capability)
+
+    def _name_for(self, member: Member) -> str:
+        name = name_of(member.config, member.number)
+        if member.config.identity != "machine":
+            return name
+        former = self._former_names.get(member.name) or read_key(self._store, member.identity.fingerprint).who
+        return former if former.startswith(f"{name}@") else f"{name}@{member.identity.fingerprint[:8]}"
+
+    def _enrolment(self, member: Member, name: str) -> Enrolment:
+        entry = member.config
+        origin = entry.source._origin if isinstance(entry, ProgramAgent) else entry.driver
+        return Enrolment(
+            member.identity.fingerprint, name, name if entry.identity == "machine" else member.name, origin
+        )
+
+    def _enrol(self, named: Sequence[Named]) -> dict[str, NameRecord]:
+        enrolments = []
+        for each in named:
+            ways = {kind: each.runtime.agent._way_to_answer(kind) for kind in (VOTE, BID)}
+            enrolment = self._enrolment(each.member, each.name)
+            enrolments.append(enrolment._replace(host=platform.node(), node=self._node_id, ways=ways))
+        records = self.names.enrol(enrolments)
+        self._records |= records
+        return records
+
+    def _follow(self) -> None:
+        for key, value, _ in self._follower.poll()[1]:
+            if (name := key.removeprefix(NAME)) in self.here:
+                self._records.pop(name, None)
+                if value is not DELETED:
+                    self._records[name] = decoded(key, NAME, value, NameRecord.from_plain)
+
+    def _look_at_replicas(self, named: Named, record: NameRecord, heard: Mapping[str, float]) -> None:
+        own, alive = record.replicas[named.key], {node for node, seconds in heard.items() if seconds < SILENT_SEC}
+        for key, other in record.replicas.items():
+            if key == named.key or other.heir is not None or other.origin != own.origin:
+                continue
+            if other.runs_on(alive):
+                self._warn_of_twin(named, other, heard)
+            elif other.number < own.number and _last_seen(other, heard) < own.since + _OVERLAP_SEC:
+                record = self._replace(named, key, other)
+        former = frozenset(key for key, other in record.replicas.items() if other.heir == named.key)
+        named.runtime.transport._former_ids |= former
+        for key in former:
+            self._inherit(named, key)
+
+    def _warn_of_twin(self, named: Named, twin: Replica, heard: Mapping[str, float]) -> None:
+        entry = named.member.config
+        if isinstance(entry, ProgramAgent) and (advice := entry.source._twin_warning) is not None:
+            own = self._records[named.name].replicas[named.key]
+            if _last_seen(twin, heard) >= own.since:  # else it may have died just before this one started
+                self._warn_once("%s also runs on %s: %s", named.member.name, twin.host, advice)
+
+    def _replace(self, named: Named, key: str, seen: Replica) -> NameRecord:
+        """Make `named` the heir of `key`, unless that has changed since it was `seen`."""
+
+        def replace(record: NameRecord) -> NameRecord:
+            return record.with_heir(key, named.key, time.time()) if record.replicas.get(key) == seen else record
+
+        self._records |= self.names.change([named.name], replace)
+        return self._records[named.name]
+
+    def _inherit(self, named: Named, key: str) -> None:
+        inheritance = self._inheritances.get((key, named.key))
+        if inheritance is None:
+            replica = self._records[named.name].replicas[key]
+            if replica.is_due and read_key(self._store, key).ending is None:
+                self.names.end(key, RETIRED, "its rotation")
+            self._take_seats(named, key)
+            hand_over_dead_letters(self._store, key, named.key)
+            inheritance = Inheritance(self._store, key, named.key)
+            inheritance.begin(is_final=read_key(self._store, key).ending is not None)
+            self._inheritances[key, named.key] = inheritance
+        if isinstance(transport := named.runtime.transport, StoreTransport):
+            topics = {*transport.subscriptions, *named.runtime.agent.topics}
+            if count := inheritance.move(topics):
+                _log.info("%s inherits %d messages from its former key %s", named.member.name, count, key[:8])
+
+    def _take_seats(self, named: Named, key: str) -> None:
+        for pool in self._pools.get_pools_for_agent(key):
+            if self._pools.join_pool(named.key, pool, token=self._token_of(pool)):
+                self._pools.leave_pool(key, pool)
+            else:
+                self._warn_once("pool %r does not admit the new key of %s, %s", pool, named.member.name, named.key)
+
+    def _warn_once(self, text: str, *args: object) -> None:
+        if (text, args) not in self._told:
+            self._told.add((text, args))
+            _log.warning(text, *args)
+
+
+def _last_seen(replica: Replica, heard: Mapping[str, float]) -> float:
+    """Return the Unix time of its stop or its last heartbeat; minus infinity if that is too long ago to be known."""
+    if replica.stopped_at is not None:
+        return replica.stopped_at
+    return time.time() - heard.get(replica.node or "", math.inf)

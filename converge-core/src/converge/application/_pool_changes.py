@@ -1,0 +1,177 @@
+"""What a run does about the pools that exist: it applies its settings or says why not, and checks their members."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any
+
+from attrs import evolve
+
+from converge.application._builder import spec_of
+from converge.application._naming import name_of
+from converge.coordination._calls import BID, VOTE
+from converge.coordination._names import SILENT_SEC
+from converge.coordination._polls import OWN, UNABLE
+from converge.coordination._seats import Seats, named_in
+from converge.core._names import Key, is_fingerprint, read_keys
+from converge.core.plain import same
+from converge.core.text import did_you_mean, shorten_ids
+from converge.policy._scrypt import verifies
+from converge.policy.admission import WhitelistAdmission
+from converge.runtime.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from converge.application._keys import Member
+    from converge.application._naming import Naming
+    from converge.application.config import Config
+    from converge.coordination._pools import PoolRecord
+    from converge.coordination.pool_manager import PoolManager
+
+__all__ = ["PoolChanges"]
+
+_OPTIONS = {"admission_policy": "admission", "trust_model": "trust", "trust_threshold": "trust-threshold"}
+_log = logging.getLogger(__name__)
+
+
+class PoolChanges:
+    """Compares the pools of `config` with those in the store. Its methods may wait for the store."""
+
+    def __init__(
+        self, config: Config, pools: PoolManager, naming: Naming, node_id: str, token_of: Callable[[str], str | None]
+    ) -> None:
+        self._config = config
+        self._pools = pools
+        self._naming = naming
+        self._node_id = node_id
+        self._token_of = token_of
+
+    def apply(self, members: Sequence[Member], *, is_quiet: bool) -> None:
+        """Check and apply the settings of each pool, for a run of these `members`. Raises `ConfigError`."""
+        for index, pool in enumerate(self._config.pools):
+            place = self._config.place(f"[[pools]] {index}")
+            wanted, stored = self._pools._described(spec_of(pool)), self._pools._records.get(pool.id)
+            if wanted.governance is not None:
+                self._check_governance(place, wanted.governance, stored)
+            own = [member for member in members if pool.id in member.config.pools]
+            if (note := self._apply(place, wanted, stored, own)) is not None and not is_quiet:
+                _log.warning("%s", note)
+
+    def check_answers(self) -> None:
+        """Name the members here that cannot vote or bid. Raises `ConfigError` if the governance depends on one."""
+        for pool in self._config.pools:
+            here = [each for each in self._naming.here.values() if pool.id in each.member.config.pools]
+            agents = {each.member.name: each.runtime.agent for each in here}
+            governance = self._pools.governance_table(pool.id)
+            named = [] if governance is None else named_in(self._pools.governance(pool.id, governance), governance)
+            for each in here:
+                is_named = not {each.name, each.member.name, each.key}.isdisjoint(named)
+                if is_named and each.runtime.agent._way_to_answer(VOTE) == UNABLE:
+                    text = f"the governance of pool {pool.id!r} names {each.member.name}, which cannot vote; {_HOW}"
+                    raise ConfigError(each.member.config.place, text)
+            has_bidders = governance is None and any(agent._is_bidder() for agent in agents.values())
+            for kind, is_needed in ((VOTE, governance is not None), (BID, has_bidders)):
+                if is_needed and (names := [name for name, it in agents.items() if it._way_to_answer(kind) == UNABLE]):
+                    _log.warning("pool %r does not ask %s, which cannot %s; %s", pool.id, ", ".join(names), kind, _HOW)
+
+    def report_omitted(self) -> None:
+        """Name the members that nothing here declares or runs, since votes and auctions wait for them."""
+        for pool in self._config.pools:
+            declared = self._declared(pool.id)
+            seats = Seats(self._pools.store, self._pools._records.get(pool.id)).all.values()
+            omitted = [
+                seat
+                for seat in seats
+                if seat.who.partition("@")[0] not in declared and seat.who not in declared
+                if (OWN in seat.record.ways.values() if seat.record else pool.governance and is_fingerprint(seat.id))
+            ]
+            running = {agent.id for node in self._naming.nodes.nodes() for agent in node.agents} if omitted else set()
+            if names := sorted(shorten_ids(seat.shown) for seat in omitted if running.isdisjoint(seat.keys)):
+                text = (
+                    "pool %r keeps and waits for members that this run does not have: %s; see `converge pools remove`"
+                )
+                _log.warning(text, pool.id, ", ".join(names))
+
+    def _declared(self, pool_id: str, *, with_machines: bool = True) -> set[str]:
+        names = set()
+        for entry in (*self._config.agents, *self._config.agents_elsewhere):
+            if pool_id in entry.pools and (with_machines or entry.identity != "machine"):
+                names |= {name_of(entry, number + 1) for number in range(entry.count)}
+                names |= {f"{entry.name}-1"} if entry.count > 1 else set()
+        return names
+
+    def _check_governance(self, place: str, table: dict[str, Any], stored: PoolRecord) -> None:
+        model = self._pools.governance(stored.id, table)
+        named = named_in(model, table)
+        others = [text for text in model.extra_options() if text not in named and text not in stored.members]
+        if texts := [text for text in (*named, *others) if not is_fingerprint(text)]:
+            declared, seats = self._declared(stored.id, with_machines=False), Seats(self._pools.store, stored)
+            known = sorted(declared | {shorten_ids(seat.shown) for seat in seats.all.values()})
+            for text in texts:
+                if text in others:
+                    problem = f"gives options to {text!r}, but takes no names; list that option in its member_options"
+                    raise ConfigError(f"{place} governance", f"{type(model).__name__} {problem}")
+                if text not in declared and seats.find(text) is None:
+                    hint = did_you_mean(text, known) or f" Its members are: {', '.join(known) or 'none'}."
+                    problem = f"{text!r} is no member of pool {stored.id!r}; add that agent to the pool.{hint}"
+                    raise ConfigError(f"{place} governance", problem)
+
+    def _apply(self, place: str, wanted: PoolRecord, stored: PoolRecord, members: Sequence[Member]) -> str | None:
+        """Apply what differs, and return what to log."""
+        pool, token = stored.id, self._token_of(stored.id)
+        if not (changes := _differences(wanted, stored.settings, token)):
+            return None
+        options = [_OPTIONS.get(name, name) for name in changes]
+        command = f"`converge pools set {pool} {' '.join(f'--{option} …' for option in options)}`"
+        what = ", ".join(option.replace("-", "_") for option in options)
+        is_earlier = any(not _differences(wanted, each, token) for each in stored.earlier)
+        if is_earlier and (stored.changed_on is None or self._is_running(stored.changed_on)):
+            by = "a command" if stored.changed_on is None else "a newer run"
+            return f"pool {pool!r} keeps its {what}: {by} has replaced what this run has; to go back, run {command}"
+        if removed := [_OPTIONS.get(name, name) for name, value in changes.items() if value is None]:
+            problem = f"pool {pool!r} already exists with a different {what}, and a run does not remove a policy"
+            raise ConfigError(place, f"{problem}; declare its {' and '.join(removed)}, or run {command}")
+        if not self._is_admitted(stored, members, token):
+            if members:
+                problem = f"pool {pool!r} does not admit {members[0].name}, so this run cannot change its {what}"
+                raise ConfigError(place, f"{problem}; correct the setting, or apply it with {command}")
+            return f"pool {pool!r} keeps its {what}, since this run has none of its members; run {command}"
+        self._pools._records.change(pool, lambda record: record.with_settings(changes, self._node_id))
+        return (
+            f"pool {pool!r} has a new {what}; open ballots keep their rules{self._unlisted(evolve(stored, **changes))}"
+        )
+
+    def _is_running(self, node_id: str) -> bool:
+        return self._naming.nodes._last_heard().get(node_id, SILENT_SEC) < SILENT_SEC
+
+    def _is_admitted(self, stored: PoolRecord, members: Sequence[Member], token: str | None) -> bool:
+        """Return whether the pool's present admission lets this run in, so that a change does not get round it."""
+        if stored.admission_policy is None:
+            return True
+        keys = [Key(each.identity.fingerprint, name_of(each.config, each.number), "") for each in members]
+        if not keys and token is not None:
+            keys = [Key("a run without members", None, "")]
+        return any(key.id in stored.members or self._pools._admits(stored, key, token) for key in keys)
+
+    def _unlisted(self, pool: PoolRecord) -> str:
+        """Return a remark about the members that the pool's allow list does not have."""
+        if not isinstance(self._pools._policies.of(pool).admission_policy, WhitelistAdmission):
+            return ""
+        keys = read_keys(self._pools.store, pool.members).values()
+        names = sorted({shorten_ids(key.who) for key in keys if not self._pools._admits(pool, key, None)})
+        return f"; not on its list, but members until `converge pools remove`: {', '.join(names)}" if names else ""
+
+
+_HOW = "a Member with a method vote or bid can, and so can a model's agent"
+
+
+def _differences(wanted: PoolRecord, settings: Mapping[str, Any], token: str | None) -> dict[str, Any]:
+    """Return those of the settings of a `[[pools]]` entry that differ from `settings`."""
+    changes = {name: value for name, value in wanted.settings.items() if not same(value, settings.get(name))}
+    changes.pop("allowed_task_types", None)  # an entry cannot set it
+    if token is not None and "admission_policy" in changes:
+        verifier = (settings.get("admission_policy") or {}).get("verifier")
+        if isinstance(verifier, str) and verifies(verifier, token):  # the salt is new each time
+            del changes["admission_policy"]
+    return changes

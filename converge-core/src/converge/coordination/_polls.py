@@ -1,0 +1,168 @@
+"""The ballots and auctions of an app in the store: opened with a call to each seat, then closed or withdrawn.
+
+Each function can be repeated, by any process.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from attrs import evolve
+
+from converge.coordination import ballots, bidding
+from converge.coordination._calls import FAILED, Call, Calls
+from converge.coordination._counting import WITHDRAWN, with_answers
+from converge.coordination._protocols.auction_record import AuctionRecord, AuctionRules
+from converge.coordination._protocols.ballot_record import Ballot, BallotResult
+from converge.coordination._seats import Seat, Seats, named_in
+from converge.core._names import REVOKED, is_fingerprint, read_keys
+from converge.network.errors import Undeliverable
+from converge.policy.trust import is_trusted
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from converge.coordination.pool_manager import PoolManager
+    from converge.core.store import VersionedStore
+
+OWN: Final = "own"
+"""The way of an agent whose replica takes its calls from the store."""
+BY_MESSAGE: Final = "message"
+UNABLE: Final = "unable"
+
+
+def open_ballot(pools: PoolManager, call: Call, rules: dict[str, Any]) -> Ballot:
+    """Open a ballot with a copy of `call` to each seat, or return it if it exists. Raises like `PoolBallots.open`.
+
+    Whoever the governance names is asked even without a seat: that agent may not have started yet.
+    """
+    box = ballots.PoolBallots(pools)
+    ballot = box.get(call.poll)
+    if ballot is not None and ballot.is_closed:
+        return ballot
+    seats = Seats(pools.store, pools._records.get(call.pool))
+    if ballot is None:
+        draft = Ballot(
+            id=call.poll,
+            pool_id=call.pool,
+            question=call.question,
+            options=call.options,
+            rules=rules,
+            deadline=call.deadline,
+            has_calls=True,
+        )
+        table = pools.governance_table(call.pool)
+        named = [] if table is None else named_in(pools.governance(call.pool, table), table)
+        ballot = box._create(box._seated(draft, seats, [text for text in named if seats.find(text) is None]))
+    required = {*named_in(pools.governance(call.pool, ballot.governance), ballot.governance), *ballot.extra_options}
+
+    def call_to(seat_id: str) -> Call:
+        options = [*ballot.options, *(o for o in ballot.extra_options.get(seat_id, ()) if o not in ballot.options)]
+        terms = {"governance": ballot.governance.get("use"), "extra_options": ballot.extra_options.get(seat_id, [])}
+        return evolve(call, options=options, terms=terms, deadline=ballot.deadline, is_required=seat_id in required)
+
+    _ask(pools.store, seats, [seat for seat in ballot.electorate if seat not in ballot.votes], ballot.names, call_to)
+    return ballot
+
+
+def open_auction(pools: PoolManager, call: Call, rules: AuctionRules, now: float) -> AuctionRecord:
+    """Open an auction with a copy of `call` to each seat but the seller's, or return it if it exists."""
+    records, pool = bidding._records(pools.store), pools._records.find(call.pool)
+    auction = records.find(call.poll)
+    if auction is not None and not auction.is_open:
+        return auction
+    assert rules.seller is not None  # the caller is one
+    seats = None if pool is None else Seats(pools.store, pool)
+    if seats is None or not (bidders := sorted(seats.all.keys() - {seats.id_of(rules.seller)})):
+        raise Undeliverable(call.pool, "this pool has no members who could bid; start them with `converge run`")
+    if auction is None:
+        new = AuctionRecord(
+            id=call.poll,
+            rules=evolve(rules, bidders=bidders),
+            opened_at=now,
+            pool_id=call.pool,
+            item=call.question,
+            closes_at=call.deadline,
+            names={seat: seats.all[seat].shown for seat in bidders if seats.all[seat].record is not None},
+        )
+        auction = records.create(new) or new
+    elif rules.seller not in (auction.rules.seller, *(auction.rules.bidders or ())):  # bidders check who asks them
+        auction = records.change(call.poll, lambda it: evolve(it, rules=evolve(it.rules, seller=rules.seller)))
+    call = evolve(call, deadline=auction.closes_at or call.deadline)
+    _ask(pools.store, seats, auction.rules.bidders or (), auction.names, lambda _: call)
+    return auction
+
+
+def close_ballot(pools: PoolManager, ballot_id: str) -> Ballot:
+    """Close a ballot that is due. Raises like `PoolBallots.close`."""
+    return ballots.PoolBallots(pools).close(ballot_id)
+
+
+def close_auction(pools: PoolManager, pool_id: str, auction_id: str) -> AuctionRecord:
+    """Resolve an auction by the answers to its calls, and by the trust in its bidders."""
+    pool = pools.get_pool(pool_id)
+
+    def trusts(agent_id: str) -> bool:
+        return pool is None or is_trusted(pool.trust_model, agent_id, pool.trust_threshold)
+
+    return bidding.BiddingProtocol.open(pools.store, auction_id)._resolve(None, trusts)
+
+
+def withdraw(store: VersionedStore, poll_id: str, now: float) -> None:
+    """End a ballot or an auction without a result, unless it has ended."""
+    calls = Calls(store)
+
+    def withdraw_ballot(_: str, ballot: Ballot | None) -> Ballot | None:
+        if ballot is None or ballot.is_closed:
+            return ballot
+        closed = with_answers(ballot, calls.close(poll_id)).with_result(BallotResult(), now)
+        return evolve(closed, is_withdrawn=True, reason=WITHDRAWN)
+
+    def withdraw_auction(_: str, auction: AuctionRecord | None) -> AuctionRecord | None:
+        if auction is None or not auction.is_open:
+            return auction
+        return evolve(evolve(auction, bids=[]).resolved(now), is_withdrawn=True)
+
+    if ballots._records(store).change_many([poll_id], withdraw_ballot):
+        store.delete(ballots._OPEN + poll_id)
+    else:
+        bidding._records(store).change_many([poll_id], withdraw_auction)
+    calls.delete(poll_id)
+
+
+def is_void(store: VersionedStore, poll_id: str) -> bool:
+    """Return whether a ballot or an auction was withdrawn, or its governance has failed."""
+    ballot = ballots._records(store).find(poll_id)
+    if ballot is not None:
+        return ballot.is_withdrawn or ballot.failure is not None
+    auction = bidding._records(store).find(poll_id)
+    return auction is not None and auction.is_withdrawn
+
+
+def _ask(
+    store: VersionedStore, seats: Seats, seat_ids: Iterable[str], names: dict[str, str], call_to: Callable[[str], Call]
+) -> None:
+    calls = Calls(store)
+    asked = [_addressed(call_to(each), each, seats.find(names.get(each, each)), store) for each in seat_ids]
+    have_calls = {call.seat for call in calls.of(asked[0].poll)} if asked else set()
+    calls.open(call for call in asked if call.seat not in have_calls)
+
+
+def _addressed(call: Call, seat_id: str, seat: Seat | None, store: VersionedStore) -> Call:
+    if seat is None:
+        return evolve(call, who=seat_id, seat=seat_id, shown=seat_id, is_named=not is_fingerprint(seat_id))
+    call = evolve(call, who=seat.who, seat=seat_id, shown=seat.shown, is_named=seat.record is not None)
+    if seat.record is None:
+        return call
+    way = seat.record.ways.get(call.kind)
+    if way == UNABLE:
+        return call.unable(f"it cannot {call.kind}")
+    call = evolve(call, is_voter=way != BY_MESSAGE)
+    if not seat.keys and _was_revoked(store, seat.record.replicas):
+        return call.ended(FAILED, "its key is revoked")
+    return call
+
+
+def _was_revoked(store: VersionedStore, replicas: Iterable[str]) -> bool:
+    """Return whether a name without a seated key has lost one by revocation, so that none is about to come back."""
+    return any(key.ending is not None and key.ending.state == REVOKED for key in read_keys(store, replicas).values())

@@ -1,0 +1,68 @@
+"""The subscriptions that handle each event once in a deployment: publishers find them here, and submit a task each.
+
+The record `topic-subscription:<topic>:<name>` stays while its subscriber is down, until an operator removes it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+from uuid import UUID
+
+from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC
+from converge.core._lineage import digest
+from converge.core.errors import ForeignRecord
+from converge.core.task import Task
+
+if TYPE_CHECKING:
+    from converge.core.plain import Plain
+    from converge.core.store import VersionedStore
+
+PREFIX: Final = "topic-subscription:"
+
+
+class Subscription(NamedTuple):
+    """The subscriber `name` of `topic`."""
+
+    topic: str
+    name: str
+
+    @classmethod
+    def from_record(cls, key: str, value: Plain) -> Subscription:
+        """Parse a stored record. Raises `ForeignRecord` if it is none."""
+        match value:
+            case {"topic": str(topic), "name": str(name)}:
+                return cls(topic, name)
+        raise ForeignRecord(key, "it has no topic and name")
+
+    @property
+    def key(self) -> str:
+        """Where it is stored."""
+        return f"{PREFIX}{digest(self.topic)}:{digest(self.name)}"
+
+    @property
+    def capability(self) -> str:
+        """What its tasks require. Two programs may use one name for subscribers of different topics."""
+        return f"{self.topic}/{self.name}"
+
+    def save(self, store: VersionedStore) -> None:
+        """Store it, unless it is there."""
+        store.put_if_absent(self.key, {"topic": self.topic, "name": self.name})
+
+    def task(self, event_id: str, event: Plain) -> Task:
+        """Return the task for an event. The same event gives the same task, wherever it is submitted."""
+        task_id = str(UUID(digest("event", self.topic, self.name, event_id)))
+        return Task(
+            id=task_id,
+            objective=self.capability,
+            inputs={"event": event},
+            constraints={"claim_ttl_sec": APP_CLAIM_TTL_SEC, "once_key": task_id},
+            required_capabilities=[self.capability],
+        )
+
+
+def subscriptions_in(store: VersionedStore, topic: str | None = None) -> list[Subscription]:
+    """Return the stored subscriptions of one topic or of all, sorted."""
+    keys = store.list(PREFIX if topic is None else f"{PREFIX}{digest(topic)}:")
+    return sorted(
+        Subscription.from_record(key, value) for key, (value, _) in (store.get_many(keys) if keys else {}).items()
+    )

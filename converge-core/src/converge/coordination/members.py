@@ -1,0 +1,191 @@
+"""What an operator does about members and their keys: removing, rotating and revoking."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from attrs import evolve
+
+from converge.coordination._calls import FAILED, Calls
+from converge.coordination._names import SILENT_SEC, NameRecord, Names
+from converge.coordination._seats import Seat, Seats, named_in
+from converge.coordination._subscriptions import Subscription
+from converge.coordination.errors import InvalidTransition, PoolError, UnknownTask
+from converge.coordination.task_manager import TaskManager
+from converge.core._names import KEY, RETIRED, REVOKED, Key, is_fingerprint, read_key, read_keys
+from converge.core.errors import IdentityError
+from converge.core.text import did_you_mean, shorten_ids
+from converge.network.nodes import NodeDirectory
+from converge.policy.admission import WhitelistAdmission
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from converge.coordination._pools import PoolRecord
+    from converge.coordination.pool_manager import PoolManager
+
+__all__ = ["Members"]
+
+_SHORTEST_ID = 4
+
+
+class Members:
+    """The named agents in the store of `pools`. Its methods may block, and each is safe to repeat after an error.
+
+    An id can be shortened to its first four or more digits. `by` names the operator, for the record.
+    """
+
+    def __init__(self, pools: PoolManager) -> None:
+        self._pools = pools
+        self._store = pools.store
+        self._names = Names(pools.store)
+        self._calls = Calls(pools.store)
+
+    def name_of(self, agent_id: str) -> str | None:
+        """Return the name that a key is enrolled for, or None."""
+        return read_key(self._store, agent_id).name
+
+    def seat_of(self, agent_id: str) -> str:
+        """Return the id that all keys of an agent's name share, like `AgentContext.seat_id`."""
+        return read_key(self._store, agent_id).seat
+
+    def remove(self, pool_id: str, member: str) -> str:
+        """Take the seat of a name or an id from a pool, and return its name. Open ballots no longer wait for it.
+
+        A name stays out, even if a deploy still has it, until `readmit`. Raises `UnknownPool`, and `PoolError` if the
+        pool has no such member or its governance names it.
+        """
+        pool = self._pools._records.get(pool_id)
+        seats = Seats(self._store, pool)
+        if member not in pool.removed:
+            seat = self._seat(pool, seats, member)
+            named = (
+                named_in(self._pools.governance(pool_id, pool.governance), pool.governance) if pool.governance else []
+            )
+            if seat in map(seats.find, named):
+                advice = f"first run `converge pools set {pool_id} --governance …`"
+                raise PoolError(f"the governance of pool {pool_id!r} names {seat.shown}; {advice}", pool_id)
+            self._pools._records.change(pool_id, partial(self._without, seat))
+            member = seat.who
+        calls = [call for call in self._calls.of() if (call.pool, call.who) == (pool_id, member)]
+        self._calls.change(calls, lambda call: call.unable("it was removed from the pool"))
+        return member
+
+    def readmit(self, pool_id: str, name: str) -> None:
+        """Let a name that was removed join again, at its next start. Raises `UnknownPool` or `PoolError`."""
+
+        def readmit(pool: PoolRecord) -> PoolRecord:
+            if name not in pool.removed:
+                others = f"; those that were: {', '.join(pool.removed)}" if pool.removed else ""
+                text = f"{name!r} was not removed from pool {pool_id!r}{others}. A deploy adds new members"
+                raise PoolError(text, pool_id)
+            return evolve(pool, removed=[each for each in pool.removed if each != name])
+
+        self._pools._records.change(pool_id, readmit)
+
+    def unsubscribe(self, topic: str, name: str) -> bool:
+        """End a subscription with `each="deployment"`, and return whether there was one. Its open tasks stay."""
+        key = Subscription(topic, name).key
+        is_there = self._store.get(key) is not None
+        self._store.delete(key)
+        return is_there
+
+    def rotate(self, name: str, *, by: str | None = None) -> dict[str, bool]:
+        """Replace the keys of a name. Return their ids, and whether each still runs.
+
+        A running replica finishes its tasks, makes a new key and retires the old one, within seconds. Any other key is
+        retired now, and replaced at its next start. Raises `IdentityError` for an unknown name, and `PoolError` if an
+        allow list has a key of the name but not the name, so that it would refuse the new key.
+        """
+        record = self._record(name)
+        keys = [key for key in read_keys(self._store, record.replicas).values() if key.ending is None]
+        for pool_id in {pool_id for key in keys for pool_id in self._pools.get_pools_for_agent(key.id)}:
+            policy = self._pools._policies.of(self._pools._records.get(pool_id)).admission_policy
+            if isinstance(policy, WhitelistAdmission) and record.id not in policy.agents:
+                text = f"the allow list of pool {pool_id!r} would refuse a new key of {name}; add the name to it first"
+                raise PoolError(text, pool_id)
+        alive = {node for node, seconds in NodeDirectory(self._store)._last_heard().items() if seconds < SILENT_SEC}
+        running = {key.id: record.replicas[key.id].runs_on(alive) for key in keys}
+
+        def mark(known: NameRecord) -> NameRecord:
+            for key in keys:
+                known = known.changed(key.id, is_due=True)
+            return known
+
+        self._names.change([record.id], mark)
+        for key in keys:
+            if not running[key.id]:
+                self._end(key, RETIRED, by)
+        return running
+
+    def revoke(self, key_id: str, *, by: str | None = None) -> str:
+        """Revoke a key for good, and return its whole id. Raises `IdentityError` unless one key has this id.
+
+        Its agent stops. Its messages, votes and bids are refused, its tasks go to others, and it leaves its pools. Its
+        name keeps its seats for the next key.
+        """
+        key = read_key(self._store, key_id if is_fingerprint(key_id) else self._whole_id(key_id))
+        self._end(key, REVOKED, by)
+        return key.id
+
+    def _end(self, key: Key, state: str, by: str | None) -> None:
+        if key.ending is None or (key.ending.state, state) == (RETIRED, REVOKED):
+            self._names.end(key.id, state, by)
+        for pool_id in self._pools.get_pools_for_agent(key.id):
+            self._pools._records.change(pool_id, partial(self._vacated, key))
+        tasks = TaskManager(self._store)
+        for task in tasks.list_held_tasks(key.id):
+            try:
+                tasks.revoke_claim(task.id, by=by or "an operator", attempt=task.attempt)
+            except (InvalidTransition, UnknownTask):  # it has just ended
+                continue
+        if state == REVOKED:
+            calls = [call for call in self._calls.of() if call.who == key.who and call.is_open]
+            seats = {pool: Seats(self._store, self._pools._records.get(pool)) for pool in {each.pool for each in calls}}
+            keyless = [call for call in calls if (seat := seats[call.pool].find(key.who)) is None or not seat.keys]
+            self._calls.change(keyless, lambda call: call.ended(FAILED, "its key is revoked"))
+
+    def _vacated(self, key: Key, pool: PoolRecord) -> PoolRecord:
+        members = [each for each in pool.members if each != key.id]
+        others = {each.name for each in read_keys(self._store, members).values() if each.ending is None}
+        is_last = key.name is not None and key.name not in others
+        return evolve(pool, members=members, vacant=sorted({*pool.vacant, key.who}) if is_last else pool.vacant)
+
+    def _without(self, seat: Seat, pool: PoolRecord) -> PoolRecord:
+        return evolve(
+            pool,
+            members=[key.id for key in read_keys(self._store, pool.members).values() if key.who != seat.who],
+            vacant=[name for name in pool.vacant if name != seat.who],
+            removed=pool.removed if seat.record is None else sorted({*pool.removed, seat.who}),
+        )
+
+    def _seat(self, pool: PoolRecord, seats: Seats, member: str) -> Seat:
+        found = seats.find(member)
+        if found is None and len(ids := _starting_with(member, pool.members)) == 1:
+            found = seats.find(ids[0])
+        if found is None:
+            names = sorted(shorten_ids(seat.shown) for seat in seats.all.values())
+            hint = did_you_mean(member, names) or f" Its members are: {', '.join(names) or 'none'}."
+            raise PoolError(f"pool {pool.id!r} has no member {member!r}.{hint}", pool.id)
+        return found
+
+    def _record(self, name: str) -> NameRecord:
+        records = self._names.all()
+        found = records.get(name) or next((each for each in records.values() if each.shown == name), None)
+        if found is None:
+            hint = did_you_mean(name, records) or " `converge keys list` shows the names."
+            raise IdentityError(f"no key is enrolled for the name {name!r}.{hint}")
+        return found
+
+    def _whole_id(self, start: str) -> str:
+        known = {key.removeprefix(KEY) for key in self._store.list(KEY)}
+        known.update(agent.id for node in NodeDirectory(self._store).nodes() for agent in node.agents)
+        if len(ids := _starting_with(start, known)) != 1:
+            problem = f"{len(ids)} keys have ids that begin with" if ids else "no key has an id that begins with"
+            raise IdentityError(f"{problem} {start!r}; `converge keys list` shows the ids")
+        return ids[0]
+
+
+def _starting_with(start: str, ids: Iterable[str]) -> list[str]:
+    return [each for each in ids if each.startswith(start)] if len(start) >= _SHORTEST_ID else []

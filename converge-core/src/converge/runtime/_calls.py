@@ -1,0 +1,123 @@
+"""The calls of ballots and auctions, as the agents of one node see them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from converge.coordination._calls import PREFIX, Call, Calls
+from converge.core._store.notices import Pace
+from converge.core._store.records import Follower, decoded
+from converge.core._store.task_layout import wake_up
+from converge.core._user_code import FailureStreak
+from converge.core.errors import ForeignRecord
+from converge.core.store import DELETED
+from converge.runtime._services import start_job
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from converge.core.store import Change, Store
+
+_LEAST_IDLE_SEC = 0.02  # a store without exact notices is not asked more often while no call is open
+_log = logging.getLogger("converge.runtime.node")  # the public name that users configure
+
+
+class CallFeed:
+    """Follows the open calls of `store` while somebody listens, and wakes a parked caller once it has work to do.
+
+    Use it on the event loop. `on_store` makes a call that may wait for the store.
+    """
+
+    def __init__(self, store: Store, on_store: Callable[..., Awaitable[Any]]) -> None:
+        self.calls = Calls(store)
+        self.on_store = on_store
+        self.open: dict[str, dict[str, Call]] = {}
+        """The open calls, by poll and by their own id."""
+        self._polls: dict[str, str] = {}  # of the open calls, by their ids
+        self._follower = Follower(self.calls.store, PREFIX)
+        self._listeners: set[asyncio.Event] = set()
+        self._to_wake: set[str] = set()  # ids of tasks
+        self._written = asyncio.Event()
+        self._reading = asyncio.Lock()
+        self._job: asyncio.Task[None] | None = None
+
+    def listen(self, changed: asyncio.Event) -> Callable[[], None]:
+        """Set `changed` after each change of the calls, until the returned function is called."""
+        self._listeners.add(changed)
+        if self._job is None or self._job.done():
+            self._job = start_job(self._follow(), name="converge-calls")
+        return lambda: self._listeners.discard(changed)
+
+    async def catch_up(self) -> bool:
+        """Read what has changed, and return whether anything has. Store errors propagate."""
+        return await asyncio.shield(start_job(self._read(), name="converge-calls"))  # the feed tells each change once
+
+    async def close(self) -> None:
+        """Stop following."""
+        if self._job is not None:
+            self._job.cancel()
+            await asyncio.wait({self._job})
+
+    async def _follow(self) -> None:
+        store, streak = self.calls.store, FailureStreak()
+        pace = Pace(asyncio.get_running_loop(), None, self._written.set)
+        try:
+            with suppress(Exception):  # without notices it polls
+                await self.on_store(pace.watch, lambda: store.notices_under(PREFIX))
+            while self._listeners:
+                self._written.clear()
+                try:
+                    pause = pace.pause(changed=await self._read())
+                    streak.succeeded()
+                except Exception as error:  # noqa: BLE001  # the store may be down; retry
+                    streak.failed()
+                    _log.warning("following votes and bids failed (%d in a row): %s", streak.failures, error)
+                    pause = streak.pause
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(pause if self.open else max(pause, _LEAST_IDLE_SEC)):
+                        await self._written.wait()
+        finally:
+            pace.close()
+
+    async def _read(self) -> bool:
+        async with self._reading:
+            is_complete, changes = await self.on_store(self._follower.poll)
+            if is_complete:
+                self.open, self._polls = {}, {}
+            touched = {call.poll: call for change in changes if (call := self._apply(change)) is not None}
+            self._to_wake.update(*(_parked(call) for poll, call in touched.items() if poll not in self.open))
+            if is_complete or changes:
+                for listener in self._listeners:
+                    listener.set()
+            if self._to_wake:
+                await self.on_store(self.calls.store.put_many, dict(map(wake_up, sorted(self._to_wake))))
+                self._to_wake.clear()
+            return bool(changes)
+
+    def _apply(self, change: Change) -> Call | None:
+        call_id = change.key.removeprefix(PREFIX)
+        if (poll := self._polls.pop(call_id, None)) is not None:
+            del self.open[poll][call_id]
+            if not self.open[poll]:
+                del self.open[poll]
+        if change.value is DELETED:
+            return None
+        try:
+            call = decoded(change.key, PREFIX, change.value, Call.from_plain)
+        except ForeignRecord as error:
+            _log.warning("%s", error)
+            return None
+        if call.is_open:
+            self._polls[call_id] = call.poll
+            self.open.setdefault(call.poll, {})[call_id] = call
+        if call.needs_message and call.is_named:
+            self._to_wake.update(_parked(call))
+        return call
+
+
+def _parked(call: Call) -> list[str]:
+    """Return the id of the calling task, if that is durable."""
+    return [call.parent[0]] if call.parent is not None and call.parent[1] is None else []
