@@ -155,6 +155,19 @@ def test_the_installation_and_its_agents_are_shown(converge):
     assert "_converge_completion" in converge("completion", "bash")
 
 
+def test_a_pool_and_the_keys_of_its_members_are_shown_and_changed(converge):
+    assert "bike" in converge("pools", "show", "fleet")
+    converge("pools", "set", "fleet", "--governance", '{use="dictatorial", leader_id="bike"}')
+    assert "names bike" in converge("pools", "remove", "fleet", "bike", code=1)
+    converge("pools", "set", "fleet", "--governance", "none")
+    assert "was not removed" in converge("pools", "add", "fleet", "bike", code=1)
+    assert "live" in converge("keys", "list", "bike")
+    assert "Did you mean 'bike'" in converge("keys", "rotate", "bikke", code=1)
+    assert "no key" in converge("keys", "revoke", "none", code=1)
+    assert converge("topics", "--json") == "[]\n"
+    assert "no subscriber" in converge("topics", "remove", "orders", "invoice", code=1)
+
+
 def test_an_approval_is_answered(converge):
     with SQLiteStore(converge.folder / "converge.db") as store:
         one, other = (Approvals(store).ask("a" * 64, InvokeTool("wire", {"euros": n}), about="wire") for n in (1, 2))

@@ -200,7 +200,7 @@ def test_a_warning_about_a_broken_record_cannot_control_the_terminal(converge: C
 
 
 def test_a_raw_control_character_in_a_warning_is_escaped(converge):
-    from converge.cli._commands.status import pools
+    from converge.cli._commands.pools import pools
 
     with (
         patch.object(logging.getLogger(), "handlers", []),

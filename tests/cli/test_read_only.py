@@ -42,10 +42,12 @@ READING = [
     *("why {task}", "top", "top --json", "agents", "pools", "doctor", "approvals list --all"),
     *("approvals show {approval}", "store ls --long", "store get converge:format", "store check"),
     *("store copy {store} sqlite:../copy.db", "dashboard --listen 127.0.0.1:0"),
+    *("pools show editors", "keys list", "topics"),
 ]
 OTHERS = {
     *("a2a", "cancel", "completion", "event", "forget", "hub", "init", "mcp", "plugins", "release", "retry", "run"),
     *("fence", "send", "submit", "work", "approvals approve", "approvals deny", "store compact"),
+    *("pools set", "pools remove", "pools add", "keys rotate", "keys revoke", "topics remove"),
 }
 HOLD_OPEN = """
 import sys
@@ -59,10 +61,11 @@ soak = pytest.mark.soak
 
 
 def test_no_command_is_left_out():
-    known = {" ".join(line.split()[:2]) if line.startswith(("store", "appr")) else line.split()[0] for line in READING}
-    groups = {name: cli.get_command(None, name).commands for name in ("store", "approvals")}
-    commands = {f"{name} {each}" for name, group in groups.items() for each in group}
-    assert commands | ({*cli.list_commands(None)} - {*groups}) == known | OTHERS
+    groups = {name: cli.get_command(None, name) for name in ("store", "approvals", "pools", "keys", "topics")}
+    known = {" ".join(words[: 2 if words[0] in groups else 1]) for words in map(str.split, READING)}
+    commands = {f"{name} {each}" for name, group in groups.items() for each in group.commands}
+    bare = {name for name, group in groups.items() if not group.invoke_without_command}
+    assert commands | ({*cli.list_commands(None)} - bare) == known | OTHERS
 
 
 @contextmanager

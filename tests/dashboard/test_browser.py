@@ -20,6 +20,7 @@ from converge.core.task import Task
 from converge.core.tools import tool
 from converge.extensions.llm import Budget, LLMAgent
 from converge.extensions.storage.sqlite import SQLiteStore
+from tests.dashboard.board import KEYS, Board
 from tests.dashboard.browser import CHROMIUM, Browser, chromium, wait_until
 from tests.dashboard.scene import KEY, fill, serving
 from tests.dashboard.shop import HOSTILE, open_shop
@@ -228,3 +229,32 @@ def test_an_open_page_survives_a_restart_of_the_run_and_misses_nothing(browser: 
         browser.see('{"hello": "meanwhile"}')
         process.terminate()
         assert process.wait() == 130
+
+
+def test_members_ballots_and_auctions_are_shown_by_name(browser: Browser) -> None:
+    board = Board(TaskManager().store)
+    board.pools.get_pool("board").trust_model.update_trust(KEYS["counsel"], 0.25)
+    board.ballot("Release?", counsel="veto", security="yes", style=ValueError("<img src=x>" + "W" * 80))
+    board.auction("lamp", counsel=7, security=4, style=2)
+    board.auction("desk", counsel=987.25)
+    board.ballot("Hire?", board.running_task("decide"), security="no")
+    browser.emulate(360, 640, "light")
+    with serving(board.store) as url:
+        browser.open(f"{url}#key={KEY}")
+        browser.see("Open auctions")
+        browser.press("5")
+        for text in ("c1c1c1c1 on north · holds the seat", "c2c2c2c2 on south", "trust 0.75"):
+            browser.see(text, ".member")
+        browser.see("No decision: counsel voted 'veto'.", '[data-key="Release?"]')
+        browser.see("style failed: <img src=x>", '[data-key="Release?"]')
+        browser.see("security voted no\nstyle awaited", '[data-key="Hire?"]')
+        browser.see("Won by counsel for 4.", '[data-key="lamp"]')
+        browser.see("counsel bid\n", '[data-key="desk"]')
+        assert "987.25" not in browser.evaluate("document.body.innerHTML")
+        assert browser.evaluate("document.documentElement.scrollWidth") <= 360
+
+        board.stop("west")
+        board.pools.change_pool({"id": "board", "governance": {"use": "dictatorial", "leader_id": "style"}})
+        browser.see("Problem: its governance names style, which is not running.", ".pool")
+        browser.open(f"{url}#/task?id=decide")
+        browser.see("Waits for the votes of style (not running) and counsel in the pool board until", ".why")

@@ -7,7 +7,7 @@ import json
 import re
 import sys
 from contextlib import contextmanager, suppress
-from typing import IO, TYPE_CHECKING, Final
+from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
@@ -19,8 +19,9 @@ from converge.core.plain import parse_json, split_digits, to_json
 from converge.core.text import read_text
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
+    from converge.coordination.members import Members
     from converge.core.plain import Plain
     from converge.core.store import Store
     from converge.inspection import StoreView
@@ -28,10 +29,13 @@ if TYPE_CHECKING:
 __all__ = [
     "chosen_store",
     "complete_id",
+    "completer",
     "full_id",
+    "is_listing",
     "json_object",
     "json_option",
     "json_value",
+    "open_members",
     "open_store",
     "open_view",
     "standard_input",
@@ -97,6 +101,27 @@ def open_view(name: str | None, *, history: int = 500) -> Iterator[StoreView]:
         yield StoreView(store, history=history, names=named.agent_names())
 
 
+@contextmanager
+def open_members(name: str | None) -> Iterator[Members]:
+    """Open the chosen store to change its pools, keys and subscriptions."""
+    from converge.coordination.members import Members  # few commands need these
+    from converge.coordination.pool_manager import PoolManager
+
+    with open_store(chosen_store(name)) as store:
+        yield Members(PoolManager(store))
+
+
+def is_listing() -> bool:
+    """Return whether the current group was called without a subcommand. With one, its own options are refused."""
+    context = click.get_current_context()
+    if context.invoked_subcommand is None:
+        return True
+    for option in context.command.params:
+        if context.get_parameter_source(option.name or "") is click.core.ParameterSource.COMMANDLINE:
+            raise click.UsageError(f"Write {option.opts[0]} after `{context.invoked_subcommand}`.")
+    return False
+
+
 def full_id(manager: TaskManager, start: str) -> str:
     """Return the only task id that equals or begins with `start`, ignoring copies of that task (`<id>~2`).
 
@@ -123,6 +148,25 @@ def complete_id(context: click.Context, parameter: click.Parameter, start: str) 
             found = TaskManager(store).find_ids(start)
     except (click.ClickException, ConvergeError, OSError):
         return []
+    return _insertable(found)
+
+
+def completer(
+    choices: Callable[[StoreView, dict[str, Any]], Iterable[str]],
+) -> Callable[[click.Context, click.Parameter, str], list[str]]:
+    """Return a function for shell completion. `choices` gets a view, and the arguments so far."""
+
+    def complete(context: click.Context, parameter: click.Parameter, start: str) -> list[str]:
+        try:
+            with open_view(context.params.get("store"), history=1) as view:
+                return _insertable(sorted({each for each in choices(view, context.params) if each.startswith(start)}))
+        except (click.ClickException, ConvergeError, OSError):
+            return []
+
+    return complete
+
+
+def _insertable(found: list[str]) -> list[str]:
     return [each for each in found if re.fullmatch(r"\w[\w.:/~-]*", each)] if len(found) <= _MAX_COMPLETIONS else []
 
 

@@ -29,6 +29,7 @@ __all__ = [
     "escape_warnings",
     "fail",
     "is_in_foreground",
+    "join_names",
     "print_json",
     "printable",
     "readable_json",
@@ -40,6 +41,7 @@ __all__ = [
 EXIT_TIMED_OUT: Final = 124  # same as timeout(1)
 EXIT_INTERRUPTED: Final = 130
 
+_MAX_NAMES: Final = 5
 _UNBROKEN: Final = 10_000
 _MIN_LAST_COLUMN: Final = 40
 _COLOURS: Final = {
@@ -98,6 +100,11 @@ def fail(text: str, code: int = 1) -> NoReturn:
 def counted(number: int, noun: str) -> str:
     """Format a count, such as "1 task" or "2,000 tasks"."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def join_names(names: Sequence[str]) -> str:
+    """Return the first few names, and how many more there are."""
+    return ", ".join(names[:_MAX_NAMES]) + (f" and {len(names) - _MAX_NAMES:,} more" if names[_MAX_NAMES:] else "")
 
 
 def table(header: Sequence[str], rows: Sequence[Sequence[str]], *, wrap: bool = True) -> str:

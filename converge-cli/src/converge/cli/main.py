@@ -25,8 +25,9 @@ _COMMANDS = {
     "event": "Send an event to a task.",
     "forget": "Delete tasks that have ended.",
     "init": "Create a project to start from.",
+    "keys": "List, rotate and revoke the keys of agents.",
     "plugins": "List and check the plugins, or create one.",
-    "pools": "List the pools and their members.",
+    "pools": "List, show and change pools.",
     "release": "Take running tasks from their agents.",
     "retry": "Submit failed tasks again.",
     "run": "Run the agents of a config file.",
@@ -36,27 +37,30 @@ _COMMANDS = {
     "task": "Show the details of a task.",
     "tasks": "List the most recently changed tasks.",
     "top": "Watch what needs you, what runs and what waits.",
+    "topics": "List and remove the subscriptions of a deployment.",
     "why": "Explain the state of a task.",
 }
 _MODULES = {
     **dict.fromkeys(("cancel", "event", "forget", "release", "retry", "submit"), "tasks"),
-    **dict.fromkeys(("agents", "pools", "task", "tasks", "top", "why"), "status"),
+    **dict.fromkeys(("agents", "task", "tasks", "top", "why"), "status"),
 }
 """The module of each command that has no module of its own."""
+_ADDED_LATER = ("keys", "topics")
+"""Plugins could have these names before the commands existed, and keep them."""
 
 
 class _LazyGroup(click.Group):
     """Imports a subcommand when it is called.
 
     `--help` lists the built-in ones, and those of plugins from their metadata, so a broken plugin only affects its own
-    command. A plugin cannot replace a built-in subcommand.
+    command. A plugin cannot replace a built-in subcommand, except those in `_ADDED_LATER`.
     """
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return sorted({*_COMMANDS, *_from_plugins()})
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in _COMMANDS:
+        if cmd_name not in _COMMANDS or (cmd_name in _ADDED_LATER and cmd_name in _from_plugins()):
             found = _plugin_command(cmd_name)
             if found is None and not ctx.resilient_parsing:
                 ctx.fail(f"No such command {cmd_name!r}.{did_you_mean(cmd_name, self.list_commands(ctx))}")

@@ -1,26 +1,28 @@
-"""What an operator does about members and their keys: removing, rotating and revoking."""
+"""What an operator does about members and their keys: changing a pool, removing, rotating and revoking."""
 
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from attrs import evolve
 
-from converge.coordination._calls import FAILED, Calls
+from converge.coordination._calls import FAILED, VOTE, Call, Calls
 from converge.coordination._names import SILENT_SEC, NameRecord, Names
+from converge.coordination._polls import UNABLE
 from converge.coordination._seats import Seat, Seats, named_in
 from converge.coordination._subscriptions import Subscription
 from converge.coordination.errors import InvalidTransition, PoolError, UnknownTask
 from converge.coordination.task_manager import TaskManager
-from converge.core._names import KEY, RETIRED, REVOKED, Key, is_fingerprint, read_key, read_keys
+from converge.core._names import ENDED, KEY, RETIRED, REVOKED, Key, is_fingerprint, read_key, read_keys
+from converge.core._store.task_layout import wake_up
 from converge.core.errors import IdentityError
 from converge.core.text import did_you_mean, shorten_ids
 from converge.network.nodes import NodeDirectory
 from converge.policy.admission import WhitelistAdmission
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable, Mapping
 
     from converge.coordination._pools import PoolRecord
     from converge.coordination.pool_manager import PoolManager
@@ -50,6 +52,30 @@ class Members:
         """Return the id that all keys of an agent's name share, like `AgentContext.seat_id`."""
         return read_key(self._store, agent_id).seat
 
+    def change_pool(self, spec: Mapping[str, Any]) -> list[str]:
+        """Like `PoolManager.change_pool`, but return the members that a new allow list does not have. They stay.
+
+        Raises `PoolError`, with nothing changed, for a governance that names somebody who is no member or cannot vote,
+        and for a trust threshold without a trust model.
+        """
+        stored, wanted = self._pools._records.get(spec["id"]), self._pools._described(spec)
+        pool = evolve(stored, **{name: value for name, value in wanted.settings.items() if name in spec})
+        seats = Seats(self._store, pool)
+        if wanted.governance is not None:
+            model = self._pools.governance(pool.id, wanted.governance)
+            for text in (*named_in(model, wanted.governance), *model.extra_options()):
+                if (seat := seats.find(text)) is None:
+                    raise _no_member(pool, seats, text)
+                if seat.record is not None and seat.record.ways.get(VOTE) == UNABLE:
+                    raise PoolError(f"{seat.shown} cannot vote, so a governance cannot name it", pool.id)
+        if pool.trust_threshold and pool.trust_model is None and spec.keys() & {"trust_threshold", "trust_model"}:
+            text = f"pool {pool.id!r} would have a trust threshold but no trust model, and so admit nobody"
+            raise PoolError(f"{text}; give it a model, or the threshold 0", pool.id)
+        policy = self._pools.change_pool(spec).admission_policy
+        if wanted.admission_policy is None or not isinstance(policy, WhitelistAdmission):
+            return []
+        return sorted(seat.who for seat in seats.all.values() if policy.agents.isdisjoint([seat.who, *seat.keys]))
+
     def remove(self, pool_id: str, member: str) -> str:
         """Take the seat of a name or an id from a pool, and return its name. Open ballots no longer wait for it.
 
@@ -58,7 +84,9 @@ class Members:
         """
         pool = self._pools._records.get(pool_id)
         seats = Seats(self._store, pool)
-        if member not in pool.removed:
+        if (name := self._removed_name(pool, member)) is not None:
+            member = name
+        else:
             seat = self._seat(pool, seats, member)
             named = (
                 named_in(self._pools.governance(pool_id, pool.governance), pool.governance) if pool.governance else []
@@ -69,18 +97,18 @@ class Members:
             self._pools._records.change(pool_id, partial(self._without, seat))
             member = seat.who
         calls = [call for call in self._calls.of() if (call.pool, call.who) == (pool_id, member)]
-        self._calls.change(calls, lambda call: call.unable("it was removed from the pool"))
+        self._settle(calls, lambda call: call.unable("it was removed from the pool"))
         return member
 
     def readmit(self, pool_id: str, name: str) -> None:
         """Let a name that was removed join again, at its next start. Raises `UnknownPool` or `PoolError`."""
 
         def readmit(pool: PoolRecord) -> PoolRecord:
-            if name not in pool.removed:
+            if (removed := self._removed_name(pool, name)) is None:
                 others = f"; those that were: {', '.join(pool.removed)}" if pool.removed else ""
                 text = f"{name!r} was not removed from pool {pool_id!r}{others}. A deploy adds new members"
                 raise PoolError(text, pool_id)
-            return evolve(pool, removed=[each for each in pool.removed if each != name])
+            return evolve(pool, removed=[each for each in pool.removed if each != removed])
 
         self._pools._records.change(pool_id, readmit)
 
@@ -144,7 +172,18 @@ class Members:
             calls = [call for call in self._calls.of() if call.who == key.who and call.is_open]
             seats = {pool: Seats(self._store, self._pools._records.get(pool)) for pool in {each.pool for each in calls}}
             keyless = [call for call in calls if (seat := seats[call.pool].find(key.who)) is None or not seat.keys]
-            self._calls.change(keyless, lambda call: call.ended(FAILED, "its key is revoked"))
+            self._settle(keyless, lambda call: call.ended(FAILED, "its key is revoked"))
+
+    def _settle(self, calls: Iterable[Call], end: Callable[[Call], Call]) -> None:
+        """End calls, and wake their durable callers: no process may be following the calls at the moment."""
+        ended = self._calls.change(calls, end)
+        if parked := {call.parent[0] for call in ended if call.parent is not None and call.parent[1] is None}:
+            self._store.put_many(dict(map(wake_up, sorted(parked))))
+
+    def _removed_name(self, pool: PoolRecord, text: str) -> str | None:
+        """Return the removed name that `text` stands for: the first of several agents `mailer` shows as `mailer-1`."""
+        shown = {record.shown: name for name, record in self._names.find(pool.removed).items()}
+        return text if text in pool.removed else shown.get(text)
 
     def _vacated(self, key: Key, pool: PoolRecord) -> PoolRecord:
         members = [each for each in pool.members if each != key.id]
@@ -165,9 +204,7 @@ class Members:
         if found is None and len(ids := _starting_with(member, pool.members)) == 1:
             found = seats.find(ids[0])
         if found is None:
-            names = sorted(shorten_ids(seat.shown) for seat in seats.all.values())
-            hint = did_you_mean(member, names) or f" Its members are: {', '.join(names) or 'none'}."
-            raise PoolError(f"pool {pool.id!r} has no member {member!r}.{hint}", pool.id)
+            raise _no_member(pool, seats, member)
         return found
 
     def _record(self, name: str) -> NameRecord:
@@ -179,12 +216,22 @@ class Members:
         return found
 
     def _whole_id(self, start: str) -> str:
-        known = {key.removeprefix(KEY) for key in self._store.list(KEY)}
+        if len(start) < _SHORTEST_ID:
+            raise IdentityError(f"{start!r} is too short for the id of a key; give {_SHORTEST_ID} or more digits")
+        known = {key.partition(":")[2] for prefix in (KEY, ENDED) for key in self._store.list(prefix)}
+        pools = self._pools._records.find_many(key.removeprefix("pool:") for key in self._store.list("pool:"))
+        known.update(member for pool in pools.values() for member in pool.members)
         known.update(agent.id for node in NodeDirectory(self._store).nodes() for agent in node.agents)
-        if len(ids := _starting_with(start, known)) != 1:
+        if len(ids := _starting_with(start, filter(is_fingerprint, known))) != 1:
             problem = f"{len(ids)} keys have ids that begin with" if ids else "no key has an id that begins with"
             raise IdentityError(f"{problem} {start!r}; `converge keys list` shows the ids")
         return ids[0]
+
+
+def _no_member(pool: PoolRecord, seats: Seats, text: str) -> PoolError:
+    names = sorted(shorten_ids(seat.shown) for seat in seats.all.values())
+    hint = did_you_mean(text, names) or f" Its members are: {', '.join(names) or 'none'}."
+    return PoolError(f"pool {pool.id!r} has no member {text!r}.{hint}", pool.id)
 
 
 def _starting_with(start: str, ids: Iterable[str]) -> list[str]:

@@ -9,6 +9,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypedDict
 
+from converge.coordination._calls import Call
+from converge.coordination._names import NameRecord
 from converge.coordination._pools import PoolRecord
 from converge.coordination._protocols.approval_record import ApprovalRecord
 from converge.coordination._protocols.auction_record import AuctionRecord
@@ -16,9 +18,11 @@ from converge.coordination._protocols.ballot_record import Ballot
 from converge.coordination._protocols.delegation_record import DelegationRecord
 from converge.coordination._protocols.negotiation_record import NegotiationSession
 from converge.coordination._streams import Page
+from converge.coordination._subscriptions import Subscription
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination.contract_net import Contract
 from converge.coordination.retention import Retention
+from converge.core._names import ending_in, enrolment_in
 from converge.core._store.format import FORMAT, format_of, lower_format, migrate
 from converge.core._store.migrations import RETIRED, converted
 from converge.core._store.records import decoded
@@ -88,6 +92,10 @@ class _EventKey(TypedDict):
     start: int
 
 
+class _Ticket(TypedDict):
+    since: float
+
+
 def _event(key: str, value: Plain) -> None:
     if key.count(":") > 2:  # else it only marks that the task has events
         _shape(_EventKey if ":key:" in key else _Event, key, value)
@@ -114,6 +122,9 @@ def _shape(shape: object, _key: str, value: Plain) -> None:
 
 _READERS: dict[str, Callable[[str, Any], object]] = {
     "agent:": lambda key, value: Registration.from_plain(key.removeprefix("agent:"), value),
+    "agent-key:": enrolment_in,
+    "agent-name:": partial(_record, NameRecord.from_plain),
+    "agent-name-ended:": ending_in,
     "approval:": partial(_record, ApprovalRecord.from_plain),
     "auction:": partial(_record, AuctionRecord.from_plain),
     "ballot:": partial(_record, Ballot.from_plain),
@@ -131,10 +142,13 @@ _READERS: dict[str, Callable[[str, Any], object]] = {
     "node:": partial(_record, NodeRecord.from_plain),
     "parked:": lambda _, value: DeadLetter.from_plain(value),
     "pool:": partial(_record, PoolRecord.from_plain),
+    "pool-call:": partial(_record, Call.from_plain),
+    "question-ticket:": partial(_shape, _Ticket),
     "retention:times": lambda _, value: Retention(**known_fields(Retention, value)),
     "schedule:": partial(_shape, _Schedule),
     "stream:": partial(_owned, partial(_shape, Page)),
     "task:": partial(_record, TaskRecord.from_plain),
+    "topic-subscription:": Subscription.from_record,
     "trust:": read_standing,
     "vote:": partial(_record, Ballot.from_plain),
 }

@@ -8,28 +8,35 @@ from __future__ import annotations
 import heapq
 import logging
 from collections import Counter, defaultdict
-from functools import cache, cached_property
+from contextlib import suppress
+from functools import cache, cached_property, partial
 from itertools import islice
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar
 
-from converge.coordination._pools import PoolRecord
+from converge.coordination._calls import PREFIX as CALL
+from converge.coordination._calls import Call
+from converge.coordination._names import NameRecord
+from converge.coordination._pools import PoolPolicies, PoolRecord
 from converge.coordination._protocols.approval_record import ApprovalRecord, ApprovalState
 from converge.coordination._streams import last_items
+from converge.coordination._subscriptions import subscriptions_in
 from converge.coordination._tasks.family import Family
 from converge.coordination._tasks.record import retry_id
 from converge.coordination._tasks.store import TaskStore, id_of
 from converge.coordination.contract_net import Contract
 from converge.core._lineage import parent_of
+from converge.core._names import NAME
 from converge.core._store.format import FORMAT, format_of
 from converge.core._store.records import Follower
 from converge.core._store.task_layout import ENDED, MAX_INLINE_BYTES, TASK
 from converge.core.clock import AwakeClock, Clock, SystemClock
-from converge.core.errors import CursorExpired
+from converge.core.errors import CursorExpired, ForeignRecord
 from converge.core.plain import repack
 from converge.core.store import DELETED, MAX_KEY_BYTES, versioned
 from converge.core.text import shorten_ids
 from converge.inspection._conversation import describe_conversation, total_usage
+from converge.inspection._roster import Roster
 from converge.inspection._steps import describe_steps, read_approval
 from converge.inspection._summaries import PoolSummary, TaskSummary
 from converge.inspection._why import Facts, Level, Reason, why
@@ -38,6 +45,7 @@ from converge.network.nodes import NodeDirectory
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
 
+    from converge.coordination._protocols.auction_record import AuctionRecord
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination.ballots import Ballot
     from converge.core.plain import Plain
@@ -83,6 +91,8 @@ class StoreView:
         self._pools = _Table(self.store, "pool:", PoolRecord.from_plain)
         self._approvals = _Table(self.store, "approval:", read_approval)
         self._contracts = _Table(self.store, "contract:", Contract.from_plain)
+        self._calls = _Table(self.store, CALL, Call.from_plain)
+        self._name_records = _Table(self.store, NAME, NameRecord.from_plain)
         self._cursor: int | None = None  # None until the first listing
         self._listed: dict[str, TaskRecord] = {}
         self._looked_up: dict[str, TaskRecord | None] = {}
@@ -94,7 +104,7 @@ class StoreView:
     def refresh(self) -> None:
         """Catch up with the store and the clock. Costs in proportion to what has changed."""
         self.now = self._clock.time()
-        for cached in ("_facts", "_failed_ids", "_contracts_now", "_open_by_parent"):
+        for cached in ("_facts", "_failed_ids", "_contracts_now", "_open_by_parent", "_roster", "_awaited_by_task"):
             self.__dict__.pop(cached, None)
         self._prefetched.clear()
         # From 0, the feed does not report deletions. After a long pause, loading again costs less than catching up.
@@ -252,7 +262,7 @@ class StoreView:
 
     def name(self, agent_id: str) -> str:
         """Return the name of an agent, or the start of its id when the name is not known."""
-        return self._facts.names.get(agent_id) or shorten_ids(agent_id)
+        return self._facts.names.get(agent_id) or self._roster.name(agent_id) or shorten_ids(agent_id)
 
     def pools(self) -> list[PoolSummary]:
         """Return all pools, sorted by id."""
@@ -263,6 +273,87 @@ class StoreView:
                 policies={kind: str(table.get("use")) for kind, table in pool.policies.items() if table},
             )
             for pool in sorted(self._pools.read().values(), key=attrgetter("id"))
+        ]
+
+    def describe_members(self, pool_id: str) -> list[dict[str, Any]]:
+        """Return the seats of a pool as plain data, sorted by name; none for an unknown pool.
+
+        Each has an `id`, a `name`, whether it `is_named` in the store, what it `cannot` do ("vote", "bid"), and a
+        `state`: "running", "not running", "key retired" or "key revoked". Its `replicas` are as in `describe_keys`,
+        and say whether each `holds_seat`.
+        """
+        pool = self._pools.read().get(pool_id)
+        return [] if pool is None else self._roster.members(pool, self._roster.seats(pool).all.values(), self.name)
+
+    def describe_pool(self, pool_id: str) -> dict[str, Any] | None:
+        """Return a pool as plain data, or None if there is none. This imports the plugins of its policies.
+
+        It has the `rules` without secrets, the `members` with their `trust`, the names that were `removed`, and the
+        `problems` that keep it from deciding, each with a `text`, a `fix`, and whether it `is_blocking` for certain.
+        """
+        from converge.inspection._pool_check import problems, shown_rules  # most commands do not need it
+
+        if (pool := self._pools.read().get(pool_id)) is None:
+            return None
+        policies, seats = self._policies.of(pool), self._roster.seats(pool)
+        members = self._roster.members(pool, seats.all.values(), self.name)
+        for member in members:
+            member["trust"] = None
+            if policies.trust_model is not None:
+                with suppress(ForeignRecord):  # `store check` reports it
+                    member["trust"] = policies.trust_model.get_trust(member["id"])
+        return {
+            "id": pool.id,
+            "rules": shown_rules(pool, policies),
+            "members": members,
+            "removed": [*pool.removed],
+            "problems": [*problems(pool, policies.governance, seats, members)],
+        }
+
+    def describe_polls(self, pool_id: str | None = None, *, limit: int = 20) -> list[dict[str, Any]]:
+        """Return the open ballots and auctions of one pool or of all, then the `limit` latest that have ended.
+
+        Each has a `kind` ("vote" or "bid"), a `question`, times, a `winner` (an option or a name) or else a `reason`,
+        and the `answers` of the members by name. The amounts in an open auction are left out.
+        """
+        from converge.inspection._polls import describe_auction, describe_ballot  # as above
+
+        calls = self._calls_by_poll()
+        polls = [
+            (each.closed_at, each.opened_at, partial(describe_ballot, each))
+            for each in self.ballots()
+            if pool_id in (None, each.pool_id)
+        ]
+        polls += [
+            (each.ended_at, each.opened_at, partial(describe_auction, each, calls[each.id]))
+            for each in self._auctions.read().values()
+            if each.pool_id is not None and pool_id in (None, each.pool_id)
+        ]
+        polls.sort(key=lambda poll: (poll[0] is not None, -(poll[0] or poll[1])))
+        count = sum(closed_at is None for closed_at, _, _ in polls) + limit
+        return [describe(self.name) for _, _, describe in polls[:count]]
+
+    def describe_keys(self) -> list[dict[str, Any]]:
+        """Return the `id`, `name`, `state`, `host`, `running` and `since` of each key that is enrolled or has ended.
+
+        The states are "live", "to be rotated", "replaced", "retired" and "revoked".
+        """
+        return self._roster.keys()
+
+    def describe_subscriptions(self) -> list[dict[str, Any]]:
+        """Return the `topic` and `name` of each subscription with `each="deployment"`.
+
+        Each also has the number of its `running`, `waiting` and recently `failed` tasks, and of its running `workers`.
+        """
+        if not (subscriptions := subscriptions_in(self.store)):
+            return []
+        tasks = Counter((self._status(task), *task.required_capabilities) for task in self._load().values())
+        workers = Counter(name for agent in self._facts.agents.values() for name in agent.capabilities)
+        return [
+            each._asdict()
+            | {status: tasks[status, each.capability] for status in ("running", "waiting", "failed")}
+            | {"workers": workers[each.capability]}
+            for each in subscriptions
         ]
 
     def approvals(self, *, waiting: bool = True) -> list[ApprovalRecord]:
@@ -276,7 +367,14 @@ class StoreView:
 
     def ballots(self) -> list[Ballot]:
         """Return the ballots of all pools: the open ones first, and within each group the newest first."""
-        ballots = (ballot for ballot in self._ballots.read().values() if ballot.pool_id is not None)
+        from converge.coordination._counting import with_answers  # most commands do not need it
+
+        calls = self._calls_by_poll()
+        ballots = (
+            with_answers(ballot, calls[ballot.id]) if ballot.has_calls and not ballot.is_closed else ballot
+            for ballot in self._ballots.read().values()
+            if ballot.pool_id is not None
+        )
         return sorted(ballots, key=lambda ballot: (ballot.is_closed, -ballot.opened_at))
 
     def schedules(self) -> dict[str, float]:
@@ -306,6 +404,36 @@ class StoreView:
         return _Table(self.store, "ballot:", Ballot.from_plain)
 
     @cached_property
+    def _auctions(self) -> _Table[AuctionRecord]:
+        from converge.coordination._protocols.auction_record import AuctionRecord  # as above
+
+        return _Table(self.store, "auction:", AuctionRecord.from_plain)
+
+    @cached_property
+    def _policies(self) -> PoolPolicies:
+        from converge.plugins import default_manager  # as above
+
+        return PoolPolicies(default_manager(), self.store)
+
+    @cached_property
+    def _roster(self) -> Roster:
+        return Roster(self.store, self._nodes, self._name_records.read)
+
+    def _calls_by_poll(self) -> defaultdict[str, list[Call]]:
+        found = defaultdict(list)
+        for call in self._calls.read().values():
+            found[call.poll].append(call)
+        return found
+
+    @cached_property
+    def _awaited_by_task(self) -> Mapping[str, list[Call]]:
+        found = defaultdict(list)
+        for call in self._calls.read().values():
+            if call.is_open and call.parent and self.now < call.deadline:
+                found[call.parent[0]].append(call)
+        return found
+
+    @cached_property
     def _dead_letters(self) -> _Table[DeadLetter]:
         from converge.runtime.dead_letters import DeadLetter  # as above
 
@@ -327,6 +455,9 @@ class StoreView:
             contract=lambda task_id: self._contracts_now.get(task_id),  # read only when needed
             held=cache(lambda: self._whole(self._records("running"))),
             children=cache(self._open_children),
+            calls=lambda task_id: self._awaited_by_task.get(task_id, ()),
+            enrolled_name=self._roster.name,
+            is_running=self._roster.is_running,
         )
 
     @cached_property

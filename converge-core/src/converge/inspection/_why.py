@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
 
 from attrs import field, frozen
 
+from converge.coordination._calls import Call
 from converge.coordination._paths import find_overlap
 from converge.coordination._protocols.approval_record import ApprovalRecord
 from converge.coordination._tasks.ready import Filter
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 __all__ = ["Facts", "Level", "Name", "Part", "Reason", "Time", "why"]
 
 _MAX_QUOTE = 200
+_MAX_MEMBERS = 5
 _YOUR_APPROVAL = "waits for your approval of "
 _SLEEP = re.compile(r"the end of (.+) at [\d :-]+ UTC")  # reworded, to show the time in the reader's zone
 _NO_TIMEOUT_SEC = 364 * 86_400.0  # a task that waits without a timeout is parked for a year
@@ -114,6 +116,10 @@ class Facts:
     held: Callable[[], Collection[TaskRecord]] = tuple
     children: Callable[[str], Collection[TaskRecord]] = lambda _task_id: ()
     """The open subtasks of a task."""
+    calls: Callable[[str], Collection[Call]] = lambda _task_id: ()
+    """The open calls of the ballots and auctions that a task holds."""
+    enrolled_name: Callable[[str], str | None] = lambda _agent_id: None
+    is_running: Callable[[str], bool] = lambda _name_or_id: False
     _offers: dict[object, Reason] = field(factory=dict, init=False)  # by what a task requires
     _clauses: dict[str, Reason] = field(factory=dict, init=False)  # of dependencies and subtasks, by id
 
@@ -143,7 +149,7 @@ def _pending(task: TaskRecord, facts: Facts) -> Reason:
         return Reason("overdue", Level.FAILED, ("missed its deadline at ", Time(task.deadline), " and will fail"))
     is_paused = task.not_before is not None and facts.now < task.not_before
     if is_paused and task.waits_for is not None:
-        return _step_approval(task, facts) or _subtask(task, facts) or _planned_wait(task, facts)
+        return _step_approval(task, facts) or _others(task, facts) or _planned_wait(task, facts)
     reasons = []
     if needed := _unfinished_dependencies(task, facts):
         reasons.append(_dependency(needed, facts))
@@ -220,7 +226,7 @@ def _explain_awaited(task: TaskRecord, facts: Facts) -> None:
 
 _CYCLE = Reason("cycle", Level.STUCK, ("its dependencies form a cycle",))  # possible when a forgotten id is used again
 _WITHOUT_SUBJECT = frozenset({"overdue", "dependency_failed", "paused", "bidding", "award", "ready", "queued", "paths"})
-_WITHOUT_SUBJECT |= {"delayed", "parked", "limited"}
+_WITHOUT_SUBJECT |= {"delayed", "parked", "limited", "votes", "bids"}
 
 
 def _dependency(needed: Sequence[TaskRecord], facts: Facts) -> Reason:
@@ -257,6 +263,36 @@ def _subtask(task: TaskRecord, facts: Facts) -> Reason | None:
         parts += (" and, through it, for ", *_call(blocker, facts))
     usual = Level.WORKING if task.is_assigned else Level.WAITING
     return Reason("subtask", Level.STUCK if cause.level is Level.STUCK else usual, parts + _joined(cause), blocker)
+
+
+def _others(task: TaskRecord, facts: Facts) -> Reason | None:
+    """Explain a task that waits for the members of a pool or for subtasks."""
+    reasons = filter(None, (_answers(task, facts), _subtask(task, facts)))
+    return max(reasons, key=lambda reason: reason.level, default=None)
+
+
+def _answers(task: TaskRecord, facts: Facts) -> Reason | None:
+    """Say whose votes or bids a task awaits. Of several ballots and auctions, it takes the one that ends last."""
+    calls = [call for call in facts.calls(task.id) if call.parent in ([task.id, None], [task.id, task.attempt])]
+    if not calls:
+        return None
+    for call in calls:
+        if (asked := facts.asking.get(call.by or "")) is not None and asked.id == call.approval:
+            return _approval(asked, facts)
+    last = max(calls, key=lambda call: (call.deadline, call.poll))
+    absent = {call.who for call in calls if not facts.is_running(call.who)}
+    calls = sorted((call for call in calls if call.poll == last.poll), key=lambda it: (it.who not in absent, it.shown))
+    parts: _Parts = (f"waits for the {last.kind}{'s' if calls[1:] else ''} of ",)
+    for number, call in enumerate(calls[:_MAX_MEMBERS]):
+        member = Name("agent", call.seat, _quote(call.shown)) if call.is_named else _agent(call.who, facts)
+        parts += (" and " if number == len(calls) - 1 else ", ", member) if number else (member,)
+        parts += (" (not running)",) if call.who in absent else ()
+    if len(calls) > _MAX_MEMBERS:
+        parts += (f" and {len(calls) - _MAX_MEMBERS:,} more",)
+    parts += (" in the pool ", Name("pool", last.pool, _name(last.pool)), " until ", Time(last.deadline))
+    if facts.agents and any(call.is_required and call.who in absent for call in calls):
+        return Reason(f"{last.kind}s", Level.STUCK, parts)
+    return Reason(f"{last.kind}s", Level.WORKING if task.is_assigned else Level.WAITING, parts)
 
 
 def _joined(cause: Reason) -> _Parts:
@@ -363,7 +399,7 @@ def _held(task: TaskRecord, facts: Facts) -> Reason:
     held = (who, " has held it since ", *since)
     if agent.last_error is not None:
         return Reason("failing", Level.STUCK, (*held, f" and reported an error{_detail(agent.last_error)}"))
-    if waiting := _step_approval(task, facts) or _subtask(task, facts):
+    if waiting := _step_approval(task, facts) or _others(task, facts):
         return waiting
     is_up_to_date = (agent.task_id, agent.since) == (task.id, task.claimed_at)
     if is_up_to_date and agent.idle_since is not None and facts.now - agent.idle_since >= _IDLE_SEC:
@@ -435,7 +471,9 @@ def _code(text: str) -> Name:
 
 def _agent(agent_id: str, facts: Facts) -> Name:
     agent = facts.agents.get(agent_id)
-    return Name("agent", agent_id, _quote(facts.names.get(agent_id, agent_id) if agent is None else agent.name))
+    if agent is not None:
+        return Name("agent", agent_id, _quote(agent.name))
+    return Name("agent", agent_id, _quote(facts.names.get(agent_id) or facts.enrolled_name(agent_id) or agent_id))
 
 
 def _agents(agents: Sequence[AgentStatus], facts: Facts, conjunction: str = "and") -> _Parts:

@@ -110,7 +110,7 @@ class Pages:
                 for agent_id in sorted({*agents, *bars}, key=lambda each: (each not in bars, view.name(each), each))
             ],
             "complete_since": done[-1] if is_partial else None,
-            "ballots": [ballot for ballot in view.ballots() if not ballot.is_closed],
+            "polls": view.describe_polls(limit=0),
         }
 
     def _tasks(self, query: Mapping[str, str]) -> _Context:
@@ -151,8 +151,8 @@ class Pages:
         view = self._view
         return {
             "counts": Counter((task.pool_id, view.status(task)) for task in view.tasks()),
-            "running": {agent.id for node in view.nodes() for agent in node.agents},
-            "ballots": view.ballots(),
+            "described": [*filter(None, (view.describe_pool(pool.id) for pool in view.pools()))],
+            "polls": view.describe_polls(limit=_ROWS + 1),
         }
 
     def _messages(self, _query: Mapping[str, str]) -> _Context:

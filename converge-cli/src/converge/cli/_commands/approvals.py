@@ -14,7 +14,7 @@ from converge.cli._output import print_json, printable, readable_json
 from converge.coordination.approvals import Approvals, ApprovalState
 from converge.core.plain import to_json
 from converge.core.text import shorten_ids
-from converge.inspection import current_user
+from converge.inspection import StoreView, current_user
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -43,14 +43,14 @@ def approvals() -> None:
 def _list(store: str | None, everything: bool, as_json: bool) -> None:
     """Print the decisions that are waiting for approval, in full, oldest first."""
     named = chosen_store(store)
-    with _opened(named, read_only=True) as approvals:
+    with _opened(named, read_only=True) as (approvals, view):
         records = approvals.all() if everything else approvals.waiting()
+        lines = [] if as_json else [_line(record, view) for record in records]
     if as_json:
         print_json([_plain(record) for record in records])
         return
-    names = named.agent_names()
-    for record in records:
-        click.echo(_line(record, names))
+    for line in lines:
+        click.echo(line)
     if not records:
         click.echo("no approvals" if everything else "nothing is waiting for approval", err=True)
 
@@ -62,14 +62,14 @@ def _list(store: str | None, everything: bool, as_json: bool) -> None:
 def _show(approval_id: str, store: str | None, as_json: bool) -> None:
     """Print the whole decision. The exit code is 1 when there is no approval with this ID."""
     named = chosen_store(store)
-    with _opened(named, read_only=True) as approvals:
+    with _opened(named, read_only=True) as (approvals, view):
         record = approvals.get(_full_id(approvals, approval_id))
-    if record is None:
-        raise click.ClickException(f"there is no approval {printable(approval_id)}")
-    if as_json:
-        print_json(_plain(record))
-        return
-    click.echo(_line(record, named.agent_names()))
+        if record is None:
+            raise click.ClickException(f"there is no approval {printable(approval_id)}")
+        if as_json:
+            print_json(_plain(record))
+            return
+        click.echo(_line(record, view))
     click.echo(readable_json(record.readable))
 
 
@@ -103,11 +103,10 @@ def _answer(
     by, named = current_user() if by is None else by, chosen_store(store)
     if not by.strip():
         raise click.UsageError("--by is empty; give your name")
-    names = named.agent_names()
-    with _opened(named) as approvals:
+    with _opened(named) as (approvals, view):
         for approval_id in approval_ids:
             record = answer(approvals, _full_id(approvals, approval_id), by=by, reason=reason)
-            click.echo(_line(record, names))
+            click.echo(_line(record, view))
 
 
 def _full_id(approvals: Approvals, start: str) -> str:
@@ -121,15 +120,16 @@ def _full_id(approvals: Approvals, start: str) -> str:
 
 
 @contextmanager
-def _opened(named: NamedStore, *, read_only: bool = False) -> Iterator[Approvals]:
+def _opened(named: NamedStore, *, read_only: bool = False) -> Iterator[tuple[Approvals, StoreView]]:
     with named.open(create=False, read_only=read_only) as opened:
+        view = StoreView(opened, names=named.agent_names())
         try:
-            yield Approvals(opened)
+            yield Approvals(opened), view
         except ValueError as error:  # such as a reason that is too long
             raise click.ClickException(printable(str(error))) from error
 
 
-def _line(record: ApprovalRecord, names: dict[str, str]) -> str:
+def _line(record: ApprovalRecord, view: StoreView) -> str:
     record = record.expired(time.time())  # the agent that would record this may be offline
     state = record.state
     if record.standing is ApprovalState.EXPIRED:
@@ -148,7 +148,8 @@ def _line(record: ApprovalRecord, names: dict[str, str]) -> str:
         case {"tool_name": step, "params": dict(arguments)} if record.agent_id.startswith("task:"):
             text = f"{step!s}({', '.join(f'{name}={value!r}' for name, value in arguments.items())})"
         case _:
-            parts.append(f"agent {names.get(record.agent_id, record.agent_id[:12])}")
+            name = view.name(record.agent_id)
+            parts.append(f"agent {record.agent_id[:12] if name == shorten_ids(record.agent_id) else name}")
     if record.task_id is not None:
         parts.append(f"task {shorten_ids(record.task_id)}" + (f", attempt {record.attempt}" if record.attempt else ""))
     if record.is_open:

@@ -32,6 +32,7 @@ __all__ = ["doctor"]
 _MIN_FREE_BYTES: Final = 100_000_000
 _MAX_SKEW_SEC: Final = 30.0
 _MAX_FINDINGS: Final = 5
+_FIRST_AID: Final = {"nobody": "start an agent that can do it", "votes": "start the members that are not running"}
 
 
 class _Finding(NamedTuple):
@@ -45,7 +46,7 @@ class _Finding(NamedTuple):
 @json_option
 @store_option
 def doctor(as_json: bool, store: str | None) -> None:
-    """Check the plugins, the config file, the keys, the store, the agents and the tasks.
+    """Check the plugins, the config file, the keys, the store, the agents, the pools and the tasks.
 
     It imports the modules that the config file names. The exit code is 1 when there is a problem; warnings do not
     count.
@@ -136,7 +137,7 @@ def _store(name: str | None) -> Iterator[_Finding]:
             return
         yield from _records(store)
         view = StoreView(store, history=1)
-        found = [*_agents(view), *_tasks(view)]
+        found = [*_agents(view), *_pools(view), *_tasks(view)]
     yield _Finding("ok", "store", f"{named.table['use']} can be read")
     yield from found
 
@@ -168,6 +169,13 @@ def _agents(view: StoreView) -> Iterator[_Finding]:
             yield _Finding("problem", "clocks", text, "turn on time synchronization (NTP) on both")
 
 
+def _pools(view: StoreView) -> Iterator[_Finding]:
+    for pool in view.pools():
+        for problem in (view.describe_pool(pool.id) or {}).get("problems", [])[:_MAX_FINDINGS]:
+            text = f"{pool.id}: {problem['text']}"
+            yield _Finding("problem" if problem["is_blocking"] else "warning", "pools", text, problem["fix"])
+
+
 def _tasks(view: StoreView) -> Iterator[_Finding]:
     reasons = {task.id: view.why(task) for task in view.tasks() if task.is_open}
     asking = {task_id for task_id, each in reasons.items() if each.code == "approval"}
@@ -178,7 +186,7 @@ def _tasks(view: StoreView) -> Iterator[_Finding]:
     )
     for reason, count in stuck.most_common(_MAX_FINDINGS):
         example = shell_quoted(next(task_id for task_id, each in reasons.items() if each == reason))
-        first = "start an agent that can do it" if reason.code == "nobody" else "release or cancel what is in the way"
+        first = _FIRST_AID.get(reason.code, "release or cancel what is in the way")
         text = f"{counted(count, 'task')} stuck: {reason.text(view.now)}"
         yield _Finding("problem", "tasks", text, f"{first}; see `converge task {example}`")
     if not stuck:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from converge.cli._options import chosen_store, json_object, open_store, store_option, wait_option
-from converge.cli._output import EXIT_INTERRUPTED, EXIT_TIMED_OUT, fail, print_json
+from converge.cli._output import EXIT_INTERRUPTED, EXIT_TIMED_OUT, fail, print_json, printable, shell_quoted
 from converge.core.agent import Agent
 from converge.core.identity import Identity
 from converge.core.message import Message
@@ -71,11 +71,28 @@ def _agent_id(view: StoreView, name: str) -> str:
     if name in running or re.fullmatch("[0-9a-f]{64}", name):  # a stopped agent may still have its mailbox
         return name
     found = [agent_id for agent_id, each in running.items() if each == name]
+    _explain_subscriptions(view, name, is_agent=bool(found))
     if not found:
         fail(f"no running agent is named {name!r}; `converge agents` lists them.{did_you_mean(name, running.values())}")
     if len(found) > 1:
         fail(f"{len(found)} agents are named {name!r}; use an id from `converge agents --json`")
     return found[0]
+
+
+def _explain_subscriptions(view: StoreView, name: str, *, is_agent: bool) -> None:
+    """Say so if `name` is a topic or a subscriber that takes events as tasks; fail unless it is also an agent."""
+    found = [each for each in view.describe_subscriptions() if name in (each["topic"], each["name"])]
+    if not found:
+        return
+    topic, names = found[0]["topic"], ", ".join(each["name"] for each in found)
+    submit = " ".join(map(shell_quoted, (f"{topic}/{found[0]['name']}", '{"event": …}')))
+    text = (
+        f'a message does not reach subscribers with each="deployment" ({names}); they get what a program publishes to '
+        f"the topic {topic!r}. To give one an event, run `converge submit {submit}`"
+    )
+    if not is_agent:
+        fail(text)
+    click.echo(f"Warning: {printable(text)}", err=True)
 
 
 def _transport(config: Config | None, store: Store, identity: Identity) -> Transport:

@@ -1,10 +1,9 @@
-"""`converge tasks`, `task`, `why`, `agents`, `pools` and `top`: the commands that only read."""
+"""`converge tasks`, `task`, `why`, `agents` and `top`: the commands that only read."""
 
 from __future__ import annotations
 
 import sys
 import time
-from collections import Counter
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -12,7 +11,7 @@ import click
 from attrs import asdict
 
 from converge.cli._options import complete_id, full_id, json_option, open_view, store_option
-from converge.cli._output import console, counted, print_json, printable, readable_json, table
+from converge.cli._output import console, counted, join_names, print_json, printable, readable_json, table
 from converge.cli._tree import cut, short_json, show_work
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import StoreError
@@ -26,12 +25,11 @@ if TYPE_CHECKING:
     from converge.inspection import Status, StoreView, TaskSummary
     from converge.network.nodes import AgentStatus
 
-__all__ = ["agents", "pools", "task", "tasks", "top", "why"]
+__all__ = ["agents", "task", "tasks", "top", "why"]
 
 _HISTORY: Final = 500
 _MAX_CALL: Final = 30
 _MAX_RESULT: Final = 60
-_MAX_NAMES: Final = 5
 _TOP_INTERVAL_SEC: Final = 1.0
 _UNSETTLED: Final[Sequence[Status]] = ("running", "waiting", "failed")
 
@@ -89,7 +87,7 @@ def _task_row(view: StoreView, record: TaskSummary) -> Sequence[str]:
 def _schedules(view: StoreView) -> str:
     """Return when each scheduled function runs next."""
     due = [f"{name} in {readable_duration(at - view.now)}" for name, at in view.schedules().items()]
-    return printable(_join_names(due))
+    return printable(join_names(due))
 
 
 @click.command()
@@ -193,7 +191,7 @@ def _described_agents(view: StoreView) -> list[dict[str, Any]]:
 
 def _agent_rows(view: StoreView) -> list[Sequence[str]]:
     return [
-        (agent.name, node.host, str(node.process_id), _join_names(agent.capabilities), _doing(agent, view.now))
+        (agent.name, node.host, str(node.process_id), join_names(agent.capabilities), _doing(agent, view.now))
         for node in view.nodes()
         for agent in node.agents
     ]
@@ -205,39 +203,6 @@ def _doing(agent: AgentStatus, now: float) -> str:
     if agent.task_id is None:
         return "idle"
     return f"task {shorten_ids(agent.task_id)} since {Time(agent.since or now).text(now)}"
-
-
-@click.command()
-@json_option
-@store_option
-def pools(as_json: bool, store: str | None) -> None:
-    """List the pools, with their members and their open tasks."""
-    with open_view(store, history=1) as view:
-        records = view.pools()
-        counts = Counter((each.pool_id, view.status(each)) for each in (view.tasks() if records else ()))
-        online = {agent.id for node in view.nodes() for agent in node.agents}
-        described: list[dict[str, Any]] = [
-            {
-                "id": pool.id,
-                "running": counts[pool.id, "running"],
-                "waiting": counts[pool.id, "waiting"],
-                "policies": pool.policies,
-                "members": [{"id": each, "name": view.name(each), "online": each in online} for each in pool.members],
-            }
-            for pool in records
-        ]
-    if as_json:
-        print_json(described)
-    elif described:
-        click.echo(table(("pool", "running", "waiting", "policies", "members"), [*map(_pool_row, described)]))
-    else:
-        click.echo("no pools; add [[pools]] to converge.toml", err=True)
-
-
-def _pool_row(pool: dict[str, Any]) -> Sequence[str]:
-    members = sorted(each["name"] + ("" if each["online"] else " (offline)") for each in pool["members"])
-    policies = ", ".join(map(str, pool["policies"].values()))
-    return pool["id"], f"{pool['running']:,}", f"{pool['waiting']:,}", policies, _join_names(members)
 
 
 @click.command()
@@ -319,7 +284,3 @@ def _groups(view: StoreView) -> list[list[TaskSummary]]:
 
 def _call(record: TaskSummary) -> str:
     return cut(record.title, _MAX_CALL)
-
-
-def _join_names(names: Sequence[str]) -> str:
-    return ", ".join(names[:_MAX_NAMES]) + (f" and {len(names) - _MAX_NAMES:,} more" if names[_MAX_NAMES:] else "")
