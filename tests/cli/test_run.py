@@ -234,11 +234,11 @@ def test_agents_join_with_the_token_of_their_configuration_if_it_is_the_pools(pr
     assert "pool 'walkers' does not admit walker" in wrong.stderr
 
 
-def test_other_settings_for_a_pool_that_exists_are_refused(project: Path) -> None:
+def test_a_pool_that_exists_refuses_a_veto_holder_who_is_no_member(project: Path) -> None:
     assert run(project).returncode == 0
     failed = run(project, "--set", 'pools.0.governance={use="veto", veto_agent_id="x"}')
     assert failed.returncode == 2
-    assert "pool 'walkers' already exists with a different governance" in failed.stderr
+    assert "'x' is no member of pool 'walkers'" in failed.stderr
 
 
 def test_debug_shows_the_traceback(project: Path) -> None:
