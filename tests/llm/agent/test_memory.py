@@ -205,10 +205,10 @@ async def test_a_budget_allows_no_call_that_cannot_be_written_down(me: Identity)
 
 
 class Broken(MemoryStore):
-    def put(self, key: str, value: Any) -> None:
+    def compare_and_set(self, key: str, value: Any, expected: int) -> int:
         if key.startswith("conversation:"):
             raise OSError(28, "no space left on device")
-        super().put(key, value)
+        return super().compare_and_set(key, value, expected)
 
 
 async def test_a_store_that_is_full_costs_the_memory_and_no_decision(me: Identity) -> None:

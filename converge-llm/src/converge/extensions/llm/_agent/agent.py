@@ -19,6 +19,7 @@ from converge.core.decisions import (
     SubmitBid,
     Vote,
 )
+from converge.extensions.llm._agent.answers import is_question
 from converge.extensions.llm._agent.budget import CALLS_IN_A_ROW, Budget, Exhausted, Ledger, Spent
 from converge.extensions.llm._agent.decisions import MAX_DECISIONS, DecisionRules
 from converge.extensions.llm._agent.host import Counts, Host
@@ -43,7 +44,7 @@ from converge.extensions.llm.chat import Attachment, ChatProvider, LLMProvider, 
 from converge.plugins import plugin_field
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
 
     from converge.core.identity import Identity
     from converge.core.message import Message
@@ -106,7 +107,7 @@ class LLMAgent(Host):
     docs/llm-limits.md describes what a reply can cause. Refusals are counted in `counts` and, as
     `converge_llm_…_total`, in `metrics` (default: those of the runtime). While a `budget` is used up the model is not
     called: the agent logs it, sets `exhausted`, claims nothing, and keeps the last 64 messages. Spending and each
-    sender's history are kept in the store of the runtime.
+    sender's history are kept in the store of the runtime, and shared by the replicas of its name.
 
     A task resumes after a restart, and gives up its slot while it waits for a person. That does not hold in a subclass
     that overrides `decide`: it gets every decision of the model, and does one task at a time.
@@ -116,6 +117,7 @@ class LLMAgent(Host):
 
     converge_options: ClassVar[type] = LLMAgentOptions
     durable = True
+    answers_by_task: Collection[type[Decision]] = (Vote, SubmitBid)
 
     def __init__(
         self,
@@ -142,8 +144,10 @@ class LLMAgent(Host):
         super().__init__(identity)
         self.tools = tuple(tools)
         self.rules = DecisionRules() if rules is None else rules
-        # A model that is offered the decision itself gets the pool's message, and answers with that decision.
-        self.answers_by_task = [kind for kind in (Vote, SubmitBid) if kind.__name__ not in self.rules.offered]
+        if self.answers_by_task is LLMAgent.answers_by_task:
+            # A model that is offered the decision gets the pool's message, and so does a subclass's `decide`.
+            kinds = () if self._overrides_decide else self.answers_by_task
+            self.answers_by_task = [kind for kind in kinds if kind.__name__ not in self.rules.offered]
         self.provider = as_chat_provider(provider)
         self.metrics = metrics
         self.verbose = verbose
@@ -163,7 +167,7 @@ class LLMAgent(Host):
         if budget is None or budget is _DEFAULT_BUDGET:
             budget = Budget(requests_per_minute=(_DEFAULT_BUDGET.requests_per_minute or 1) * self.concurrency)
         self._ledger = Ledger(budget, clock, str(getattr(self.provider, "model", "")))
-        self._records = Records(self, self._ledger, MemoryWindow() if memory is None else memory, clock)
+        self._records = Records(self, self._ledger, MemoryWindow() if memory is None else memory, clock, timeout_sec)
         self._requests = Requests(self, self._words, max_prompt_bytes, native=native_calls and can_call)
         self._reader = ReplyReader(self, self._requests, corrections, budget.calls_in_a_row, max_output_tokens)
         self._model_calls = Model(
@@ -305,10 +309,20 @@ class LLMAgent(Host):
             if talk.is_due:
                 if talk.task is None:
                     talk.memory = await self._records.history(talk.message)
+                    talk.is_inherited = talk.is_inherited or await self._is_inherited(talk.message)
                 decisions = await self._turn(talk)
                 self._decisions += decisions
             if talk.task is None and talk.is_unanswered:
                 break  # a budget or a failure blocks all calls for now
+
+    async def _is_inherited(self, message: Message | None) -> bool:
+        if message is None or message.recipient in (None, self.id) or self._context is None:
+            return False
+        try:
+            return await self._records.seat_of(str(message.recipient)) == self._context.seat_id
+        except Exception:  # noqa: BLE001  # a store may raise anything, which must not fail the agent's tasks
+            _log.exception("%s: cannot tell whether message %s is for it, and sends no reply", self.name, message.id)
+            return False
 
     async def _turn(self, talk: Talk) -> list[Decision]:
         """Return the model's next decisions. After an unusable reply, explain the problem and ask again."""
@@ -355,7 +369,9 @@ class LLMAgent(Host):
             text = message_text(message, files, with_sender=bool(self.rules.offered & NEED_PEERS))
             self._mail.append(Talk(text, message=message, files=files))
         if self._chooses:
-            new = [task for task in pending if (task.id, task.attempt) not in self._seen_tasks]
+            new = [
+                task for task in pending if (task.id, task.attempt) not in self._seen_tasks and not is_question(task)
+            ]
             self._seen_tasks = frozenset((task.id, task.attempt) for task in pending)
             if new:
                 text = pending_text(new, min(self._prompt_bytes // 4, _PENDING_BYTES))
@@ -366,14 +382,16 @@ class LLMAgent(Host):
 
     def _claimable(self, pending: Sequence[Task]) -> list[Task]:
         """Return the tasks from the first on that the budget allows the agent to start, unless the model chooses."""
-        for place, task in enumerate(() if self._chooses else pending):
+        if self._chooses:  # a pool's question is not the model's choice
+            pending = [*filter(is_question, pending)]
+        for place, task in enumerate(pending):
             if self._is_from_outside(task):
                 self._ledger.in_a_row = 0
             if (pause := self._model_calls.pause()) is None:
                 return [*pending[place:]]
             self._call_again(pause)
             if self.exhausted is None or self.exhausted.budget != CALLS_IN_A_ROW:
-                break
+                return [each for each in pending if self._model_calls.is_too_late(each, pause)]
         return []
 
     def _is_from_outside(self, task: Task) -> bool:

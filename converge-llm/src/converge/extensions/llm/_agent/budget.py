@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import deque
+from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
-from attrs import Attribute, asdict, define, field, fields_dict, frozen, validators
+from attrs import Attribute, asdict, define, evolve, field, fields_dict, frozen, validators
 
 from converge.core.clock import Clock, SystemClock
 from converge.extensions.llm._budgets.prices import cost_of
@@ -23,6 +24,7 @@ CALLS_IN_A_ROW: Final = "calls in a row"
 
 _MINUTE_SEC: Final = 60.0
 _MILLION: Final = 1_000_000
+_SKEW_SEC: Final = 5.0  # a window that another machine has begun may seem to lie that far ahead
 
 
 def _is_number(value: object) -> bool:
@@ -102,6 +104,12 @@ class Spent:
     output_tokens: int = 0
     money: float = 0.0
 
+    def plus(self, more: Spent, *, least: float = 0) -> Spent:
+        """Return the sum, in this window, with no amount below `least`. Those of `more` may be negative."""
+        names = ("requests", "input_tokens", "output_tokens", "money")
+        sums: Any = {name: max(getattr(self, name) + getattr(more, name), least) for name in names}
+        return evolve(self, **sums)
+
     def to_plain(self) -> dict[str, Plain]:
         """Return the record for the store."""
         return asdict(self)
@@ -120,7 +128,10 @@ class Spent:
 
 
 class Ledger:
-    """Counts what one agent spends, and says when its budget is used up. Not thread-safe."""
+    """Counts what one agent spends, and says when its budget is used up. Not thread-safe.
+
+    `spent` is what the store had when it was last read, from all replicas, plus what this one has not saved yet.
+    """
 
     def __init__(self, budget: Budget, clock: Clock | None = None, model: str = "") -> None:
         if budget.money is not None and cost_of(Usage(), budget, model) is None:
@@ -133,14 +144,47 @@ class Ledger:
         self._is_unknown = False
         self.running = 0
         """How many calls count at their maximum cost for now."""
+        self.runs_elsewhere = False
+        """Whether calls of other replicas do."""
+        self._unsaved = Spent(0.0)
+        self._reserved: list[Usage] = []  # by the running calls that began in this window
 
     def restore(self, record: object) -> None:
         """Resume from a `Spent.to_plain` record. Other data raises `ValueError` and blocks a budget with totals."""
         self._is_unknown = True
         if not isinstance(record, dict):
             raise ValueError("invalid spending record")
-        self.spent = Spent.from_plain(record)
+        stored = Spent.from_plain(record)
         self._is_unknown = False
+        if self.is_current(stored):
+            self._current()  # drops what belongs to an earlier window
+            self.spent = stored.plus(self._unsaved)
+
+    def take_unsaved(self) -> tuple[Spent, Spent]:
+        """Return what is to be added to the store, which from now on counts as saved, and a copy of the total."""
+        total = evolve(self._current())
+        unsaved, self._unsaved = evolve(self._unsaved, since=total.since), Spent(0.0)
+        return unsaved, total
+
+    def put_back(self, unsaved: Spent, *, may_be_saved: bool) -> None:
+        """Undo `take_unsaved`. If it `may_be_saved`, a charge may count twice, but no refund does."""
+        if unsaved.since == self._current().since:
+            self._unsaved = self._unsaved.plus(Spent(0.0).plus(unsaved) if may_be_saved else unsaved, least=-inf)
+
+    def is_current(self, spent: Spent) -> bool:
+        """Return whether the window of `spent` is the present one. Any thread may call this."""
+        window = self.budget.window_sec
+        return window is None or spent.since - _SKEW_SEC <= self._clock.time() < spent.since + window
+
+    def has_room_for(self, expected: Usage) -> bool:
+        """Return whether the totals allow a call that has begun, now that the spending of other replicas is known."""
+        budget, spent = self.budget, self._current()
+        tokens = spent.input_tokens + spent.output_tokens - expected.input_tokens
+        return (
+            (budget.requests is None or spent.requests - 1 < budget.requests)
+            and (budget.tokens is None or tokens <= budget.tokens)
+            and (budget.money is None or spent.money - (self.cost(expected) or 0.0) < budget.money)
+        )
 
     def exhausted(self, in_a_row: int | None = None) -> Exhausted | None:
         """Return the budget that does not allow a call now, or None. A conversation may count its own `in_a_row`."""
@@ -178,33 +222,39 @@ class Ledger:
 
     def begin(self, expected: Usage) -> None:
         """Count a starting call at its maximum cost, in case the process is killed before it ends."""
-        self._current().requests += 1
+        self._add(expected, 1, requests=1)
+        self._reserved.append(expected)
         self.running += 1
         if self.budget.requests_per_minute is not None:
             self._calls.append(self._clock.monotonic())
-        self._add(expected, 1)
 
     def cancel(self, expected: Usage) -> None:
         """Undo `begin` for a call that was not made."""
-        self.charge(expected, Usage())
-        self.spent.requests = max(self.spent.requests - 1, 0)  # a window may have begun since
+        self._release(expected, requests=-1)
 
     def charge(self, expected: Usage, usage: Usage, model: str = "") -> float:
         """Replace what a call was `expected` to use by its `usage`, and return the cost."""
-        self.running -= 1
-        self._add(expected, -1)
+        self._release(expected, requests=0)
         return self._add(usage, 1, model)
 
-    def _add(self, usage: Usage, sign: int, model: str = "") -> float:
-        spent, cost = self._current(), self.cost(usage, model) or 0.0
-        spent.input_tokens = max(spent.input_tokens + sign * usage.input_tokens, 0)  # a window may have begun since
-        spent.output_tokens = max(spent.output_tokens + sign * usage.output_tokens, 0)
-        spent.money = max(spent.money + sign * cost, 0.0)
+    def _release(self, expected: Usage, requests: int) -> None:
+        self.running -= 1
+        self._current()
+        if expected in self._reserved:  # else a window has begun since
+            self._reserved.remove(expected)
+            self._add(expected, -1, requests=requests)
+
+    def _add(self, usage: Usage, sign: int, model: str = "", requests: int = 0) -> float:
+        cost = self.cost(usage, model) or 0.0
+        more = Spent(0.0, requests, sign * usage.input_tokens, sign * usage.output_tokens, sign * cost)
+        self.spent = self._current().plus(more)
+        self._unsaved = self._unsaved.plus(more, least=-inf)
         return cost
 
     def _current(self) -> Spent:
         """Return what was spent in the current window."""
-        now, window = self._clock.time(), self.budget.window_sec
-        if window is not None and not self.spent.since <= now < self.spent.since + window:
-            self.spent = Spent(now)
+        if not self.is_current(self.spent):
+            self.spent = Spent(self._clock.time())
+            self._unsaved = Spent(0.0)
+            self._reserved = []
         return self.spent

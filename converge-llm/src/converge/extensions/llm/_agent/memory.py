@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import re
 from collections.abc import Awaitable, Callable
@@ -58,20 +59,46 @@ class Memory:
     def __init__(self, window: MemoryWindow | None = None) -> None:
         self.window = MemoryWindow() if window is None else window
         self._pairs: list[tuple[str, str]] = []
-        self.has_changed = False
+        self._added = 0  # pairs, ever
+        self._saved = 0  # how many of those the store has, or needs no more
+        self._forgotten = 0  # how often it has forgotten everything
+        self._saved_forgotten = 0  # how often the store has followed
 
     def __len__(self) -> int:
         return len(self._pairs)
 
     def add(self, question: str, answer: str) -> int:
         """Remember an answer, and return how many messages are forgotten for it."""
-        self._pairs.append((question, answer))
-        before, self._pairs, self.has_changed = len(self), self._last(self.window.bytes), True
+        self._pairs = [*self._pairs, (question, answer)]  # a copy may share the list
+        self._added += 1
+        before, self._pairs = len(self), self._last(self.window.bytes)
         return 2 * (before - len(self)) if self.window.messages else 0
 
     def forget(self) -> None:
         """Forget everything."""
-        self._pairs, self.has_changed = [], True
+        self._pairs = []
+        self._forgotten += 1
+
+    @property
+    def has_changed(self) -> bool:
+        """Whether there is something to save."""
+        return (self._saved, self._saved_forgotten) != (self._added, self._forgotten)
+
+    def copy(self) -> Memory:
+        """Return the present state, which later changes leave alone."""
+        return copy.copy(self)
+
+    def added_to(self, stored: object) -> Plain:
+        """Return a `to_plain` record, or None for none, with the unsaved changes made. Raises like `restore`."""
+        merged = self.copy()
+        if stored is not None:
+            merged.restore(stored)
+        return merged.to_plain()
+
+    def mark_saved(self, saved: Memory) -> None:
+        """Record that the changes in a `copy` are stored."""
+        self._saved = saved._added
+        self._saved_forgotten = saved._forgotten
 
     def messages(self, room: int) -> list[ChatMessage]:
         """Return the last pairs that fit into `room` bytes."""
@@ -95,11 +122,17 @@ class Memory:
         return [[question, answer] for question, answer in self._pairs]
 
     def restore(self, data: object) -> int:
-        """Load a `to_plain` record, and return how many messages do not fit. Other data raises `ValueError`."""
+        """Load a `to_plain` record before what is unsaved, and return how many messages do not fit.
+
+        Other data raises `ValueError`.
+        """
         try:
             pairs = msgspec.convert(data, list[tuple[str, str]])
         except msgspec.ValidationError as error:
             raise ValueError(f"invalid conversation memory: {error}") from None
+        if self._forgotten != self._saved_forgotten:
+            return 0
+        pairs += self._pairs[max(len(self) - (self._added - self._saved), 0) :]
         self._pairs = pairs
         self._pairs = self._last(self.window.bytes)
         return 2 * (len(pairs) - len(self))
@@ -159,6 +192,8 @@ class Talk:
     """Whether the model has been asked why it cannot do the task."""
     unseen: str | None = None
     """Why the model cannot be shown the result of a tool. Its task must not be completed without it."""
+    is_inherited: bool = False
+    """Whether its message was sent to another key of the agent's name."""
     has_ended: bool = False
 
     def __attrs_post_init__(self) -> None:

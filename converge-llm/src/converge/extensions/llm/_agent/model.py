@@ -17,6 +17,7 @@ from converge.core.decisions import (
     ReleaseTask,
 )
 from converge.core.text import shorten_ids
+from converge.extensions.llm._agent.answers import is_question
 from converge.extensions.llm._agent.budget import CALLS_IN_A_ROW, Ledger
 from converge.extensions.llm._agent.call import CallFailed, call
 from converge.extensions.llm._agent.memory import Talk, TooLong
@@ -36,6 +37,7 @@ from converge.extensions.llm.chat import ChatMessage, Reply, Usage
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from converge.core.task import Task
     from converge.extensions.llm._agent.host import Host
     from converge.extensions.llm._agent.records import Records
     from converge.extensions.llm._agent.requests import Requests
@@ -75,8 +77,11 @@ class Model:
             return pause
         exhausted, left = ledger.exhausted(in_a_row), ledger.tokens_left()
         is_short = left is not None and left < (self._max_output or DEFAULT_OUTPUT_TOKENS)
-        if ledger.running and (is_short or (exhausted is not None and exhausted.budget == "money")):
+        is_running = ledger.running or ledger.runs_elsewhere
+        if is_running and (is_short or (exhausted is not None and exhausted.budget == "money")):
             return BUSY_PAUSE_SEC  # the calls that run may leave enough
+        if ledger.runs_elsewhere and exhausted is not None and exhausted.budget == "requests":
+            return BUSY_PAUSE_SEC  # a replica that has counted one too many takes it back
         before, agent.exhausted = agent.exhausted, exhausted
         if exhausted is None:
             return None
@@ -112,7 +117,16 @@ class Model:
             return pause
         if spent.budget == CALLS_IN_A_ROW:
             return self.give_up(talk, str(spent))
-        return pause if talk.task is None else self.give_up(talk, str(spent), for_now=True)
+        if talk.task is None:
+            return pause
+        return self.give_up(talk, str(spent), for_now=not self.is_too_late(talk.task, pause))
+
+    def is_too_late(self, task: Task, pause: float) -> bool:
+        """Return whether a budget blocks a pool's question until its deadline. The pool is then told why."""
+        deadline, spent = task.constraints.get("deadline"), self._agent.exhausted
+        if spent is None or pause <= MAX_PAUSE_SEC or not is_question(task):
+            return False
+        return isinstance(deadline, int | float) and deadline < self._clock.time() + pause
 
     async def _ask(self, talk: Talk) -> Reply:
         """Call the model, and charge the call to the budgets of the task."""
@@ -155,17 +169,9 @@ class Model:
     async def _call(self, talk: Talk, request: Request, shorten: Callable[[int], tuple[ChatMessage, ...]]) -> Reply:
         """Call the model, and charge the call to the budget of the agent."""
         agent, ledger = self._agent, self._ledger
-        if ledger.exhausted(talk.in_a_row) is not None:
-            raise BudgetBusy("another conversation was faster")
         used, replied_by = request.estimated_usage(), ""  # also if this is cancelled
         expected = Usage(used.input_tokens, request.max_output_tokens or 0)
-        ledger.begin(expected)
-        try:
-            if ledger.budget.has_totals and not await self._records.save():  # or a restart would forget this call
-                raise CallFailed("store", "the agent's spending could not be stored", spent=False)
-        except BaseException:
-            ledger.cancel(expected)
-            raise
+        await self._records.begin_call(expected, talk.in_a_row)
         ledger.in_a_row += talk.in_a_row is None
         agent.counts.add("requests")
         if agent.verbose:

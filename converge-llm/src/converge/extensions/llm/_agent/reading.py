@@ -17,6 +17,7 @@ from converge.core.decisions import (
     SubmitTask,
 )
 from converge.core.plain import fit_numbers, split_digits
+from converge.extensions.llm._agent.answers import answer_validator
 from converge.extensions.llm._agent.decisions import DECISIONS, Refused, read_decision
 from converge.extensions.llm._agent.memory import Call, Talk, key_of
 from converge.extensions.llm._agent.prompt import (
@@ -31,7 +32,6 @@ from converge.extensions.llm.chat import Reply, ToolCall
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-    from converge.core.message import Message
     from converge.extensions.llm._agent.host import Host
 
 __all__ = ["ENDINGS", "ReplyReader"]
@@ -214,7 +214,7 @@ class ReplyReader:
         decisions: list[Decision] = []
         if talk.task is not None:
             decisions = [self._ending(talk, talk.task.id, reply)]
-        elif talk.message is not None and reply.text.strip() not in ("", "[]") and self._may_answer(talk.message):
+        elif talk.message is not None and reply.text.strip() not in ("", "[]") and self._may_answer(talk):
             answer = talk.message.reply({"text": reply.text.strip()})
             decisions = [self._allowed(SendMessage(answer), self._requests.writers, self._requests.offer(talk))]
         if talk.task is None:
@@ -247,10 +247,11 @@ class ReplyReader:
         values = [_unwrapped(value) for value in candidates]
         if "result" in talk.result.schema.get("properties", {}) or talk.result.schema.get("additionalProperties"):
             values += candidates  # what looks like the wrapper may be the result
+        checked: Any = (talk.task and answer_validator(talk.task)) or talk.result.checked
         problem: Exception | None = None
         for value in values:
             try:
-                return talk.result.checked(value)
+                return checked(value)
             except (TypeError, ValueError) as error:
                 problem = problem or error
         if candidates[0] == {"result": None}:
@@ -269,9 +270,11 @@ class ReplyReader:
             self.to_ask.append(decision)
         return decision
 
-    def _may_answer(self, message: Message) -> bool:
-        """Return whether to reply to `message`. Replies are never answered, or two agents would talk forever."""
-        is_question = message.recipient == self._agent.id and message.in_reply_to is None
+    def _may_answer(self, talk: Talk) -> bool:
+        """Return whether to reply to its message. Replies are never answered, or two agents would talk forever."""
+        message = talk.message
+        assert message is not None  # the caller has checked
+        is_question = (message.recipient == self._agent.id or talk.is_inherited) and message.in_reply_to is None
         return is_question and message.is_signed and self._agent.rules.may("SendMessage")
 
 

@@ -1,18 +1,30 @@
-"""What an agent keeps across restarts: its spending, and the histories of its messages."""
+"""What an agent's name keeps across restarts and shares among its replicas: its spending and its histories."""
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import logging
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from converge.coordination.members import Members
+from converge.core.errors import OutcomeUnknown
+from converge.core.store import update, versioned
+from converge.extensions.llm._agent.budget import Spent
+from converge.extensions.llm._agent.call import CallFailed
 from converge.extensions.llm._agent.memory import Memory, MemoryWindow
+from converge.extensions.llm._budgets.share import BudgetBusy
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from converge.core.clock import Clock
     from converge.core.message import Message
+    from converge.core.store import VersionedStore
     from converge.extensions.llm._agent.budget import Ledger
     from converge.extensions.llm._agent.host import Host
+    from converge.extensions.llm.chat import Usage
 
 __all__ = ["Records"]
 
@@ -22,75 +34,225 @@ _log = logging.getLogger(__name__)
 
 
 class Records:
-    """Loads and saves `conversation:<agent id>`. A sender's history is stored like a session, and expires like one."""
+    """Loads and saves `conversation:<seat id>`. A sender's history is stored like a session, and expires like one.
 
-    def __init__(self, agent: Host, ledger: Ledger, window: MemoryWindow, clock: Clock) -> None:
+    Each replica adds what is new to it, by compare-and-set. In the record, `running` says by key until when a replica's
+    calls may count at their maximum cost, which is for `timeout_sec`. `includes` lists the keys whose own records, from
+    before they shared a seat, have been added.
+    """
+
+    def __init__(self, agent: Host, ledger: Ledger, window: MemoryWindow, clock: Clock, timeout_sec: float) -> None:
         self._agent, self._ledger, self.window, self._clock = agent, ledger, window, clock
+        self._timeout = timeout_sec
         self.shared = Memory(window)
         self.has_news = False
         self._by_sender: dict[str, Memory] = {}  # by key, the latest last
         self._loaded_from: object = None  # the context whose store was read
-        self._record: dict[str, Any] | None = {"spent": {}}  # as loaded; None if it must not be overwritten
-        self._saves_memory = True
+        self._versioned: VersionedStore | None = None  # an adapter lives only while it is held
+        self._saves_spending = True  # a damaged record must not be overwritten
+        self._saves_memory = True  # likewise
         self._not_before = 0.0  # on the monotonic clock
+        self._in_store = asyncio.Lock()  # a read during a write would miss what is being written
+        self._beginning = asyncio.Lock()
+
+    # -- histories
 
     async def history(self, message: Message | None) -> Memory | None:
         """Return the history that belongs to a message. Whoever only claims to be its sender gets another."""
         if self.window.shared:
+            await self._refresh()
             return self.shared
-        inherited = [] if self.window.shared is False else self.shared.to_plain()
+        fresh = Memory(self.window)
+        fresh.restore([] if self.window.shared is False else self.shared.to_plain())
         if message is None or not message.sender:
-            (memory := Memory(self.window)).restore(inherited)
-            return memory
-        who = ascii((self._agent.id, message.sender, message.is_signed and message.verify()))
-        key, context = f"agent-session:{hashlib.sha256(who.encode()).hexdigest()}", self._agent._context
-        if key in self._by_sender:
-            memory = self._by_sender.pop(key)
-        else:
-            memory = Memory(self.window)
-            try:
-                if context is not None and context.store is not None:
-                    stored: Any = await context.run(context.store.get, key)
-                    forgotten = memory.restore(inherited if stored is None else stored["state"])
-                    self._agent._note_trimmed(forgotten, "the limits of its memory")
-            except Exception:  # noqa: BLE001  # the record stays as it is
+            return fresh
+        is_verified = message.is_signed and message.verify()
+        context, own_key = self._agent._context, _history_key(self._agent.id, message.sender, is_verified)
+        key = own_key
+        try:
+            if context is not None and context.store is not None:
+                sender = await self.seat_of(message.sender) if is_verified else message.sender
+                key = _history_key(context.seat_id, sender, is_verified)
+                await self._read_history(key, own_key, fresh)
+        except Exception:  # noqa: BLE001  # the record stays as it is
+            if key not in self._by_sender:
                 self._agent.counts.add("memory_lost")
                 _log.exception("%s: it answers without the history in %r, which cannot be read", self._agent.name, key)
                 return None
-        self._by_sender[key] = memory
+            _log.exception("%s: it answers with its own copy of %r, which cannot be read", self._agent.name, key)
+        memory = self._by_sender[key] = self._by_sender.pop(key, fresh)
         if len(self._by_sender) > _MAX_SENDERS:
             del self._by_sender[next(iter(self._by_sender))]
         return memory
 
+    async def seat_of(self, agent_id: str) -> str:
+        """Return the id that all keys of an agent's name share. Raises what the store raises."""
+        context = self._agent._context
+        if context is None or context.pools is None:
+            return agent_id
+        return await context.run(Members(context.pools).seat_of, agent_id)
+
+    async def _read_history(self, key: str, own_key: str, fresh: Memory) -> None:
+        """Update the history under `key`, or else `fresh`. Under `own_key` is the one from before there were seats."""
+        async with self._in_store:
+            stored = await self._get(key)
+            if stored is None and key != own_key and key not in self._by_sender:
+                stored = await self._get(own_key)
+            if stored is not None:
+                forgotten = self._by_sender.get(key, fresh).restore(stored["state"])
+                self._agent._note_trimmed(0 if key in self._by_sender else forgotten, "the limits of its memory")
+
+    async def _save_history(self, key: str, memory: Memory) -> None:
+        before, now = memory.copy(), self._clock.time()
+
+        def add(stored: Any) -> dict[str, Any]:  # noqa: ANN401  # a record
+            return {"state": before.added_to(None if stored is None else stored["state"]), "used_at": now}
+
+        await self._update(key, add)
+        memory.mark_saved(before)
+
+    # -- spending
+
     async def load(self) -> bool:
         """Load the stored memory and spending. Return False while that fails, in which case no call is allowed."""
         context = self._agent._context
-        if context is None or context.store is None or context is self._loaded_from:
+        if context is None or context.store is None:
+            return True
+        if context is self._loaded_from:
+            if self._ledger.runs_elsewhere:  # the end of those calls may leave more
+                await self._refresh()
             return True
         if (pause := self._not_before - self._clock.monotonic()) > 0:
             context.call_again(pause)
             return False
         try:
-            stored = await context.run(context.store.get, self._key)
+            async with self._in_store:
+                if context is not self._loaded_from:
+                    await self._include_own_record()
+                    self._restore(await self._get(self._key))
         except Exception:  # noqa: BLE001  # a store may raise anything; it is asked again
             self._not_before = self._clock.monotonic() + _STORE_PAUSE_SEC
             context.call_again(_STORE_PAUSE_SEC)
             _log.exception("%s: could not read its spending; no model calls until it can", self._agent.name)
             return False
-        if stored is not None and self._loaded_from is None:
-            self._restore(stored)
-            if self.shared and self.window.shared is None:
-                text = (
-                    "%s: new senders still see the history that all have shared; to end that, set memory.shared = false"
-                )
-                _log.warning(text, self._agent.name)
+        if self._loaded_from is None and self.shared and self.window.shared is None:
+            text = "%s: new senders still see the history that all have shared; to end that, set memory.shared = false"
+            _log.warning(text, self._agent.name)
         self._loaded_from = context
         return True
 
-    def _restore(self, stored: object) -> None:
-        record = self._record = stored if isinstance(stored, dict) else {}
+    async def begin_call(self, expected: Usage, in_a_row: int | None) -> None:
+        """Count a call at its maximum cost. Raises `BudgetBusy` if others have taken its room, or `CallFailed`."""
+        ledger = self._ledger
+        async with self._beginning:
+            if ledger.exhausted(in_a_row) is not None:
+                raise BudgetBusy("another conversation was faster")
+            ledger.begin(expected)
+            try:
+                if ledger.budget.has_totals and not await self.save():  # or a restart would forget this call
+                    raise CallFailed("store", "the agent's spending could not be stored", spent=False)
+            except BaseException:
+                ledger.cancel(expected)
+                raise
+            if not ledger.has_room_for(expected):
+                ledger.cancel(expected)
+                await self.save()
+                raise BudgetBusy("another replica was faster")
+
+    async def save(self) -> bool:
+        """Store what is new of the memory and spending. Return False if the spending could not be stored."""
+        context, self.has_news = self._agent._context, False
+        if context is None or context.store is None or not self._saves_spending:
+            return True
+        return await asyncio.shield(self._save())  # a cancelled write may take effect, and would be added again
+
+    async def _save(self) -> bool:
+        async with self._in_store:
+            is_saved, failure = False, None
+            for key, memory in [*self._by_sender.items()]:
+                try:
+                    if memory.has_changed:
+                        await self._save_history(key, memory)
+                except Exception as error:  # noqa: BLE001  # the next save tries again
+                    failure = error
+            try:
+                await self._save_record()
+                is_saved = True
+            except Exception as error:  # noqa: BLE001  # likewise
+                failure = error
+        if failure is not None:
+            self._agent.counts.add("memory_failures")
+            _log.error("%s: could not store its memory and spending", self._agent.name, exc_info=failure)
+        return is_saved
+
+    async def _save_record(self) -> None:
+        ledger, now = self._ledger, self._clock.time()
+        unsaved, total = ledger.take_unsaved()
+        memory = self.shared.copy() if self._saves_memory and self.window.shared else None
+        running = {self._agent.id: now + self._timeout} if ledger.running and ledger.budget.has_totals else {}
+
+        def add(stored: Any) -> dict[str, Any]:  # noqa: ANN401  # a record
+            record: dict[str, Any] = {"memory": [], "spent": {}, **(stored or {})}
+            known = None if stored is None else Spent.from_plain(record["spent"])
+            spent = known.plus(unsaved) if known is not None and ledger.is_current(known) else total
+            record |= {"spent": record["spent"] | spent.to_plain(), "running": self._others_in(record) | running}
+            if memory is not None:
+                record["memory"] = memory.added_to(None if stored is None else record["memory"])
+            return record
+
         try:
-            self.shared.restore(record.get("memory"))
+            record = await self._update(self._key, add)
+        except Exception as error:
+            ledger.put_back(unsaved, may_be_saved=isinstance(error, OutcomeUnknown))
+            raise
+        if memory is not None:
+            self.shared.mark_saved(memory)
+        self._restore(record)
+
+    async def _refresh(self) -> None:
+        """Read what other replicas have added."""
+        if self._loaded_from is None or self._loaded_from is not self._agent._context:
+            return
+        try:
+            async with self._in_store:
+                self._restore(await self._get(self._key))
+        except Exception:  # noqa: BLE001  # a call that a budget limits has to reach the store anyway
+            _log.exception("%s: could not read what its replicas have stored", self._agent.name)
+
+    async def _include_own_record(self) -> None:
+        """Add to the seat's record what this key has stored before it shared a seat."""
+        agent_id, own_key = self._agent.id, f"conversation:{self._agent.id}"
+        if own_key == self._key or (own := await self._get(own_key)) is None:
+            return
+
+        def include(stored: Any) -> Any:  # noqa: ANN401  # a record
+            if stored is None:
+                return own | {"includes": [agent_id]}
+            if agent_id in stored.get("includes", ()):
+                return stored
+            spent, more = Spent.from_plain(stored["spent"]), Spent.from_plain(own["spent"])
+            if self._ledger.is_current(more):
+                spent = spent.plus(more) if self._ledger.is_current(spent) else more
+            return stored | {
+                "spent": stored["spent"] | spent.to_plain(),
+                "memory": stored["memory"] or own["memory"],
+                "includes": [*stored.get("includes", ()), agent_id],
+            }
+
+        try:
+            await self._update(self._key, include)
+        except (AttributeError, KeyError, TypeError, ValueError):
+            self._restore({})  # what was spent is unknown
+            _log.exception("%s: %r or %r is damaged", self._agent.name, own_key, self._key)
+
+    def _restore(self, stored: object) -> None:
+        record = stored if isinstance(stored, dict) else {}
+        self._ledger.runs_elsewhere = self._ledger.budget.has_totals and bool(self._others_in(record))
+        if stored is None or not self._saves_spending:
+            return
+        try:
+            if self._saves_memory:
+                self.shared.restore(record.get("memory"))
         except ValueError:
             self._agent.counts.add("memory_lost")
             self._saves_memory = False
@@ -101,35 +263,38 @@ class Records:
             self._ledger.restore(record.get("spent"))
         except ValueError:
             self._agent.counts.add("memory_lost")
-            self._record = None
+            self._saves_spending = False
             _log.exception(
                 "%s: its spending record in %r is damaged; see `converge store check`", self._agent.name, self._key
             )
 
-    async def save(self) -> bool:
-        """Store the memory and spending. Return False on failure."""
-        context, self.has_news = self._agent._context, False
-        if context is None or context.store is None or self._record is None:
-            return True
-        changed = {key: memory for key, memory in self._by_sender.items() if memory.has_changed}
-        for memory in changed.values():
-            memory.has_changed = False
-        try:
-            for key, memory in changed.items():
-                await context.run(context.store.put, key, {"state": memory.to_plain(), "used_at": self._clock.time()})
-            await context.run(context.store.put, self._key, self._present(self._record))
-        except Exception:  # noqa: BLE001  # only a restart would miss the record
-            self._agent.counts.add("memory_failures")
-            _log.exception("%s: could not store its memory and spending", self._agent.name)
-            return False
-        return True
+    def _others_in(self, record: dict[str, Any]) -> dict[str, float]:
+        """Return the entries of `running` that belong to other replicas, and have not expired."""
+        running, now = record.get("running"), self._clock.time()
+        return {
+            key: until
+            for key, until in (running.items() if isinstance(running, dict) else ())
+            if key != self._agent.id and isinstance(until, int | float) and now < until
+        }
 
-    def _present(self, stored: dict[str, Any]) -> dict[str, Any]:
-        record = {"memory": [], **stored, "spent": stored["spent"] | self._ledger.spent.to_plain()}
-        if self._saves_memory and self.window.shared:
-            record["memory"] = self.shared.to_plain()
-        return record
+    # -- the store
+
+    async def _get(self, key: str) -> Any:  # noqa: ANN401  # a record
+        context = self._agent.context
+        assert context.store is not None  # the callers have checked
+        return await context.run(context.store.get, key)
+
+    async def _update(self, key: str, change: Callable[[Any], Any]) -> Any:  # noqa: ANN401  # a record
+        context = self._agent.context
+        assert context.store is not None  # as above
+        self._versioned = store = await context.run(versioned, context.store)
+        return await context.run(partial(update, store, key, change, is_counter=True))
 
     @property
     def _key(self) -> str:
-        return f"conversation:{self._agent.id}"
+        context = self._agent._context
+        return f"conversation:{self._agent.id if context is None else context.seat_id}"
+
+
+def _history_key(agent: str, sender: str, is_verified: bool) -> str:
+    return f"agent-session:{hashlib.sha256(ascii((agent, sender, is_verified)).encode()).hexdigest()}"

@@ -1,0 +1,79 @@
+"""Reading a model's vote or bid. A near miss has one meaning, so it is not worth another call."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Mapping
+from decimal import Decimal
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+
+__all__ = ["answer_validator", "is_question"]
+
+_INPUTS: Final = {"vote": {"question", "options"}, "bid": {"item"}}
+_MARKS: Final = " \t\r\n\"'`*"
+_NUMBER: Final = re.compile(r"-?\d+(\.\d+)?")
+
+
+def is_question(task: Task) -> bool:
+    """Return whether a pool asks for a vote or a bid by `task`."""
+    return task.inputs.keys() == _INPUTS.get(task.evaluator) and task.outputs is not None
+
+
+def answer_validator(task: Task) -> Callable[[object], Plain] | None:
+    """Return the check of answers, if a pool asks for a vote or a bid by `task`.
+
+    It returns the option, the amount, or None for a pass, and raises `ValueError` if there is no clear one. It accepts
+    near misses: `"No."`, a number or null as text, and a mapping with a key `vote` or `bid`, `answer` or `result`.
+    """
+    if not is_question(task):
+        return None
+    read = partial(_option, task.inputs["options"]) if task.evaluator == "vote" else _amount
+    return lambda answer: read(_unwrapped(answer, task.evaluator))
+
+
+def _unwrapped(answer: object, kind: str) -> object:
+    if isinstance(answer, str) and (text := answer.strip().removeprefix("```json").strip("`\r\n ")).startswith("{"):
+        try:
+            fields = json.loads(text)
+        except (ValueError, RecursionError):
+            return answer
+    else:
+        fields = answer
+    if isinstance(fields, Mapping):
+        answer = next((fields[name] for name in (kind, "answer", "result") if name in fields), answer)
+    return float(answer) if isinstance(answer, Decimal) else answer
+
+
+def _option(options: Any, answer: object) -> Plain:  # noqa: ANN401  # a list of plain values
+    same = [each for each in options if each == answer and isinstance(each, bool) == isinstance(answer, bool)]
+    near = [each for each in options if answer is not None and _meaning(each) == _meaning(answer)]
+    if not same and len(near) != 1:
+        raise ValueError(f"{answer!r:.200} is not one of {options!r:.300}")
+    option: Plain = (same or near)[0]
+    return option
+
+
+def _amount(answer: object) -> Plain:
+    amount = _meaning(answer) if isinstance(answer, str) else answer
+    if amount in (None, "null", "none", "pass"):
+        return None
+    if isinstance(amount, Decimal):
+        amount = float(amount)
+    if isinstance(amount, bool) or not isinstance(amount, int | float) or not 0 <= amount < math.inf:
+        raise ValueError(f"{answer!r:.200} is neither a number from 0 up, nor null")
+    return amount
+
+
+def _meaning(value: object) -> str | Decimal:
+    """Return `value` without its case, quotes, emphasis and full stop."""
+    text = str(value).lstrip(_MARKS).rstrip(_MARKS + ".!").casefold()
+    return Decimal(text) if _NUMBER.fullmatch(text) else text
