@@ -23,11 +23,13 @@ class RemoteAgent(AgentExecutor):
     def __init__(self):
         self.started, self.answers, self.cancelled, self.requests = [], [], [], []
         self.faults = {}
+        self.orders = []  # in place of the first parts of the next messages; the reply repeats one that is unknown
         self.go = asyncio.Event()
 
     async def execute(self, context, event_queue):
         message, task = context.message, TaskUpdater(event_queue, context.task_id, context.context_id)
-        order = from_parts(message.parts[:1])
+        parts = to_parts(self.orders.pop(0)) if self.orders else message.parts
+        order = from_parts(parts[:1])
 
         def say(value):
             return task.new_agent_message(to_parts(value))
@@ -53,7 +55,7 @@ class RemoteAgent(AgentExecutor):
             await task.start_work(say("reading"))
             await task.start_work(say("writing"))
             await self.go.wait()
-        for part in message.parts[1:] or message.parts:
+        for part in parts[1:] or parts:
             await task.add_artifact([part])
         if order == "several":
             await task.add_artifact(to_parts(b"\x00\xff"))

@@ -16,7 +16,9 @@ from urllib.parse import urlsplit
 
 from attrs import asdict, field, frozen, validators
 
+from converge.a2a._answers import answer_in, is_question
 from converge.app import GiveUp, Retry, Worker, current_journal, emit, receive
+from converge.coordination.members import Members
 from converge.core.decisions import SubmitBid, Vote
 from converge.core.errors import OutcomeUnknown, StoreUnavailable, VersionConflict
 from converge.core.plain import fit_numbers, parse_json
@@ -148,6 +150,8 @@ class A2AAgent(Worker):
             if "result" in outcome:
                 break
             if "question" in outcome:
+                if is_question(task):  # nobody would answer
+                    raise GiveUp(f"the remote agent gave no {task.evaluator}, but asked {outcome['question']!r:.200}")
                 await emit({"type": "input_required", "question": outcome["question"]})
                 values, before = [await receive("input")], outcome
                 continue
@@ -160,7 +164,7 @@ class A2AAgent(Worker):
                     raise RemoteTaskFailed(outcome["error"])
             values, before = first, {"context_id": session["a2a_context"]}
         await journal.save_session({"a2a_context": outcome["context_id"]})
-        return _parsed(outcome["result"], task.outputs)
+        return answer_in(outcome["result"], task) if is_question(task) else _parsed(outcome["result"], task.outputs)
 
     @property
     def _tasks(self) -> TaskManager:
@@ -257,10 +261,22 @@ class A2AAgent(Worker):
         ids = {key.removeprefix(_PREFIX) for key in tasks.store.list(_PREFIX)}
         for task_id in ids - tasks.open_among(ids) if ids else ():
             task, record = tasks.get_task(task_id), tasks.store.get(_PREFIX + task_id)
-            if isinstance(record, dict) and record["agent"] == self.name and (task is None or task.state.is_final):
-                is_done = task is not None and task.state is TaskState.COMPLETED and task.assigned_to == self.id
+            if isinstance(record, dict) and self._follows(record) and (task is None or task.state.is_final):
+                is_done = task is not None and task.state is TaskState.COMPLETED and self._is_replica(task.assigned_to)
                 ended.append((_PREFIX + task_id, record, is_done))
         return ended
+
+    def _follows(self, record: dict[str, Any]) -> bool:
+        """Return whether a record is this agent's. When its `count` grows, `far` becomes `far-1`."""
+        is_renamed = record["agent"].removesuffix("-1") == self.name.removesuffix("-1")
+        return bool(record["agent"] == self.name or (is_renamed and record["url"] == self.options.url))
+
+    def _is_replica(self, agent_id: str | None) -> bool:
+        """Return whether a key is this agent's, or that of the same entry on another machine or before a deploy."""
+        if agent_id in (None, self.id) or self.context.pools is None:
+            return agent_id == self.id
+        own, other = map(Members(self.context.pools).name_of, (self.id, str(agent_id)))
+        return own is not None and other is not None and own.partition("@")[0] == other.partition("@")[0]
 
 
 def _values_of(task: Task) -> list[Plain]:

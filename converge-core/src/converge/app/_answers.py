@@ -151,6 +151,7 @@ def _task_for(call: Call, capability: str) -> Task:
 
 def _how_to_vote(call: Call) -> str:
     text = f"You are {call.shown}, a member of {call.pool!r}. Vote on the question: your result is one of the options."
+    text += " Give it exactly as it is written, and nothing else."
     if call.terms.get("governance") == "veto" and call.terms.get("extra_options"):
         text += " You hold a veto: the option 'veto' blocks the decision, whatever the others vote."
     return text
@@ -161,7 +162,7 @@ def _how_to_bid(call: Call) -> str:
     price = "the next best bid" if call.terms.get("second_price") else "that bid"
     return (
         f"You are {call.shown}, a member of {call.pool!r}. Make a sealed bid for the item. The {best} bid wins, at the "
-        f"price of {price}. Your result is the amount, or null to pass."
+        f"price of {price}. Your result is the amount as a plain number, or null to pass."
     )
 
 

@@ -9,10 +9,12 @@ from attrs import field, frozen, validators
 
 from converge.app import Worker
 from converge.application import import_object
-from converge.core.decisions import SubmitBid, Vote
+from converge.core.decisions import Decision, SubmitBid, Vote
 from converge.extensions.llm import Budget
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from langgraph.pregel import Pregel
 
     from converge.core.identity import Identity
@@ -39,7 +41,7 @@ class LangGraphAgent(Worker):
 
     converge_options: ClassVar[type[_Options]] = _Options
     durable = True
-    answers_by_task = (Vote, SubmitBid)
+    answers_by_task: Collection[type[Decision]] = (Vote, SubmitBid)
     runs_own_tools = True
 
     @classmethod
@@ -63,11 +65,14 @@ class LangGraphAgent(Worker):
         output_price: float = 0.0,
     ) -> None:
         from converge.langgraph._job import checked_graph
+        from converge.langgraph._values import can_answer
 
         super().__init__(identity)
         self.concurrency = concurrency
         self._graph = checked_graph(agent)
         self._prices = Budget(input_price=input_price, output_price=output_price)
+        kinds = {Vote: "vote", SubmitBid: "bid"}
+        self.answers_by_task = [each for each in self.answers_by_task if can_answer(self._graph, kinds[each])]
 
     async def work(self, task: Task) -> Plain:
         """Run the graph on `task`, and return its result."""

@@ -14,6 +14,7 @@ from pydantic_core import to_jsonable_python
 
 from converge.app import GiveUp
 from converge.core.plain import check, fit_numbers, parse_json
+from converge.extensions.llm import answer_validator
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -21,15 +22,26 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.task import Task
 
-__all__ = ["Graph", "input_of", "mismatch", "plain", "result_of", "shown", "shown_arguments"]
+__all__ = ["Graph", "can_answer", "input_of", "mismatch", "plain", "result_of", "shown", "shown_arguments"]
 
 Graph: TypeAlias = Pregel[Any, Any, Any, Any]
 _MAX_SHOWN_CHARS: Final = 4_000
 _DEPTH_IN_JOURNAL: Final = 8
+_ASKED_IN: Final = {"vote": "question", "bid": "item"}
+_NO_ANSWERS: Final = frozenset({"objective", "question", "options", "item", "messages", "vote", "bid"})
+
+
+def can_answer(graph: Graph, kind: str) -> bool:
+    """Return whether `graph` has a place for a pool's question, and one for its "vote" or "bid"."""
+    if (fields := _input_fields(graph)) is None:
+        return _accepts(getattr(graph.channels[str(graph.input_channels)], "ValueType", Any), {})
+    return "messages" in fields or (_ASKED_IN[kind] in fields and _answer_field(graph, kind) is not None)
 
 
 def input_of(graph: Graph, task: Task) -> tuple[object, object]:
     """Return the input and the context for `graph`. Raises `GiveUp` rather than drop a part of `task`."""
+    if answer_validator(task) is not None:
+        return _question_for(graph, task), None
     objective, inputs, fields = task.objective, {**task.inputs}, _input_fields(graph)
     in_context = get_type_hints(graph.context_schema) if graph.context_schema else {}
     context = {name: inputs.pop(name) for name in in_context if name in inputs and name not in (fields or ())} or None
@@ -68,6 +80,11 @@ def input_of(graph: Graph, task: Task) -> tuple[object, object]:
 
 def result_of(graph: Graph, task: Task, output: object) -> Plain:
     """Return the first form of `output` that fits the `outputs` of `task`. Raises `GiveUp` if none does."""
+    if (read_answer := answer_validator(task)) is not None:
+        try:
+            return read_answer(_answer_in(graph, task.evaluator, output))
+        except ValueError as error:
+            raise GiveUp(f"the graph gave no {task.evaluator}: {error}") from None
     problems = []
     for form in _forms(output, task.outputs or {}, is_chat="messages" in (_input_fields(graph) or ())):
         if (problem := mismatch(result := plain(form), task.outputs or {})) is None:
@@ -109,6 +126,37 @@ def shown(text: str) -> str:
 def shown_arguments(arguments: Mapping[str, object]) -> Plain:
     """Return the arguments of a tool, for views. Those that are long or not plain data become a short text."""
     return {name: _shown_value(value) for name, value in arguments.items()}
+
+
+def _question_for(graph: Graph, task: Task) -> dict[str, Any]:
+    """Return the input for a vote or a bid. The objective is only an instruction, which a graph may do without."""
+    if (fields := _input_fields(graph)) is None:
+        return {**task.inputs}
+    message = HumanMessage(f"{_text(task.objective)}\n\n{_text(task.inputs)}") if "messages" in fields else None
+    given = {"objective": task.objective, "messages": [message], **task.inputs}
+    return {name: value for name, value in given.items() if name in fields}
+
+
+def _answer_in(graph: Graph, kind: str, output: object) -> Plain:
+    """Return the part of `output` that is meant as the answer. Raises `ValueError` if the graph has set none."""
+    if (fields := _input_fields(graph)) is None or not isinstance(output, Mapping):
+        return plain(output)
+    name = _answer_field(graph, kind)
+    if name in output:
+        return plain(output[name])
+    if output.get("structured_response") is not None:
+        return plain(output["structured_response"])
+    if "messages" in fields and (reply := _last_message(output)) is not None and reply.type != "human":
+        return str(reply.text)
+    raise ValueError("it has not replied" if name is None else f"it has not set the field {name!r}")
+
+
+def _answer_field(graph: Graph, kind: str) -> str | None:
+    """Return the field of the output that is named for the answer, or else the only one that can be meant."""
+    names = [graph.output_channels] if isinstance(graph.output_channels, str) else [*graph.output_channels]
+    others = [] if "messages" in names else [name for name in names if name not in _NO_ANSWERS]
+    named = (name for name in (kind, "answer", "result") if name in names)
+    return next(named, others[0] if len(others) == 1 else None)
 
 
 def _shown_value(value: object) -> Plain:

@@ -10,11 +10,13 @@ from attrs import asdict, field, frozen, validators
 
 from converge.app import Worker
 from converge.application import import_object
-from converge.core.decisions import SubmitBid, Vote
+from converge.core.decisions import Decision, SubmitBid, Vote
 from converge.extensions.llm import MemoryWindow
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from pydantic_ai.agent import AbstractAgent
 
     from converge.core.identity import Identity
@@ -62,7 +64,7 @@ class PydanticAIAgent(Worker):
 
     converge_options: ClassVar[type[PydanticAIOptions]] = PydanticAIOptions
     durable = True
-    answers_by_task = (Vote, SubmitBid)
+    answers_by_task: Collection[type[Decision]] = (Vote, SubmitBid)
 
     @classmethod
     def from_options(cls, options: PydanticAIOptions, *, identity: Identity, config_folder: Path = Path()) -> Self:
@@ -70,7 +72,7 @@ class PydanticAIAgent(Worker):
         return cls(identity, config_folder=config_folder, **asdict(options, recurse=False))
 
     def __init__(self, identity: Identity, *, config_folder: Path = Path(), **options: Any) -> None:
-        from converge.pydantic_ai._reading import tool_names
+        from converge.pydantic_ai._reading import can_answer, tool_names
 
         super().__init__(identity)
         self.options = given = PydanticAIOptions(**options)
@@ -88,6 +90,8 @@ class PydanticAIAgent(Worker):
             name = getattr(needed, "__name__", needed)
             raise ConfigError(where, f'the agent needs deps of the type {name}; add the option deps = "module:name"')
         self.foreign_tools = [name for toolset in self._agent.toolsets for name in tool_names(toolset)]
+        kinds = {Vote: "vote", SubmitBid: "bid"}
+        self.answers_by_task = [each for each in self.answers_by_task if can_answer(self._agent, kinds[each])]
 
     async def work(self, task: Task) -> Plain:
         """Run the agent on `task`, and return its output as plain data."""

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import inspect
+from contextlib import suppress
 from typing import Any
 
 from pydantic_ai import NativeOutput, PromptedOutput, TextOutput, ToolOutput
+from pydantic_ai.agent import WrapperAgent
 from pydantic_ai.toolsets import (
     AbstractToolset,
     CombinedToolset,
@@ -15,7 +17,25 @@ from pydantic_ai.toolsets import (
     WrapperToolset,
 )
 
-__all__ = ["output_types", "tool_names"]
+from converge.core.tools import value_schema
+
+__all__ = ["can_answer", "has_validators", "output_types", "tool_names"]
+
+
+def has_validators(agent: object) -> bool:
+    """Return whether `agent` has output validators. Pydantic AI then allows no other output type for a run."""
+    while isinstance(agent, WrapperAgent):
+        agent = agent.wrapped
+    return bool(getattr(agent, "_output_validators", ()))  # it has no public name
+
+
+def can_answer(agent: WrapperAgent[Any, Any], kind: str) -> bool:
+    """Return False if `agent` is bound to an output type that has no place for a "vote" or a "bid"."""
+    with suppress(TypeError):  # a type without a schema may be anything
+        if has_validators(agent):
+            fields: list[Any] = [value_schema(each).get("properties") for each in output_types(agent.output_type)]
+            return any(names is None or names.keys() & {kind, "answer", "result"} for names in fields)
+    return True
 
 
 def tool_names(toolset: AbstractToolset[Any]) -> list[str]:

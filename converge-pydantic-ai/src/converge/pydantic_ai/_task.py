@@ -6,6 +6,7 @@ import json
 import logging
 import operator
 from contextlib import suppress
+from dataclasses import dataclass, replace
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Any
 
@@ -18,20 +19,25 @@ from pydantic_ai import (
     RunContext,
     StructuredDict,
     TextPart,
+    ToolCallPart,
     ToolOutput,
 )
-from pydantic_ai.capabilities import ReinjectSystemPrompt
+from pydantic_ai.capabilities import AbstractCapability, ReinjectSystemPrompt
 from pydantic_ai.durable_exec import is_non_retryable
 
 from converge.app import GiveUp, current_journal
 from converge.core.plain import parse_json, to_json
 from converge.core.tools import as_plain, value_schema
-from converge.extensions.llm import result_validator, task_message
+from converge.extensions.llm import answer_validator, result_validator, task_message
 from converge.pydantic_ai._durable import Durability, DurableAgent
-from converge.pydantic_ai._reading import output_types
+from converge.pydantic_ai._reading import has_validators, output_types
 from converge.pydantic_ai._steps import Steps
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from pydantic_ai.models import ModelRequestContext
+
     from converge.core.plain import Plain
     from converge.core.task import Task
     from converge.extensions.llm import MemoryWindow
@@ -39,6 +45,7 @@ if TYPE_CHECKING:
 
 __all__ = ["run_task"]
 
+_REPORT = "final_result"
 _log = logging.getLogger(__name__)
 
 
@@ -51,15 +58,21 @@ async def run_task(agent: DurableAgent[Any, Any], task: Task, deps: object, opti
     for question, answer in _latest(pairs, options.memory):
         history += [ModelRequest.user_text_prompt(question), ModelResponse([TextPart(answer)])]
     schema = None if task.outputs in (None, _schema_of(agent.output_type)) else task.outputs
+    capabilities: list[AbstractCapability[Any]] = [ReinjectSystemPrompt()] if history else []
+    if (read_answer := answer_validator(task)) is not None:
+        if has_validators(agent):  # they take only the agent's own type
+            schema = None
+        else:
+            capabilities.append(_AnswerInText(read_answer))
     steps = Steps(journal, "", emits=True, streams=options.stream)
     try:
-        output_type: Any = None if schema is None else _output_type(schema)
+        output_type: Any = None if schema is None else _output_type(schema, read_answer)
         run = await agent.wrapped.run(
             [request.content, *files] if files else request.content,
             output_type=output_type,
             message_history=history,
             deps=deps,
-            capabilities=[*([ReinjectSystemPrompt()] if history else []), Durability(steps)],
+            capabilities=[*capabilities, Durability(steps)],
             infer_name=False,
         )
     except Exception as error:
@@ -67,9 +80,29 @@ async def run_task(agent: DurableAgent[Any, Any], task: Task, deps: object, opti
             raise GiveUp(f"{type(error).__name__}: {error}") from error
         raise
     result = as_plain(run.output, "the output of the agent")
+    try:
+        result = result if read_answer is None else read_answer(result)
+    except ValueError as error:
+        raise GiveUp(f"the output of the agent is no {task.evaluator}: {error}") from None
     answer = result if isinstance(result, str) else json.dumps(to_json(result), ensure_ascii=False)
     await journal.save_session(_latest([*pairs, [request.content, answer]], options.memory))
     return result
+
+
+@dataclass
+class _AnswerInText(AbstractCapability[Any]):
+    """Takes a text that is a clear answer as a report. To allow text output would let every model reply in prose."""
+
+    read_answer: Callable[[object], Plain]
+
+    async def after_model_request(
+        self, ctx: RunContext[Any], *, request_context: ModelRequestContext, response: ModelResponse
+    ) -> ModelResponse:
+        if response.text and not response.tool_calls and response.finish_reason in (None, "stop"):
+            with suppress(ValueError):
+                report = ToolCallPart(_REPORT, {"result": self.read_answer(response.text)}, f"text-{ctx.run_step}")
+                return replace(response, parts=[*response.parts, report])
+        return response
 
 
 def _latest(pairs: list[Any], window: MemoryWindow) -> list[Any]:
@@ -100,7 +133,7 @@ def _as_written(ctx: RunContext[Any], arguments: Any) -> Any:  # noqa: ANN401  #
     return arguments
 
 
-def _output_type(schema: Any) -> ToolOutput[Plain]:  # noqa: ANN401  # JSON
+def _output_type(schema: Any, read_answer: Callable[[object], Plain] | None) -> ToolOutput[Plain]:  # noqa: ANN401  # JSON
     """Return an output that fits `schema`. The model gives it as `{"result": …}`, since arguments are an object."""
     definitions = {key: schema[key] for key in ("$defs", "definitions") if key in schema}
     result = {key: value for key, value in schema.items() if key not in definitions}
@@ -109,10 +142,12 @@ def _output_type(schema: Any) -> ToolOutput[Plain]:  # noqa: ANN401  # JSON
 
     async def report(ctx: RunContext[Any], arguments: Any) -> Any:  # noqa: ANN401  # replaced below
         try:
+            if read_answer is not None:
+                return read_answer(arguments)
             arguments = checked(_as_written(ctx, arguments))
         except ValueError as error:
             raise ModelRetry(str(error)) from None
         return arguments["result"]
 
     report.__annotations__["arguments"] = StructuredDict(enclosing)
-    return ToolOutput(report, name="final_result", description="Report the result. This ends the task.")
+    return ToolOutput(report, name=_REPORT, description="Report the result. This ends the task.")
