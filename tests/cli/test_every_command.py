@@ -157,9 +157,10 @@ def test_the_installation_and_its_agents_are_shown(converge):
 
 def test_a_pool_and_the_keys_of_its_members_are_shown_and_changed(converge):
     assert "bike" in converge("pools", "show", "fleet")
-    converge("pools", "set", "fleet", "--governance", '{use="dictatorial", leader_id="bike"}')
-    assert "names bike" in converge("pools", "remove", "fleet", "bike", code=1)
-    converge("pools", "set", "fleet", "--governance", "none")
+    leader = '{use="dictatorial", leader_id="bike"}'
+    assert "bike cannot vote" in converge("pools", "set", "fleet", "--governance", leader, code=1)
+    assert "Set the governance" in converge("pools", "set", "fleet", "--governance", "none")
+    assert "has no member" in converge("pools", "remove", "fleet", "boat", code=1)
     assert "was not removed" in converge("pools", "add", "fleet", "bike", code=1)
     assert "live" in converge("keys", "list", "bike")
     assert "Did you mean 'bike'" in converge("keys", "rotate", "bikke", code=1)
