@@ -15,8 +15,8 @@ PUBLIC = {
     "converge.application": ". application config tools",
     "converge.cli": ". main",
     "converge.coordination": (
-        ". approvals ballots bidding consensus contract_net delegation errors negotiation paths pool_manager "
-        "retention task_io task_manager task_trust"
+        ". approvals ballots bidding consensus contract_net delegation errors members negotiation paths "
+        "pool_manager retention task_io task_manager task_trust"
     ),
     "converge.core": (
         ". agent capability clock decisions errors identity message plain pool store task text tools topic trust"

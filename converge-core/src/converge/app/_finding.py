@@ -25,7 +25,10 @@ _SEAT = re.compile(r"(?P<entry>.+?)(?:-(?P<number>[1-9]\d*))?(?P<machine>@[0-9a-
 
 @frozen(kw_only=True)
 class FoundAgent:
-    """An agent that runs, with the `ids` of its replicas. An agent without a name has its id as `name`."""
+    """An agent that runs, with the `ids` of its replicas.
+
+    One without an enrolled name, such as a task function, goes by its capability, or by its id if it has several.
+    """
 
     name: str
     ids: list[str]
@@ -65,31 +68,22 @@ def _found(context: AgentContext, capability: str | None, topic: str | None) -> 
     from converge.coordination._subscriptions import subscriptions_in  # the processes of functions import this module
     from converge.network.discovery import DiscoveryQuery
 
-    discovery, pools = context.network.discovery, context.pools
+    pools = context.pools
     assert pools is not None  # an app has them
     descriptors = context.network.discover(DiscoveryQuery(capabilities=[] if capability is None else [capability]))
     subscriptions = {each.capability: each for each in subscriptions_in(pools.store)}
-    nodes = [] if discovery is None or discovery.nodes is None else discovery.nodes.nodes()
-    names = {agent.id: agent.name for node in nodes for agent in node.agents}
     keys = read_keys(pools.store, (each.id for each in descriptors))
     found: dict[str, dict[str, set[str]]] = {}
     for each in descriptors:
-        offers = {offer.name for offer in each.capabilities if not offer.name.startswith("seat:")}
-        topics = [*each.topics, *(Topic(subscriptions[name].topic) for name in offers & subscriptions.keys())]
+        offers = [offer.name for offer in each.capabilities if not offer.name.startswith("seat:")]
+        subscribed = [subscriptions[name] for name in offers if name in subscriptions]
+        topics, key = [*each.topics, *(Topic(one.topic) for one in subscribed)], keys[each.id]
         is_wanted = topic is None or any(Topic(topic).matches(own) for own in topics)
-        if is_wanted and (offers or topics or keys[each.id].name) and keys[each.id].ending is None:
-            name = keys[each.id].name or _name_by_capability(offers, names.get(each.id, each.id))
+        if is_wanted and (offers or topics or key.name) and key.ending is None:
+            name = key.name or next((one.name for one in subscribed), offers[0] if len(offers) == 1 else each.id)
             row = found.setdefault(name, {"ids": set(), "capabilities": set(), "topics": set(), "pools": set()})
             row["ids"].add(each.id)
-            row["capabilities"] |= offers
+            row["capabilities"].update(offers)
             row["topics"].update(own.namespace for own in topics)
             row["pools"].update(pools.get_pools_for_agent(each.id))
     return [{"name": name, **{key: [*sorted(texts)] for key, texts in found[name].items()}} for name in sorted(found)]
-
-
-def _name_by_capability(offers: set[str], otherwise: str) -> str:
-    """Return the name of an agent that has enrolled none: an app's agent has its name as a capability."""
-    entry = re.sub(r"-\d+$", "", otherwise)
-    if len(offers) == 1 and (entry in offers or len(otherwise) == 64):  # the node's record lags behind by a second
-        return next(iter(offers))
-    return entry if entry in offers else otherwise

@@ -48,7 +48,7 @@ from converge.core.task import Task
 from converge.core.tools import ToolCall, calling, current_call
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
 
     from converge.app._client import Client
     from converge.app._schedule import Schedule
@@ -304,7 +304,7 @@ class FunctionWorker(Worker):
     converge_options: ClassVar[type[FunctionOptions]] = FunctionOptions
     journal_kind = "function"
     _needs_name = False
-    _before_start: Callable[[], None] | None = None  # may wait for the store
+    _subscribe: Callable[[AgentContext], Awaitable[asyncio.Task[None]]] | None = None  # if it handles events
 
     @classmethod
     def from_options(
@@ -358,8 +358,8 @@ class FunctionWorker(Worker):
 
     async def on_start(self) -> None:
         """Start submitting scheduled tasks."""
-        if self._before_start is not None:
-            await self.context.node.caller(self.context.tasks)(self._before_start)
+        if self._subscribe is not None:
+            self._following = await self._subscribe(self.context)
         if self._timetable is not None:
             self._following = asyncio.create_task(self._timetable.follow(self.context))
 

@@ -99,13 +99,13 @@ class Member(Worker):
         return None if amount is None else SubmitBid(auction_id, amount, self.name)
 
     async def _vote(self, call: Message) -> Decision | None:
-        from converge.coordination.ballots import PoolBallots, seat_in  # as above
+        from converge.coordination.ballots import PoolBallots, _seat_in  # as above
 
         assert self.context.pools is not None  # an app has them
         ballot = await self.context.run(PoolBallots(self.context.pools).get, str(call.payload["ballot"]))
         if ballot is None or ballot.is_closed:
             return None
-        seat = await self.context.run(seat_in, self.context.pools.store, ballot, self.id)
+        seat = await self.context.run(_seat_in, self.context.pools.store, ballot, self.id)
         if not ballot.is_elector(seat) or seat in ballot.votes:
             return None
         option = await self._call(self.vote, ballot.question, [*ballot.options, *ballot.extra_options.get(seat, ())])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeVar, overload
@@ -9,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeVar, over
 from converge.app._attempt import current_replay
 from converge.app._callables import Callee
 from converge.app._durable.journal import recorded
-from converge.app._functions import FunctionWorker, TaskFunction
+from converge.app._functions import TaskFunction
 from converge.app._worker import current_agent
 from converge.application._registry import Registered
 from converge.coordination._subscriptions import Subscription, subscriptions_in
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from converge.core.identity import Identity
     from converge.core.plain import Plain
     from converge.core.task import Task
+    from converge.runtime.context import AgentContext
 
 __all__ = ["AppTopic"]
 
@@ -155,15 +157,15 @@ class _Tasks(Registered):
         hooks: TaskHooks | None = getattr(self._program, "_hooks", None)
         self._task._hooks = hooks or self._task._hooks
         worker = self._task.agent(identity)
-        worker._before_start = partial(self._subscribe, worker)
+        worker._subscribe = self._subscribe
         return worker
 
-    def _subscribe(self, worker: FunctionWorker) -> None:
-        from converge.app._backlog import adopt_backlog  # only a worker needs it
+    async def _subscribe(self, context: AgentContext) -> asyncio.Task[None]:
+        from converge.app._backlog import follow_backlog  # only a worker needs it
 
-        assert worker.context.tasks is not None  # a worker has them
-        self.subscription.save(versioned(worker.context.tasks.store))
-        adopt_backlog(worker.context.tasks, self.subscription, self._origin)
+        assert context.tasks is not None  # a worker has them
+        await context.node.caller(context.tasks)(self.subscription.save, versioned(context.tasks.store))
+        return asyncio.create_task(follow_backlog(context, self.subscription, self._origin))
 
 
 class _Subscription(Registered):

@@ -19,7 +19,7 @@ from converge.core.store import DELETED
 from converge.network.nodes import NodeDirectory
 from converge.network.transport._inheritance import Inheritance
 from converge.network.transport.store import StoreTransport
-from converge.runtime.dead_letters import hand_over_dead_letters
+from converge.runtime.dead_letters import _hand_over_dead_letters
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -202,7 +202,7 @@ class Naming:
             if other.runs_on(alive):
                 self._warn_of_twin(named, other, heard)
             elif other.number < own.number and _last_seen(other, heard) < own.since + _OVERLAP_SEC:
-                record = self._replace(named, key, other)
+                record = self._replace(named, key, other) if self._joins_pools_of(named, key) else record
         former = frozenset(key for key, other in record.replicas.items() if other.heir == named.key)
         named.runtime.transport._former_ids |= former
         for key in former:
@@ -230,8 +230,10 @@ class Naming:
             replica = self._records[named.name].replicas[key]
             if replica.is_due and read_key(self._store, key).ending is None:
                 self.names.end(key, RETIRED, "its rotation")
-            self._take_seats(named, key)
-            hand_over_dead_letters(self._store, key, named.key)
+            for pool in self._pools.get_pools_for_agent(key):
+                if pool in self._pools.get_pools_for_agent(named.key):
+                    self._pools.leave_pool(key, pool)
+            _hand_over_dead_letters(self._store, key, named.key)
             inheritance = Inheritance(self._store, key, named.key)
             inheritance.begin(is_final=read_key(self._store, key).ending is not None)
             self._inheritances[key, named.key] = inheritance
@@ -240,12 +242,16 @@ class Naming:
             if count := inheritance.move(topics):
                 _log.info("%s inherits %d messages from its former key %s", named.member.name, count, key[:8])
 
-    def _take_seats(self, named: Named, key: str) -> None:
+    def _joins_pools_of(self, named: Named, key: str) -> bool:
+        """Join the pools of `key`, and return whether all admit the new key. Only then does that inherit anything."""
+        if (named.key, key) in self._told:  # checking a token again each second would cost too much
+            return False
         for pool in self._pools.get_pools_for_agent(key):
-            if self._pools.join_pool(named.key, pool, token=self._token_of(pool)):
-                self._pools.leave_pool(key, pool)
-            else:
-                self._warn_once("pool %r does not admit the new key of %s, %s", pool, named.member.name, named.key)
+            if not self._pools.join_pool(named.key, pool, token=self._token_of(pool)):
+                self._told.add((named.key, key))
+                _log.warning("pool %r does not admit the new key of %s, %s", pool, named.member.name, named.key)
+                return False
+        return True
 
     def _warn_once(self, text: str, *args: object) -> None:
         if (text, args) not in self._told:

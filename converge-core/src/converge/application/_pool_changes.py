@@ -28,10 +28,12 @@ if TYPE_CHECKING:
     from converge.application.config import Config
     from converge.coordination._pools import PoolRecord
     from converge.coordination.pool_manager import PoolManager
+    from converge.core.agent import Agent
 
 __all__ = ["PoolChanges"]
 
 _OPTIONS = {"admission_policy": "admission", "trust_model": "trust", "trust_threshold": "trust-threshold"}
+_HOW = "a Member with a method vote or bid can, and so can a model's agent"
 _log = logging.getLogger(__name__)
 
 
@@ -47,33 +49,25 @@ class PoolChanges:
         self._node_id = node_id
         self._token_of = token_of
 
-    def apply(self, members: Sequence[Member], *, is_quiet: bool) -> None:
-        """Check and apply the settings of each pool, for a run of these `members`. Raises `ConfigError`."""
+    def check(self, agents: Sequence[tuple[Member, Agent]]) -> None:
+        """Name those of `agents` that cannot vote or bid. Raises `ConfigError` for a governance that cannot work."""
         for index, pool in enumerate(self._config.pools):
-            place = self._config.place(f"[[pools]] {index}")
-            wanted, stored = self._pools._described(spec_of(pool)), self._pools._records.get(pool.id)
-            if wanted.governance is not None:
-                self._check_governance(place, wanted.governance, stored)
-            own = [member for member in members if pool.id in member.config.pools]
-            if (note := self._apply(place, wanted, stored, own)) is not None and not is_quiet:
-                _log.warning("%s", note)
+            here = [(member, agent) for member, agent in agents if pool.id in member.config.pools]
+            if (table := self._pools._described(spec_of(pool)).governance) is not None:
+                self._check_governance(self._config.place(f"[[pools]] {index}"), pool.id, table, here)
+            kind = BID if table is None else VOTE
+            names = [member.name for member, agent in here if agent._way_to_answer(kind) == UNABLE]
+            if names and (kind == VOTE or any(agent._is_bidder() for _, agent in here)):
+                _log.warning("pool %r does not ask %s, which cannot %s; %s", pool.id, ", ".join(names), kind, _HOW)
 
-    def check_answers(self) -> None:
-        """Name the members here that cannot vote or bid. Raises `ConfigError` if the governance depends on one."""
-        for pool in self._config.pools:
-            here = [each for each in self._naming.here.values() if pool.id in each.member.config.pools]
-            agents = {each.member.name: each.runtime.agent for each in here}
-            governance = self._pools.governance_table(pool.id)
-            named = [] if governance is None else named_in(self._pools.governance(pool.id, governance), governance)
-            for each in here:
-                is_named = not {each.name, each.member.name, each.key}.isdisjoint(named)
-                if is_named and each.runtime.agent._way_to_answer(VOTE) == UNABLE:
-                    text = f"the governance of pool {pool.id!r} names {each.member.name}, which cannot vote; {_HOW}"
-                    raise ConfigError(each.member.config.place, text)
-            has_bidders = governance is None and any(agent._is_bidder() for agent in agents.values())
-            for kind, is_needed in ((VOTE, governance is not None), (BID, has_bidders)):
-                if is_needed and (names := [name for name, it in agents.items() if it._way_to_answer(kind) == UNABLE]):
-                    _log.warning("pool %r does not ask %s, which cannot %s; %s", pool.id, ", ".join(names), kind, _HOW)
+    def apply(self, members: Sequence[Member], *, is_quiet: bool) -> None:
+        """Apply the settings of each pool, for a run of these `members`. Raises `ConfigError`."""
+        for index, pool in enumerate(self._config.pools):
+            wanted, stored = self._pools._described(spec_of(pool)), self._pools._records.get(pool.id)
+            own = [member for member in members if pool.id in member.config.pools]
+            note = self._apply(self._config.place(f"[[pools]] {index}"), wanted, stored, own)
+            if note is not None and not is_quiet:
+                _log.warning("%s", note)
 
     def report_omitted(self) -> None:
         """Name the members that nothing here declares or runs, since votes and auctions wait for them."""
@@ -101,9 +95,16 @@ class PoolChanges:
                 names |= {f"{entry.name}-1"} if entry.count > 1 else set()
         return names
 
-    def _check_governance(self, place: str, table: dict[str, Any], stored: PoolRecord) -> None:
-        model = self._pools.governance(stored.id, table)
+    def _check_governance(
+        self, place: str, pool_id: str, table: dict[str, Any], agents: Sequence[tuple[Member, Agent]]
+    ) -> None:
+        model, stored = self._pools.governance(pool_id, table), self._pools._records.get(pool_id)
         named = named_in(model, table)
+        for member, agent in agents:
+            spellings = {member.name, name_of(member.config, member.number), member.identity.fingerprint}
+            if agent._way_to_answer(VOTE) == UNABLE and not spellings.isdisjoint(named):
+                text = f"the governance of pool {pool_id!r} names {member.name}, which cannot vote; {_HOW}"
+                raise ConfigError(member.config.place, text)
         others = [text for text in model.extra_options() if text not in named and text not in stored.members]
         if texts := [text for text in (*named, *others) if not is_fingerprint(text)]:
             declared, seats = self._declared(stored.id, with_machines=False), Seats(self._pools.store, stored)
@@ -161,9 +162,6 @@ class PoolChanges:
         keys = read_keys(self._pools.store, pool.members).values()
         names = sorted({shorten_ids(key.who) for key in keys if not self._pools._admits(pool, key, None)})
         return f"; not on its list, but members until `converge pools remove`: {', '.join(names)}" if names else ""
-
-
-_HOW = "a Member with a method vote or bid can, and so can a model's agent"
 
 
 def _differences(wanted: PoolRecord, settings: Mapping[str, Any], token: str | None) -> dict[str, Any]:

@@ -329,11 +329,11 @@ class Application:
         config, naming = self._config, self._naming
         changes = PoolChanges(config, builder.pools, naming, builder._node.id, self._plugins.pool_token)
         if config.pools:
+            await on_store(changes.check, [(member, runtimes[member.name].agent) for member in self._members])
             everyone = members(config) if config.run.processes > 1 and self._has_own_keys else self._members
             await on_store(partial(changes.apply, everyone, is_quiet=self._process > 0))
         await self._enrol(builder, self._members, runtimes)
         if config.pools:
-            await on_store(changes.check_answers)
             # First, so that no vote begins with a part of its electorate.
             for member in await on_store(naming.enrol_others, self._registered_members()):
                 await on_store(naming.join_pools, member)

@@ -164,5 +164,6 @@ def _addressed(call: Call, seat_id: str, seat: Seat | None, store: VersionedStor
 
 
 def _was_revoked(store: VersionedStore, replicas: Iterable[str]) -> bool:
-    """Return whether a name without a seated key has lost one by revocation, so that none is about to come back."""
-    return any(key.ending is not None and key.ending.state == REVOKED for key in read_keys(store, replicas).values())
+    """Return whether a name without a seated key has lost its last by revocation, so that none is about to start."""
+    endings = [key.ending for key in read_keys(store, replicas).values() if key.ending is not None]
+    return bool(endings) and max(endings, key=lambda ending: ending.at).state == REVOKED

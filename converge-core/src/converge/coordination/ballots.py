@@ -429,7 +429,7 @@ def _answer(store: VersionedStore, call: Call, agent_id: str, option: Plain, now
         raise VoteRefused(call.poll, agent_id, str(error)) from None
 
 
-def seat_in(store: VersionedStore, ballot: Ballot, agent_id: str) -> str:
+def _seat_in(store: VersionedStore, ballot: Ballot, agent_id: str) -> str:
     """Return the id under which an agent votes in `ballot`."""
     elector = _elector(store, ballot, read_key(store, agent_id))
     return ballot.replicas.get(elector, elector)
