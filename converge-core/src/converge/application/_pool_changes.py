@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 __all__ = ["PoolChanges"]
 
 _OPTIONS = {"admission_policy": "admission", "trust_model": "trust", "trust_threshold": "trust-threshold"}
-_HOW = "a Member with a method vote or bid can, and so can a model's agent"
+_HOW = "docs/cooperate.md says which agents can"
 _log = logging.getLogger(__name__)
 
 
