@@ -1,4 +1,4 @@
-"""What models answer to a pool's questions, and what that means. Every reader of answers has to agree."""
+"""What models answer to a pool's questions, and what that means."""
 
 from converge.core.task import Task
 

@@ -1,20 +1,8 @@
 """A remote agent votes and bids when its pool asks."""
 
-import pytest
-
-from converge.a2a._answers import answer_in
 from converge.a2a._parts import from_parts
-from converge.app import App, GiveUp
-from tests.llm.answers import BIDS, NO_BIDS, NO_VOTES, VOTES, question
+from converge.app import App
 from tests.with_a2a.remote_agent import serving
-
-
-def test_a_near_miss_is_read_and_anything_else_refused():
-    for options, answer, meant in [*VOTES, *((None, *each) for each in BIDS)]:
-        assert repr(answer_in(answer, question(options))) == repr(meant)
-    for options, answer in [*NO_VOTES, *((None, each) for each in NO_BIDS)]:
-        with pytest.raises(GiveUp, match="the remote agent gave no"):
-            answer_in(answer, question(options))
 
 
 async def test_it_votes_and_bids_and_fails_by_name():

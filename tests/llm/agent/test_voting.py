@@ -2,10 +2,10 @@
 
 import pytest
 
-from converge.app import App
+from converge.app import App, answer_validator
 from converge.core.decisions import Vote
 from converge.core.task import Task
-from converge.extensions.llm import Budget, DecisionRules, LLMAgent, answer_validator
+from converge.extensions.llm import Budget, DecisionRules, LLMAgent
 from tests.llm.agent.conftest import Model, TextModel, calls
 from tests.llm.answers import BIDS, NO_BIDS, NO_VOTES, VOTES, question
 

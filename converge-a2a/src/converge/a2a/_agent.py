@@ -16,8 +16,7 @@ from urllib.parse import urlsplit
 
 from attrs import asdict, field, frozen, validators
 
-from converge.a2a._answers import answer_in, is_question
-from converge.app import GiveUp, Retry, Worker, current_journal, emit, receive
+from converge.app import GiveUp, Retry, Worker, answer_validator, current_journal, emit, receive
 from converge.coordination.members import Members
 from converge.core.decisions import SubmitBid, Vote
 from converge.core.errors import OutcomeUnknown, StoreUnavailable, VersionConflict
@@ -150,7 +149,7 @@ class A2AAgent(Worker):
             if "result" in outcome:
                 break
             if "question" in outcome:
-                if is_question(task):  # nobody would answer
+                if answer_validator(task):  # nobody would answer
                     raise GiveUp(f"the remote agent gave no {task.evaluator}, but asked {outcome['question']!r:.200}")
                 await emit({"type": "input_required", "question": outcome["question"]})
                 values, before = [await receive("input")], outcome
@@ -164,7 +163,12 @@ class A2AAgent(Worker):
                     raise RemoteTaskFailed(outcome["error"])
             values, before = first, {"context_id": session["a2a_context"]}
         await journal.save_session({"a2a_context": outcome["context_id"]})
-        return answer_in(outcome["result"], task) if is_question(task) else _parsed(outcome["result"], task.outputs)
+        if (read_answer := answer_validator(task)) is None:
+            return _parsed(outcome["result"], task.outputs)
+        try:
+            return read_answer(outcome["result"])
+        except ValueError as error:
+            raise GiveUp(f"the remote agent gave no {task.evaluator}: {error}") from None
 
     @property
     def _tasks(self) -> TaskManager:

@@ -27,6 +27,7 @@ from converge.app._functions import TaskFunction
 from converge.app._handle import AnswerFailed, Batch, Handle, TaskFailed
 from converge.app._limits import Limit
 from converge.app._member import Member
+from converge.app._model_answers import answer_validator
 from converge.app._pools import AppPool, BallotReport, BiddingReport, Sale
 from converge.app._spending import update_budget
 from converge.app._streams import emit
@@ -57,6 +58,7 @@ __all__ = [
     "TaskFailed",
     "TaskFunction",
     "Worker",
+    "answer_validator",
     "current_journal",
     "emit",
     "receive",

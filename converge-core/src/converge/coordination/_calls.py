@@ -12,6 +12,7 @@ The closed poll has the answers in its own record, and its calls are deleted.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
@@ -171,5 +172,10 @@ def reason_of(call: Call) -> str:
     return state if call.reason is None else f"{state}: {call.reason}"
 
 
+@lru_cache(16_384)  # a poll reads each of its calls several times (benchmarks/votes.py)
+def _digest(text: str) -> str:
+    return digest(text)
+
+
 def _id_of(poll: str, who: str) -> str:
-    return f"{digest(poll)}:{digest(who)}"
+    return f"{_digest(poll)}:{_digest(who)}"

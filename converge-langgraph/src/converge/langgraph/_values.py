@@ -12,9 +12,8 @@ from langchain_core.messages import BaseMessage, HumanMessage, convert_to_messag
 from langgraph.pregel import Pregel
 from pydantic_core import to_jsonable_python
 
-from converge.app import GiveUp
+from converge.app import GiveUp, answer_validator
 from converge.core.plain import check, fit_numbers, parse_json
-from converge.extensions.llm import answer_validator
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -25,10 +25,10 @@ from pydantic_ai import (
 from pydantic_ai.capabilities import AbstractCapability, ReinjectSystemPrompt
 from pydantic_ai.durable_exec import is_non_retryable
 
-from converge.app import GiveUp, current_journal
+from converge.app import GiveUp, answer_validator, current_journal
 from converge.core.plain import parse_json, to_json
 from converge.core.tools import as_plain, value_schema
-from converge.extensions.llm import answer_validator, result_validator, task_message
+from converge.extensions.llm import result_validator, task_message
 from converge.pydantic_ai._durable import Durability, DurableAgent
 from converge.pydantic_ai._reading import has_validators, output_types
 from converge.pydantic_ai._steps import Steps

@@ -4,7 +4,6 @@ A vendor's library is imported when its provider is created.
 """
 
 from converge.extensions.llm._agent.agent import LLMAgent, LLMAgentOptions
-from converge.extensions.llm._agent.answers import answer_validator
 from converge.extensions.llm._agent.budget import Budget
 from converge.extensions.llm._agent.decisions import DecisionRules
 from converge.extensions.llm._agent.memory import MemoryWindow
@@ -80,7 +79,6 @@ __all__ = [
     "ToolCall",
     "ToolSpec",
     "Usage",
-    "answer_validator",
     "as_chat_provider",
     "provider_error",
     "result_schema",

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 from attrs import field, fields, frozen
 
-from converge.app import GiveUp
+from converge.app import GiveUp, answer_validator
 from converge.core.clock import Clock, SystemClock
 from converge.core.decisions import (
     ClaimTask,
@@ -19,7 +19,6 @@ from converge.core.decisions import (
     SubmitBid,
     Vote,
 )
-from converge.extensions.llm._agent.answers import is_question
 from converge.extensions.llm._agent.budget import CALLS_IN_A_ROW, Budget, Exhausted, Ledger, Spent
 from converge.extensions.llm._agent.decisions import MAX_DECISIONS, DecisionRules
 from converge.extensions.llm._agent.host import Counts, Host
@@ -370,7 +369,9 @@ class LLMAgent(Host):
             self._mail.append(Talk(text, message=message, files=files))
         if self._chooses:
             new = [
-                task for task in pending if (task.id, task.attempt) not in self._seen_tasks and not is_question(task)
+                task
+                for task in pending
+                if (task.id, task.attempt) not in self._seen_tasks and not answer_validator(task)
             ]
             self._seen_tasks = frozenset((task.id, task.attempt) for task in pending)
             if new:
@@ -383,7 +384,7 @@ class LLMAgent(Host):
     def _claimable(self, pending: Sequence[Task]) -> list[Task]:
         """Return the tasks from the first on that the budget allows the agent to start, unless the model chooses."""
         if self._chooses:  # a pool's question is not the model's choice
-            pending = [*filter(is_question, pending)]
+            pending = [*filter(answer_validator, pending)]
         for place, task in enumerate(pending):
             if self._is_from_outside(task):
                 self._ledger.in_a_row = 0

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from attrs import evolve
 
-from converge.app import update_budget
+from converge.app import answer_validator, update_budget
 from converge.core.clock import Clock, backoff
 from converge.core.decisions import (
     Decision,
@@ -17,7 +17,6 @@ from converge.core.decisions import (
     ReleaseTask,
 )
 from converge.core.text import shorten_ids
-from converge.extensions.llm._agent.answers import is_question
 from converge.extensions.llm._agent.budget import CALLS_IN_A_ROW, Ledger
 from converge.extensions.llm._agent.call import CallFailed, call
 from converge.extensions.llm._agent.memory import Talk, TooLong
@@ -124,7 +123,7 @@ class Model:
     def is_too_late(self, task: Task, pause: float) -> bool:
         """Return whether a budget blocks a pool's question until its deadline. The pool is then told why."""
         deadline, spent = task.constraints.get("deadline"), self._agent.exhausted
-        if spent is None or pause <= MAX_PAUSE_SEC or not is_question(task):
+        if spent is None or pause <= MAX_PAUSE_SEC or not answer_validator(task):
             return False
         return isinstance(deadline, int | float) and deadline < self._clock.time() + pause
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from attrs import evolve
 
+from converge.app import answer_validator
 from converge.core.decisions import (
     Decision,
     FailTask,
@@ -17,7 +18,6 @@ from converge.core.decisions import (
     SubmitTask,
 )
 from converge.core.plain import fit_numbers, split_digits
-from converge.extensions.llm._agent.answers import answer_validator
 from converge.extensions.llm._agent.decisions import DECISIONS, Refused, read_decision
 from converge.extensions.llm._agent.memory import Call, Talk, key_of
 from converge.extensions.llm._agent.prompt import (

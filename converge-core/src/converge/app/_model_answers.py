@@ -16,25 +16,20 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.task import Task
 
-__all__ = ["answer_validator", "is_question"]
+__all__ = ["answer_validator"]
 
 _INPUTS: Final = {"vote": {"question", "options"}, "bid": {"item"}}
 _MARKS: Final = " \t\r\n\"'`*"
 _NUMBER: Final = re.compile(r"-?\d+(\.\d+)?")
 
 
-def is_question(task: Task) -> bool:
-    """Return whether a pool asks for a vote or a bid by `task`."""
-    return task.inputs.keys() == _INPUTS.get(task.evaluator) and task.outputs is not None
-
-
 def answer_validator(task: Task) -> Callable[[object], Plain] | None:
-    """Return the check of answers, if a pool asks for a vote or a bid by `task`.
+    """Return the check of answers, if a pool asks for a vote or a bid by `task`, or else None.
 
     It returns the option, the amount, or None for a pass, and raises `ValueError` if there is no clear one. It accepts
     near misses: `"No."`, a number or null as text, and a mapping with a key `vote` or `bid`, `answer` or `result`.
     """
-    if not is_question(task):
+    if task.inputs.keys() != _INPUTS.get(task.evaluator) or task.outputs is None:
         return None
     read = partial(_option, task.inputs["options"]) if task.evaluator == "vote" else _amount
     return lambda answer: read(_unwrapped(answer, task.evaluator))
