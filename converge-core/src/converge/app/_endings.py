@@ -1,16 +1,17 @@
 """The exceptions that end an attempt, and how an error is reported."""
 
 import sys
-from typing import SupportsFloat
+from typing import SupportsFloat, TypeVar
 
-from converge.app._handle import AnswerFailed, StepFailed, TaskFailed
-from converge.core._user_code import describe, traceback_of
+from converge.app._handle import AnswerFailed, StepFailed, TaskFailed, type_name
+from converge.core._user_code import CallFailed, describe, traceback_of
 from converge.core.errors import ToolFailed
 from converge.core.text import shorten_ids
 
-__all__ = ["GiveUp", "Parked", "Retry", "details_of", "reason_of"]
+__all__ = ["GiveUp", "Parked", "Retry", "details_of", "reason_of", "types_of", "with_types"]
 
 _LONGEST_PARK_SEC = 365 * 86_400.0
+_E = TypeVar("_E", bound=Exception)
 
 
 class GiveUp(Exception):
@@ -50,6 +51,26 @@ def reason_of(error: Exception) -> str:
     if isinstance(error, TaskFailed):
         return f"task {shorten_ids(error.task_id)} failed: {error.reason}"
     return str(error) if isinstance(error, ToolFailed | AnswerFailed) else describe(error)
+
+
+def types_of(error: BaseException) -> list[str]:
+    """Return the names of the classes that `TaskFailed.raised` accepts for this error."""
+    if (original := vars(error).get("_original_types")) is not None:
+        return [*original]
+    names = [type_name(each) for each in type(error).__mro__ if each not in (object, BaseException)]
+    if isinstance(error, TaskFailed):
+        names += getattr(error, "_types", ())  # a subclass may not have called `__init__`
+    elif isinstance(error, BaseExceptionGroup):
+        names += [name for member in error.exceptions for name in types_of(member)]
+    elif isinstance(error, CallFailed) and error.__cause__ is not None:
+        names += types_of(error.__cause__)
+    return [*dict.fromkeys(names)]
+
+
+def with_types(error: _E, types: list[str]) -> _E:
+    """Return `error`, marked as standing for one of these `types` that cannot be raised here."""
+    vars(error)["_original_types"] = types
+    return error
 
 
 def details_of(error: Exception) -> str | None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import sys
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from converge.app import _streams
@@ -15,12 +17,12 @@ from converge.core.plain import check_text
 from converge.core.task import Task, TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Generator
+    from collections.abc import Awaitable, Callable, Generator, Iterable
 
     from converge.app._client import Client
     from converge.core.plain import Plain
 
-__all__ = ["AnswerFailed", "Batch", "Handle", "TaskFailed"]
+__all__ = ["AnswerFailed", "Batch", "Handle", "TaskFailed", "type_name"]
 
 R_co = TypeVar("R_co", covariant=True)
 
@@ -28,12 +30,36 @@ R_co = TypeVar("R_co", covariant=True)
 class TaskFailed(ConvergeError, RuntimeError):
     """A task has ended without a result. Attributes: `task_id`, `state` (FAILED or CANCELLED), and the `reason`."""
 
-    def __init__(self, task_id: str, state: TaskState, reason: str) -> None:
+    def __init__(self, task_id: str, state: TaskState, reason: str, types: Iterable[str] = ()) -> None:
         super().__init__(reason)
         self.task_id, self.state, self.reason = task_id, state, reason
+        self._types = tuple(types)
 
-    def __reduce__(self) -> tuple[type[TaskFailed], tuple[str, TaskState, str]]:
-        return type(self), (self.task_id, self.state, self.reason)
+    def raised(self, kind: type[BaseException] | tuple[type[BaseException], ...], /) -> bool:
+        """Return whether the task failed with an error of this class, or of one in a tuple, as `isinstance` would.
+
+        It compares the names of the classes and their modules. A timeout counts as `TimeoutError`. The errors of a step
+        or subtask that the task did not catch count too, and so do the members of an `ExceptionGroup`. It is False for
+        a cancelled task, and for one whose process died.
+        """
+        if isinstance(kind, tuple):
+            return True in [*map(self.raised, kind)]  # a list, so that each is checked
+        if not isinstance(kind, type) or not issubclass(kind, BaseException):
+            raise TypeError(f"raised() takes an exception class or a tuple of them, not {kind!r}")
+        return bool(self._types) if kind is BaseException else type_name(kind) in self._types
+
+    def __reduce__(self) -> tuple[type[TaskFailed], tuple[str, TaskState, str, tuple[str, ...]]]:
+        return type(self), (self.task_id, self.state, self.reason, self._types)
+
+
+def type_name(kind: type) -> str:
+    """Return "module.qualname". A script is named as it would be imported, so that all processes agree."""
+    module = kind.__module__
+    if module in ("__main__", "__mp_main__"):
+        script = sys.modules.get(module)
+        spec, path = getattr(script, "__spec__", None), getattr(script, "__file__", "__main__")
+        module = Path(path).stem if spec is None else spec.name
+    return f"{module}.{kind.__qualname__}"
 
 
 class StepFailed(TaskFailed):
@@ -126,7 +152,7 @@ class Handle(Generic[R_co]):
 
     def _value_of(self, task: Task) -> R_co:
         if task.state is not TaskState.COMPLETED:
-            raise TaskFailed(task.id, task.state, task.error or f"the task was {task.state.value}")
+            raise TaskFailed(task.id, task.state, task.error or f"the task was {task.state.value}", task._error_types)
         return self._convert(task._stored_result())
 
     def __repr__(self) -> str:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 from attrs import astuple
 
 from converge.app._blocking_waits import report_to_runtime
-from converge.app._endings import GiveUp, Retry, details_of, reason_of
+from converge.app._endings import GiveUp, Retry, details_of, reason_of, types_of, with_types
 from converge.app._hooks import TaskHooks
 from converge.app._streams import attempt_writer
 from converge.app._typed_function import AppFunction, TypedFunction
@@ -116,12 +116,12 @@ def _result_of(answer: object) -> Plain:
             return cast("Plain", result)
         case ["retry", float(after)]:
             raise Retry(after)
-        case ["give up", str(text)]:
-            raise GiveUp(text)
+        case ["give up", str(text), list(types)]:
+            raise with_types(GiveUp(text), types)
         case ["not importable", str(text)]:
             raise NotImportable(text)
-        case ["failed", str(reason), details]:
-            failure = ToolFailed(reason)
+        case ["failed", str(reason), details, list(types)]:
+            failure = with_types(ToolFailed(reason), types)
             if isinstance(details, str):
                 failure.add_note(details)
             raise failure
@@ -155,12 +155,12 @@ class _Runner:
             report_to_runtime()
             return ["done", function.to_result(hooks.call(function.call, inputs))]
         except GiveUp as error:
-            return ["give up", str(error)]
+            return ["give up", str(error), [*types_of(error)]]
         except Retry as error:
             return ["retry", float(error.after)]
         except BaseException as raised:  # noqa: BLE001  # reported as the reason for the failure
             failure = as_exception(raised)
-            return ["failed", reason_of(failure), details_of(failure)]
+            return ["failed", reason_of(failure), details_of(failure), [*types_of(failure)]]
 
     def _import(self, reference: ToolReference, origins: list[list[Any]]) -> list[Plain]:
         try:

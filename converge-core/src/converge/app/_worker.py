@@ -14,7 +14,7 @@ from numbers import Integral
 from typing import TYPE_CHECKING, Any
 
 from converge.app._attempt import Attempt, current_attempt
-from converge.app._endings import GiveUp, Parked, Retry, details_of, reason_of
+from converge.app._endings import GiveUp, Parked, Retry, details_of, reason_of, types_of
 from converge.app._writes import may_pass
 from converge.core._budgets import budgets_of
 from converge.core._lineage import once_key_of
@@ -265,11 +265,11 @@ class Worker(BackgroundAgent):
         except Parked as parked:
             return ReleaseTask(task.id, after_sec=parked.after, waits_for=parked.waits_for)
         except GiveUp as error:
-            return FailTask(task.id, str(error) or "the worker gave up", retry=False)
+            return FailTask(task.id, str(error) or "the worker gave up", retry=False, _error_types=types_of(error))
         except Retry as error:
             return ReleaseTask(task.id, after_sec=error.after)
         except Exception as error:  # noqa: BLE001  # the task has failed, not the worker
-            return FailTask(task.id, reason_of(error), details=details_of(error))
+            return FailTask(task.id, reason_of(error), details=details_of(error), _error_types=types_of(error))
         return ReportTask(task.id, result)  # the runtime fails the task if this cannot be stored
 
     async def _take_turn(self, task: Task) -> None:

@@ -154,7 +154,9 @@ class TaskManager:
         self._cancel_replaced(new.values())
         self._cache.mirror.begin_submit(tasks)
         try:
-            stored = self._writer.apply([self._planner.submission(record) for record in new.values()], as_one=True)
+            changes = [self._planner.submission(record) for record in new.values()]
+            stored = self._writer.apply(changes, as_one=True)
+            self._share(changes, stored)
             results = dict(zip(new, stored, strict=True))
             for task in tasks:
                 if isinstance(result := results[task.id], Changed):
@@ -784,6 +786,8 @@ class TaskManager:
         try:
             with lock:
                 changed = self._writer.apply(changes)
+            if submitted:
+                self._share(changes, changed)
             for index, place in enumerate(places):
                 results[place] = self._planner.result_of(moves[place], changed[index])
         finally:
@@ -791,6 +795,15 @@ class TaskManager:
                 self._cache.mirror.end_submit(submitted)
         self._finish(changed)
         return results
+
+    def _share(self, changes: Sequence[Change], results: list[Changed | Exception]) -> None:
+        """Note who else wants the subtasks that existed already. An error replaces the result of its submission."""
+        for index, result in enumerate(results):
+            if isinstance(result, Changed) and not result.stored and (again := changes[index].new) is not None:
+                try:
+                    self._dependents.share(result.record, again)
+                except Exception as error:  # noqa: BLE001  # it is the result of this submission alone
+                    results[index] = error
 
     def _cancel_replaced(self, new: Iterable[TaskRecord]) -> None:
         """Cancel the subtasks that these ones replace. Never raises."""

@@ -12,7 +12,8 @@ if TYPE_CHECKING:
 
     from converge.core.plain import Plain
 
-LINEAGE: Final = frozenset({"parent", "detached", "protected", "once_key", "resumes"})
+LINEAGE: Final = frozenset({"parent", "detached", "protected", "once_key", "resumes", "cleans_up"})
+_KINDS: Final = {"detached": bool, "protected": bool, "once_key": str, "resumes": str, "cleans_up": str, "session": str}
 
 
 class Parent(NamedTuple):
@@ -35,6 +36,11 @@ def journal_id(task_id: str, constraints: Mapping[str, Plain]) -> str:
     return str(constraints.get("resumes") or task_id)
 
 
+def cleanup_id(task_id: str) -> str:
+    """Return the id of the task that runs the cleanup of a cancelled one."""
+    return f"{task_id}~cleanup"
+
+
 def once_key_of(task_id: str, constraints: Mapping[str, Plain]) -> str:
     """Return the key that all attempts at a task share, and all tasks that replace it."""
     return str(constraints.get("once_key") or constraints.get("resumes") or task_id)
@@ -49,6 +55,6 @@ def check_lineage(constraints: Mapping[str, Plain]) -> None:
     """Raise `ValueError` if one of these constraints is invalid."""
     if "parent" in constraints and parent_of(constraints) is None:
         raise ValueError(f"the constraint parent must be [task id, attempt], not {constraints['parent']!r}")
-    for name, kind in (("detached", bool), ("protected", bool), ("once_key", str), ("resumes", str), ("session", str)):
+    for name, kind in _KINDS.items():
         if name in constraints and not isinstance(constraints[name], kind):
             raise ValueError(f"the constraint {name} must be a {kind.__name__}, not {constraints[name]!r}")

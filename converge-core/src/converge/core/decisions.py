@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from attrs import field, frozen
 
@@ -101,6 +101,7 @@ class FailTask(Decision):
     reason: str
     retry: bool = True
     details: str | None = field(default=None, kw_only=True, repr=False)
+    _error_types: Sequence[str] = field(default=(), kw_only=True, repr=False, eq=False, alias="_error_types")
 
 
 @frozen

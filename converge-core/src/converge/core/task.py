@@ -60,7 +60,8 @@ def _names(capabilities: Iterable[Capability | str]) -> list[str]:
 
 
 class _WithExactResult:
-    __slots__ = ("_exact_result",)  # not a field: only a handle reads it, to restore the types of a function's result
+    # Not fields: only a handle reads them, to restore the types of a function's result or error.
+    __slots__ = ("_exact_result", "_stored_error_types")
 
 
 @define(weakref_slot=True)
@@ -125,6 +126,10 @@ class Task(_WithExactResult):
 
     def _stored_result(self) -> Plain:
         return getattr(self, "_exact_result", None) or self.result
+
+    @property
+    def _error_types(self) -> list[str]:
+        return [*getattr(self, "_stored_error_types", ())]
 
     @property
     def parent_id(self) -> str | None:

@@ -497,7 +497,7 @@ class StandardExecutor:
 
     def _fail(self, decision: FailTask) -> Move:
         self._task_manager()
-        return FailMove(self.agent_id, decision.task_id, decision.reason, decision.retry)
+        return FailMove(self.agent_id, decision.task_id, decision.reason, decision.retry, None, decision._error_types)
 
     def _release(self, decision: ReleaseTask) -> Move:
         self._task_manager()

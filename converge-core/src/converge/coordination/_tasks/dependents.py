@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from typing import TYPE_CHECKING, Any
 
 from converge.coordination._tasks.record import TaskRecord
@@ -13,6 +13,7 @@ from converge.core._store.task_layout import (
     EDGE,
     NEEDS,
     SUBMITTING_SEC,
+    WANTED,
     edge,
     edge_keys,
     parent_edge_key,
@@ -20,11 +21,11 @@ from converge.core._store.task_layout import (
     wake_up,
 )
 from converge.core.errors import ForeignRecord
-from converge.core.store import Write
+from converge.core.store import Write, update
 from converge.core.task import TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Callable, Collection, Iterable
 
     from converge.coordination._tasks.cache import TaskCache
     from converge.coordination._tasks.store import TaskStore
@@ -37,6 +38,8 @@ __all__ = ["Dependents", "has_ended_attempt"]
 
 _AT_ONCE = 200
 _MAX_DEFERRED = 10_000
+_MAX_PARENTS = 1_000  # of a shared subtask; with more, it is wanted for good
+_FOR_GOOD = ""  # stands for a caller that never gives up a shared subtask; no task has this id
 
 
 class Dependents:
@@ -91,8 +94,51 @@ class Dependents:
 
     def protect(self, parent: Parent, subtask_id: str) -> None:
         """Let a stored subtask outlive its parent, however that ends. Repeatable."""
-        keys = [parent_edge_key(record.token) for record, _ in self._tasks.read_each([subtask_id]) if record.token]
-        self._tasks.store.delete_many([*keys, _key_of(parent.id, "abandon", subtask_id, parent.attempt)])
+        keys = [_key_of(parent.id, "abandon", subtask_id, parent.attempt)]
+        for record, _ in self._tasks.read_each([subtask_id]):
+            self._want(record, _FOR_GOOD)
+            keys += [parent_edge_key(record.token)] if record.token else []
+        self._tasks.store.delete_many(keys)
+
+    def want(self, parent_id: str, subtask_id: str) -> None:
+        """Keep a shared subtask while a durable parent, which has found it without submitting it, lives. Repeatable."""
+        for record, _ in self._tasks.read_each([subtask_id]):
+            self._want(record, parent_id)
+
+    def share(self, known: TaskRecord, again: TaskRecord) -> None:
+        """Keep a subtask for the caller that has submitted it `again`. Repeatable."""
+        parent = _tied_parent(again)
+        if parent is None:
+            self._want(known, _FOR_GOOD)
+        else:
+            self._want(known, parent.id, "abandon" if parent.attempt is None else "cancel")
+
+    def _want(self, record: TaskRecord, parent_id: str, action: str = "abandon") -> None:
+        if not record.is_open or not record.may_be_shared or _tied_parent(record) is None:
+            return
+        if {parent_id, _FOR_GOOD} & {*_parents_in(self._tasks.store.get(f"{WANTED}{record.token}"), record)}:
+            return
+
+        def added(parents: list[str]) -> list[str]:
+            if not parents or parent_id in parents:  # without parents it is being cancelled
+                return parents
+            return [*parents, parent_id] if parent_id and len(parents) < _MAX_PARENTS else [_FOR_GOOD]
+
+        pairs = [(parent_id, record.id)] if parent_id else []
+        self.add(action, pairs)  # first, so that no crash leaves a parent in the list without its edge
+        self._update_parents(record, added)
+        self.add(action, pairs)  # the parent may have ended in between
+
+    def _update_parents(self, record: TaskRecord, change: Callable[[list[str]], list[str]]) -> list[str]:
+        """Change the list of those who want a subtask. That one record decides between a new parent and a cancel."""
+        parents: list[str] = []
+
+        def changed(value: object) -> dict[str, Any]:
+            parents[:] = change(_parents_in(value, record))
+            return {"task": record.id, "parents": [*parents]}
+
+        update(self._tasks.store, f"{WANTED}{record.token}", changed)
+        return parents
 
     def settle(self, task_ids: Collection[str]) -> list[TaskRecord]:
         """Move the direct and indirect dependents of those of these tasks that have ended. Return the moved ones."""
@@ -141,6 +187,7 @@ class Dependents:
         values: dict[str, Any] = self._tasks.store.get_many(each.key for each in edges)
         changes: dict[str, Change] = {}
         woken: set[str] = set()
+        left: defaultdict[str, dict[str, str]] = defaultdict(dict)  # by subtask: the states of the parents that go
         for entry in (each for each in edges if each.key in values):
             value, needed = values[entry.key][0], entry.lane.removeprefix(NEEDS)
             target, action = value["task"], value.get("then")
@@ -156,7 +203,8 @@ class Dependents:
             elif action is None:
                 changes[target] = Change(target, _fail, (needed, state))
             elif state != "completed" and (action != "cancel" or state == "cancelled"):
-                changes[target] = Change(target, _cancel, (needed, state))
+                left[target][needed] = state
+                changes[target] = Change(target, self._cancel, (left[target],))
         if woken:
             self._tasks.store.put_many(dict(map(wake_up, sorted(woken))))
         moved, missing = list[TaskRecord](), set[str]()
@@ -169,6 +217,21 @@ class Dependents:
         done = [key for key, (each, _) in values.items() if each["task"] not in missing or each["at"] < recently]
         self._tasks.remove_sides(done)
         return moved
+
+    def _cancel(self, record: TaskRecord, left: dict[str, str], now: float) -> TaskRecord:
+        """Cancel a subtask, unless it is wanted by others than the parents that have `left`."""
+        parent = parent_of(record.constraints)
+        if not record.is_open or parent is None:
+            return record
+        if record.may_be_shared:
+            if self._update_parents(record, lambda parents: [each for each in parents if each not in left]):
+                return record
+        elif parent.id not in left:
+            return record
+        parent_id = parent.id if parent.id in left else min(left)
+        ended = f"is {left[parent_id]}" if TaskState(left[parent_id]).is_final else "starts again"
+        reason = f"cancelled, as its parent {parent_id} {ended}; options(detached=True) lets a subtask go on"
+        return record.end(TaskState.CANCELLED, reason, now)
 
     def _withdraw(self, approval_id: str, why: str) -> None:
         from converge.coordination.approvals import Approvals  # few tasks have any
@@ -202,13 +265,17 @@ def _key_of(needed: str, action: str, target: str, attempt: int | None) -> str:
     return EDGE + digest(needed, action, target, attempt)
 
 
-def _cancel(record: TaskRecord, parent_id: str, state: str, now: float) -> TaskRecord:
+def _tied_parent(record: TaskRecord) -> Parent | None:
+    """Return the parent whose end can cancel this task."""
+    rules = record.constraints
+    return None if rules.get("detached") or rules.get("protected") else parent_of(rules)
+
+
+def _parents_in(value: Any, record: TaskRecord) -> list[str]:  # noqa: ANN401  # as stored
+    if value is not None:
+        return [*value["parents"]]
     parent = parent_of(record.constraints)
-    if not record.is_open or parent is None or parent.id != parent_id:
-        return record
-    ended = f"is {state}" if TaskState(state).is_final else "starts again"
-    reason = f"cancelled, as its parent {parent_id} {ended}; options(detached=True) lets a subtask go on"
-    return record.end(TaskState.CANCELLED, reason, now)
+    return [_FOR_GOOD if parent is None or record.constraints.get("detached") else parent.id]
 
 
 def _fail(record: TaskRecord, needed: str, state: str, now: float) -> TaskRecord:

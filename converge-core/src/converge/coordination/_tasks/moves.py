@@ -1,5 +1,6 @@
 """The changes to tasks that can be committed together, as values."""
 
+from collections.abc import Sequence
 from typing import NamedTuple, TypeAlias
 
 from converge.coordination._tasks.ready import ANYTHING, Filter
@@ -46,6 +47,7 @@ class FailMove(NamedTuple):
     reason: str
     retry: bool = True
     claim: Claim | None = None
+    error_types: Sequence[str] = ()
 
 
 class ReleaseMove(NamedTuple):

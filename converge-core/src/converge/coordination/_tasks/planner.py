@@ -51,7 +51,8 @@ class MovePlanner:
         if isinstance(move, ReportMove):
             return Change(task_id, TaskRecord.report, (agent_id, attempt, unpack_own(pack(move.result))))
         if isinstance(move, FailMove):
-            return Change(task_id, partial(TaskRecord.fail, retry=move.retry), (agent_id, attempt, move.reason))
+            fail = partial(TaskRecord.fail, retry=move.retry, types=move.error_types)
+            return Change(task_id, fail, (agent_id, attempt, move.reason))
         if not 0 <= move.after_sec < math.inf:
             raise ValueError(f"after_sec must be a finite number of seconds from 0 up, not {move.after_sec!r}")
         if move.waits_for:

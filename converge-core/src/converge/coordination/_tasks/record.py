@@ -37,7 +37,7 @@ from converge.core.text import did_you_mean
 from converge.core.topic import Topic
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator, Mapping, Sequence
 
 __all__ = ["MAX_HISTORY", "Claim", "FailedAttempt", "TaskEvent", "TaskRecord", "pack_request", "retry_id"]
 
@@ -56,6 +56,7 @@ _MAX_REASON_IN_HISTORY = 500
 _MAX_REASON_IN_LOG = 300
 _WHOLE_SEC = 100  # a longer pause is logged in whole seconds
 _PROCESS_DIED = "its process died"
+_TIMEOUT_TYPES = ("builtins.TimeoutError", "builtins.OSError", "builtins.Exception")
 _RETRY_ID = re.compile(r"(?P<base>.*)~(?P<number>[1-9][0-9]*)", re.DOTALL)
 _MAX_DEATHS = 5  # a task that kills its process takes the work of others with it each time
 _PENDING, _ASSIGNED = TaskState.PENDING.value, TaskState.ASSIGNED.value  # .value is a property, slow in a hot path
@@ -82,7 +83,7 @@ _SHAPE: dict[str, tuple[type, ...]] = {
     **dict.fromkeys(("retried", "admitted", "releases"), (int, NoneType)),
     **dict.fromkeys(("inputs", "constraints"), (dict,)),
     **dict.fromkeys(("outputs", "topic"), (dict, NoneType)),
-    **dict.fromkeys(("stamp", "adopted"), (list, NoneType)),
+    **dict.fromkeys(("stamp", "adopted", "error_types"), (list, NoneType)),
     **dict.fromkeys(("required_capabilities", "depends_on", "history"), (list,)),
     **dict.fromkeys(("priority", "attempt", "failures", "not_started", "input_bytes"), (int,)),
     **dict.fromkeys(("claimed_at", "lease_expires_at", "not_before"), (int, float, NoneType)),
@@ -188,6 +189,8 @@ class TaskRecord:
     not_before: float | None = None
     result: Plain = None
     error: str | None = None
+    error_types: list[str] | None = None
+    """The classes of the error with which it has FAILED, as "module.qualname"."""
     history: list[Plain] = field(factory=list)
     token: str | None = None
     """Names its side records, if it has any; see `task_layout`."""
@@ -300,12 +303,14 @@ class TaskRecord:
         _set(task, "claimed_at", self.claimed_at)
         _set(task, "attempt", self.attempt)
         _set(task, "error", self.error)
+        if self.error_types:
+            _set(task, "_stored_error_types", self.error_types)
         _set(task, "traceparent", self.traceparent)
         _set(task, "submitted_by", self.submitted_by)
 
     def to_task(self) -> Task:
         """Return a new Task object that shares nothing with this record."""
-        return Task(
+        task = Task(
             id=self.id,
             objective=copied(self.objective),
             inputs=_copied(self.inputs),
@@ -327,6 +332,9 @@ class TaskRecord:
             traceparent=self.traceparent,
             submitted_by=self.submitted_by,
         )
+        if self.error_types:
+            _set(task, "_stored_error_types", self.error_types)
+        return task
 
     def to_claim(self) -> Claim:
         """Return the claim of the agent that holds the task."""
@@ -345,6 +353,7 @@ class TaskRecord:
             "claimed_at": None,
             "result": None,
             "error": None,
+            "error_types": None,
         }
         return self._with(
             id=task_id, state=_PENDING, idempotency_key=None, traceparent=None, submitted_by=None, **never
@@ -432,6 +441,11 @@ class TaskRecord:
     def is_award_only(self) -> bool:
         """Whether only the agent that the task is awarded to may claim it."""
         return self.constraints.get("award_only") is True
+
+    @property
+    def may_be_shared(self) -> bool:
+        """Whether several callers can submit it: it has a key, or is the copy of a task that may have one."""
+        return self.idempotency_key is not None or "resumes" in self.constraints
 
     @property
     def is_admitted(self) -> bool:
@@ -539,20 +553,29 @@ class TaskRecord:
         self._check_claimant(agent_id, attempt)
         return self._end(_COMPLETED, "completed", now, result=result)._with(journal_kind=None)
 
-    def fail(self, agent_id: str, attempt: int | None, reason: str, now: float, *, retry: bool = True) -> TaskRecord:
+    def fail(
+        self,
+        agent_id: str,
+        attempt: int | None,
+        reason: str,
+        now: float,
+        *,
+        retry: bool = True,
+        types: Sequence[str] = (),
+    ) -> TaskRecord:
         """Fail the claimant's attempt: PENDING again while `retry` and `max_retries` allow, else FAILED."""
         self._check_claimant(agent_id, attempt)
-        return self._fail("failed", _storable(reason), now, retry=retry)
+        return self._fail("failed", _storable(reason), [*map(_storable, types)], now, retry=retry)
 
     def time_out(self, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
         """Like `fail`, because the attempt has taken `timeout_sec`."""
         self._check_claimant(agent_id, attempt)
-        return self._fail("timed out", f"timed out after {self.timeout_sec:g} s", now)
+        return self._fail("timed out", f"timed out after {self.timeout_sec:g} s", [*_TIMEOUT_TYPES], now)
 
-    def _fail(self, event: str, reason: str, now: float, *, retry: bool = True) -> TaskRecord:
+    def _fail(self, event: str, reason: str, types: list[str], now: float, *, retry: bool = True) -> TaskRecord:
         failed = self._with(failures=self.failures + 1)
         if not retry or failed.failures > self._number("max_retries", 0) or self.is_exhausted:
-            return failed._end(_FAILED, event, now, error=reason)
+            return failed._end(_FAILED, event, now, error=reason)._with(error_types=types or None)
         first = self._number("retry_backoff_sec", 0.0)
         pause = backoff(self.failures + 1, max(first, MAX_RETRY_PAUSE_SEC), first=first)
         return failed._requeue(event, reason, now, now + pause if pause else None)
@@ -598,6 +621,13 @@ class TaskRecord:
             not_started=self.not_started + self.lost_attempts, history=event
         )
 
+    def restart(self, agent_id: str, attempt: int, now: float) -> TaskRecord:
+        """Renew the lease and give the task all its retries and attempts back: this attempt counts as its first."""
+        event = self._history(now, "restarted", agent_id, attempt, None)
+        return self.renew(agent_id, attempt, now)._with(
+            failures=None, releases=None, not_started=self.attempt - 1, history=event
+        )
+
     def begin_journal(self, agent_id: str, attempt: int, kind: str, now: float) -> TaskRecord:
         """Renew the lease, and keep the task for workers of this `kind`."""
         return self.renew(agent_id, attempt, now)._with(journal_kind=kind)
@@ -621,7 +651,7 @@ class TaskRecord:
         The pause is twice as long each time, and differs from those of the tasks that were held with this one.
         """
         self._check_claimant(agent_id, attempt)
-        recent = takewhile(lambda each: each.event not in ("resumed", "waiting"), reversed(self.events()))
+        recent = takewhile(lambda each: each.event not in ("resumed", "restarted", "waiting"), reversed(self.events()))
         deaths = sum(event.reason == _PROCESS_DIED for event in recent)
         if deaths + 1 >= _MAX_DEATHS:
             error = f"the process that worked on it died {deaths + 1} times"

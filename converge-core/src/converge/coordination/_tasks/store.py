@@ -333,6 +333,7 @@ class TaskStore:
                     owners[layout.TURN + record.token] = key
                 if (parent := parent_of(record.constraints)) is not None:
                     owners[layout.call_prefix(parent.id, record.constraints) + record.token] = key
+                    owners[layout.WANTED + record.token] = key
             if record.is_award_only:
                 owners[_CONTRACT + record.id] = key
         found = self.store.versions_of([*owners, *owners.values()]) if owners else {}

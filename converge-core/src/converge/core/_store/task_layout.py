@@ -22,6 +22,7 @@ submitted again under the same id shares none with the earlier one.
 - `child:<parent>:<call>:<token>` lists a subtask under its parent.
 - `task-turn:<token>`, in the lane of its `session_name`, is the place of a task in its session.
 
+`task-wanted:<token>` lists the parents that want a shared subtask, once that is no longer just the first.
 `task-wake:<random>`, in the lane `wake-ups`, asks any process to make a parked task ready. A task's journal, events and
 stream are under the prefixes of `owned`.
 """
@@ -44,6 +45,7 @@ READY, WAITING, HELD, ENDED, NEEDS = "ready/", "waiting/", "held/", "ended/", "n
 LATER, DEADLINES, WAKE_UPS = WAITING + "later", "deadlines", "wake-ups"
 CHILDREN, JOURNAL, EVENTS, STREAM = "child:", "journal:", "event:", "stream:"
 LIMITED, SLOTS = WAITING + "limit/", "task-slots:"
+WANTED: Final = "task-wanted:"
 TURN, SESSION = "task-turn:", "agent-session:"
 MAX_INLINE_BYTES: Final = 2048
 SUBMITTING_SEC: Final = 3_600.0
