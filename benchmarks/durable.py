@@ -2,9 +2,10 @@
 
     python benchmarks/durable.py [--only step,resume] [--rounds 3] [--small]
 
-step      1,000 steps in a row that take 200 bytes and do nothing, timed inside the task, in turn with DBOS
-resume    from the claim of a task with 10,000 or 1,000 recorded steps to its last line; no step may run again
-sleeping  memory (RSS) of the worker that put 100,000 tasks to sleep, and of one that starts afterwards
+step       1,000 steps in a row that take 200 bytes and do nothing, timed inside the task, in turn with DBOS
+resume     from the claim of a task with 10,000 or 1,000 recorded steps to its last line; no step may run again
+restarted  from the claim of a parked task to its next step, after 1,000 restarts or none; 25 times in each round
+sleeping   memory (RSS) of the worker that put 100,000 tasks to sleep, and of one that starts afterwards
 
 Times are medians, after one round that is not counted. The last line is JSON. Exit code 1 when a bar is missed.
 """
@@ -23,6 +24,8 @@ from figures import Figure, compare, header, report, summary
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+RESUMES = 25  # of one task: a single one takes a few milliseconds, and varies by more than the bar allows
+
 
 def start(ours: Entrant) -> list[int]:
     """Start a worker, and wait until it has done a task."""
@@ -37,7 +40,7 @@ def step(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
 
     start(ours)
     with Entrant("dbos_steps", ours.server) as dbos:
-        yield compare("ms a step / DBOS", 1, rounds, lambda: cost(ours), lambda: cost(dbos), at_most=True)
+        yield compare("ms a step / DBOS", 0.8, rounds, lambda: cost(ours), lambda: cost(dbos), at_most=True)
 
 
 def resume(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
@@ -51,6 +54,19 @@ def resume(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
     start(ours)
     title = f"ms to resume, {size:,} steps / {size // 10:,}"
     yield compare(title, 12, rounds, lambda: cost(size), lambda: cost(size // 10), at_most=True)
+
+
+def restarted(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
+    def cost(restarts: int) -> float:
+        before = ours.calls
+        seconds: float = ours.call("resume_restarted", restarts, RESUMES)
+        if ours.calls - before != restarts:
+            raise RuntimeError(f"{restarts} restarts, {ours.calls - before} calls")
+        return 1000 * seconds
+
+    start(ours)
+    title = f"ms to resume, {size:,} restarts / none"
+    yield compare(title, 1.2, rounds, lambda: cost(size), lambda: cost(0), at_most=True)
 
 
 def sleeping(ours: Entrant, size: int, _rounds: int) -> Iterator[Figure]:
@@ -67,7 +83,12 @@ def sleeping(ours: Entrant, size: int, _rounds: int) -> Iterator[Figure]:
 
 
 def main() -> int:
-    parts = {"step": (step, 1000, 200), "resume": (resume, 10_000, 1000), "sleeping": (sleeping, 100_000, 2000)}
+    parts = {
+        "step": (step, 1000, 200),
+        "resume": (resume, 10_000, 1000),
+        "restarted": (restarted, 1000, 100),
+        "sleeping": (sleeping, 100_000, 2000),
+    }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--only", default=",".join(parts))
     parser.add_argument("--rounds", type=int, default=3)

@@ -1,11 +1,13 @@
 """Durable tasks with all defaults, for durable.py."""
 
+import statistics
 import time
 from datetime import timedelta
+from typing import cast
 
 from _common import PAYLOAD, Timed, mark
 
-from converge.app import App, receive, sleep
+from converge.app import App, emit, receive, restart, sleep
 from converge.core.task import TaskState
 
 app = App()
@@ -25,6 +27,22 @@ async def chain(n: int, waits: bool) -> dict[str, float]:
     if waits:
         await receive("go", bool)
     return timed | {"ended_at": time.time()}
+
+
+@app.step
+async def tell_time() -> None:
+    await emit(time.time())
+
+
+@app.task(durable=True)
+async def subscription(restarts: int, resumes: int) -> None:
+    if restarts:
+        await step(restarts, PAYLOAD)
+        await restart(restarts - 1, resumes)
+    await tell_time()
+    for _ in range(resumes):
+        await receive("go", bool)
+        await tell_time()
 
 
 @app.task(durable=True)
@@ -51,6 +69,21 @@ def resume(n: int) -> float:
     ended_at = handle.result()["ended_at"]
     _first, *_, last = (event.at for event in app.tasks.history(handle.id) if event.event == "claimed")
     return ended_at - last
+
+
+def resume_restarted(restarts: int, resumes: int) -> float:
+    """Median seconds from the claim of a parked task that has restarted so many times to its next step."""
+    handle = subscription.submit(restarts, resumes)
+    seconds = []
+    for position, told_at in handle.stream():
+        claims = (event.at for event in app.tasks.history(handle.id) if event.event == "claimed")
+        seconds.append(cast("float", told_at) - max(claims))
+        if position <= resumes:
+            while app.tasks.history(handle.id)[-1].event != "waiting" and not handle.status().is_final:
+                time.sleep(0.02)
+            handle.send("go", True)
+    handle.result()
+    return statistics.median(seconds[1:])  # the first is not a resume
 
 
 def submit_sleepers(n: int) -> None:
