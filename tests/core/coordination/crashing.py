@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Literal
 
 from converge.core._store.format import migrate
+from converge.core.store import VersionedStore
 from converge.extensions.storage.memory import MemoryStore
 
 if TYPE_CHECKING:
@@ -34,3 +35,33 @@ class CrashingStore(MemoryStore):
         if crash == "after":
             raise Crashed
         return version
+
+
+class DyingStore(MemoryStore):
+    """Writes one record at a time, and none after `writes_left`: the process was killed, so nothing is caught."""
+
+    writes_left: int | None = None
+
+    def __init__(self):
+        super().__init__()
+        migrate(self)
+
+    def _spend(self) -> None:
+        if self.writes_left == 0:
+            raise Killed
+        if self.writes_left is not None:
+            self.writes_left -= 1
+
+    def compare_and_set(self, key, value, expected):
+        self._spend()
+        return super().compare_and_set(key, value, expected)
+
+    compare_and_set_many = VersionedStore.compare_and_set_many
+
+    def delete_many(self, keys):
+        self._spend()
+        return super().delete_many(keys)
+
+
+class Killed(BaseException):
+    """Like `Crashed`, but passes every handler."""

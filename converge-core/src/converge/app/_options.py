@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, TypedDict
 
 from attrs import evolve
@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 __all__ = ["CallOptions", "checked", "request_of", "seconds_of", "with_options"]
 
+_LONGEST_DEADLINE_SEC = 1e9  # 31 years: a larger number is a Unix time
+
 
 class CallOptions(TypedDict, total=False):
     """The options of `TaskFunction.options` and `AppAgent.options`."""
@@ -27,6 +29,8 @@ class CallOptions(TypedDict, total=False):
     """Higher values go first. Default: 0."""
     delay: float | timedelta
     """How long to wait before the task may start, in seconds or as a timedelta."""
+    deadline: float | timedelta | datetime | None
+    """When the task fails unless it has ended, whether it runs or waits: seconds or a timedelta from now, or a date."""
     detached: bool
     """Whether the task goes on when its parent, or the wait for it, is cancelled."""
 
@@ -46,7 +50,22 @@ def checked(name: str, options: CallOptions) -> CallOptions:
         check_text(key, f"{name}: the key")
     if seconds_of(options.get("delay", 0), f"{name}: delay") < 0:
         raise ValueError(f"{name}: delay must be at least 0, not {options['delay']!r}")
+    _deadline_of(options.get("deadline"), f"{name}: deadline")
     return options
+
+
+def _deadline_of(deadline: object, what: str) -> dict[str, Plain]:
+    """Return the constraints for a deadline. One that has passed is valid, since a replay may compute it again."""
+    if deadline is None:
+        return {}
+    if isinstance(deadline, datetime):
+        if deadline.utcoffset() is None:
+            raise ValueError(f"{what} needs a time zone, as in datetime.now(UTC), which {deadline} does not have")
+        return {"finish_by": deadline.timestamp()}
+    seconds = seconds_of(deadline, f"{what}, unless it is a datetime,")
+    if seconds >= _LONGEST_DEADLINE_SEC:
+        raise ValueError(f"{what} counts from now, so {deadline!r} is over 30 years away; for a date, give a datetime")
+    return {"finish_within_sec": seconds}
 
 
 def with_options(task: Task, options: CallOptions, row: int | None = None) -> Task:
@@ -60,6 +79,8 @@ def with_options(task: Task, options: CallOptions, row: int | None = None) -> Ta
     task.priority = options.get("priority", 0)
     if delay := seconds_of(options.get("delay", 0), "delay"):
         task.constraints["delay_sec"] = delay
+    if "deadline" in options:
+        task.constraints |= _deadline_of(options["deadline"], "deadline")
     if options.get("detached"):
         task.constraints["detached"] = True
     return task

@@ -42,7 +42,7 @@ from converge.coordination._tasks.terms import Terms
 from converge.coordination._tasks.writer import Change, Changed, TaskWriter, raised
 from converge.coordination.errors import ClaimLost, InvalidTransition, UnknownTask
 from converge.core._deprecated import keep_old_names
-from converge.core._lineage import journal_id, parent_of
+from converge.core._lineage import first_id, journal_id, parent_of
 from converge.core._store.memory import MemoryStore
 from converge.core._store.task_layout import HELD, LIMITED, PREFIX, held_lane, milliseconds
 from converge.core.clock import AwakeClock, Clock, SystemClock
@@ -599,7 +599,8 @@ class TaskManager:
         `by` becomes its `submitted_by`. Raises `InvalidTransition` when the task has not failed.
 
         The copy resumes the journal of a durable task and keeps its `once_key` and its kind of worker, unless it is
-        `fresh`.
+        `fresh`. It waits for the task's cleanup, if that is open; if that has failed, only a `fresh` copy is possible.
+        It gets a new period for `finish_within_sec`, and no `finish_by` that has passed.
         """
         self._tasks.format.migrate()
         record, version = self._tasks.read_existing(task_id)
@@ -607,7 +608,11 @@ class TaskManager:
             raise InvalidTransition(
                 f"task {task_id} is {record.state}; only a failed or cancelled one can be retried", task_id
             )
+        if fresh and "cleans_up" in record.constraints:
+            raise InvalidTransition(f"task {task_id} is a cleanup, which cannot start over; retry it as it is", task_id)
         copy = self._tasks.one_whole(record).to_first_task(retry_id(task_id))
+        if record._number("finish_by", math.inf) <= self._clock.time():
+            del copy.constraints["finish_by"]
         self._dependents.settle([task_id])  # or the copy could attach to subtasks that are about to be cancelled
         copy.constraints["resumes"] = journal_id(task_id, record.constraints)
         if fresh:
@@ -617,17 +622,36 @@ class TaskManager:
             copy.constraints["detached"] = True  # its parent may have ended
         copy.constraints |= constraints or {}
         copy.submitted_by = by
-        existing = self._tasks.versions(copy.depends_on)
-        copy.depends_on = [self._latest_copy(name) for name in copy.depends_on if name in existing]
+        copy.depends_on = self._dependencies_of_copy(record, fresh=fresh)
         new = self._planner.new_records([copy], get_current_traceparent())[copy.id]
         new = new.relabelled(journal_kind=None if fresh else record.journal_kind)
         self._cancel_replaced([new])
-        raised(self._commit([self._planner.submission(new)])[0])
+        results = self._commit(changes := [self._planner.submission(new)])
+        self._share(changes, results)
+        raised(results[0])
         (marked,) = self._writer.apply([Change(task_id, _mark_retried, (version,))])
         if isinstance(marked, Exception) and not isinstance(marked, UnknownTask):  # the copy shows it while it is kept
             self._count("hints_left")
             _log.warning("could not mark task %s as retried: %s", task_id, marked)
         return copy.id
+
+    def _dependencies_of_copy(self, record: TaskRecord, *, fresh: bool) -> list[str]:
+        """Return the latest copies of a task's dependencies and of its cleanup. Raises if the cleanup has failed."""
+        for copy, _ in self._tasks.read_each([retry_id(record.id)]):
+            return [*copy.depends_on]  # a repeated call must not conflict with the first
+        existing = self._tasks.versions(record.depends_on)
+        needed = [self._latest_copy(name) for name in record.depends_on if name in existing]
+        if (cleanup := self._tasks.latest_cleanup(record.id)) is not None:
+            needed.append(cleanup.id)
+        for each, _ in self._tasks.read_each([*needed]):
+            cleaned = each.constraints.get("cleans_up")
+            is_own = cleaned is not None and first_id(str(cleaned)) == first_id(record.id)
+            if is_own and each.has_failed:
+                if not fresh:
+                    advice = f"retry {each.id} first, or start over with fresh (`converge retry --fresh`)"
+                    raise InvalidTransition(f"the cleanup of task {cleaned} is {each.state}; {advice}", record.id)
+                needed.remove(each.id)
+        return needed
 
     def _latest_copy(self, task_id: str) -> str:
         while self._tasks.read_many([retry_id(task_id)]):

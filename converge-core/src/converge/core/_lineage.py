@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from converge.core.plain import repack, sorted_copy
@@ -14,6 +15,8 @@ if TYPE_CHECKING:
 
 LINEAGE: Final = frozenset({"parent", "detached", "protected", "once_key", "resumes", "cleans_up"})
 _KINDS: Final = {"detached": bool, "protected": bool, "once_key": str, "resumes": str, "cleans_up": str, "session": str}
+CLEANUP_KIND: Final = "cleanup:"
+"""Begins the journal kind of a cleanup. No worker of an earlier release has such a kind: it would resume the work."""
 
 
 class Parent(NamedTuple):
@@ -39,6 +42,18 @@ def journal_id(task_id: str, constraints: Mapping[str, Plain]) -> str:
 def cleanup_id(task_id: str) -> str:
     """Return the id of the task that runs the cleanup of a cancelled one."""
     return f"{task_id}~cleanup"
+
+
+def first_id(task_id: str) -> str:
+    """Return the id of the task that this one is a copy or a cleanup of, through any number of copies."""
+    return re.sub(r"(~[1-9][0-9]*)?(~cleanup(~[1-9][0-9]*)?)?\Z", "", task_id)
+
+
+def can_resume(worker_kind: str | None, journal_kind: str | None) -> bool:
+    """Return whether a worker of this kind may claim a task. Only a durable worker has a kind."""
+    if journal_kind in (None, worker_kind):
+        return True
+    return worker_kind is not None and journal_kind in (CLEANUP_KIND, CLEANUP_KIND + worker_kind)
 
 
 def once_key_of(task_id: str, constraints: Mapping[str, Plain]) -> str:

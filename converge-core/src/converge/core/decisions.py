@@ -101,7 +101,9 @@ class FailTask(Decision):
     reason: str
     retry: bool = True
     details: str | None = field(default=None, kw_only=True, repr=False)
-    _error_types: Sequence[str] = field(default=(), kw_only=True, repr=False, eq=False, alias="_error_types")
+    _error_types: Sequence[str] = field(
+        default=(), kw_only=True, repr=False, eq=False, alias="_error_types", metadata={"converge.stored": False}
+    )
 
 
 @frozen

@@ -75,8 +75,10 @@ class Task(_WithExactResult):
     (the pause after the first failure, doubled with each further one; default 0), `max_attempts` (claims in all),
     `award_only` (it can be awarded but not claimed), `cpu`, `memory_mb` (checked against the agent's `ResourceLimits`),
     `budget` (the `requests`, `tokens` and `money` that language models may spend on this task and its subtasks),
-    `delay_sec` (how long after its submission it may start). `converge.app` sets `parent`, `detached` and `once_key`
-    for subtasks, `TaskManager.requeue` sets `resumes`, and `TaskSubmitter` sets `digits` (see `split_digits`).
+    `delay_sec` (how long after its submission it may start), `finish_by` and `finish_within_sec` (Unix seconds, or
+    seconds from its submission, after which it fails even if it runs). `converge.app` sets `parent`, `detached` and
+    `once_key` for subtasks, `TaskManager.requeue` sets `resumes`, and `TaskSubmitter` sets `digits` (see
+    `split_digits`). The task that cleans up after a cancelled one has its id in `cleans_up`.
 
     `priority`: higher values are listed first. `depends_on`: ids of tasks that have to be COMPLETED before anybody may
     claim this one; when one of them ends otherwise, this one is FAILED. `idempotency_key`: tasks with the same key have

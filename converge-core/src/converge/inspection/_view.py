@@ -25,7 +25,7 @@ from converge.coordination._tasks.family import Family
 from converge.coordination._tasks.record import retry_id
 from converge.coordination._tasks.store import TaskStore, id_of
 from converge.coordination.contract_net import Contract
-from converge.core._lineage import parent_of
+from converge.core._lineage import cleanup_id, parent_of
 from converge.core._names import NAME
 from converge.core._store.format import FORMAT, format_of
 from converge.core._store.records import Follower
@@ -589,7 +589,7 @@ class StoreView:
 
     def _prefetch(self, tasks: Collection[TaskRecord]) -> None:
         """Read what explaining these tasks needs, with one call of the store for each level of dependencies."""
-        self._look_up(retry_id(task.id) for task in tasks if task.has_failed)
+        self._look_up(name(task.id) for task in tasks if task.has_failed for name in (retry_id, cleanup_id))
         while needed := {name for task in tasks if task.is_pending for name in task.depends_on} - self._prefetched:
             self._look_up(needed)
             tasks = [*filter(None, map(self._record, needed))]

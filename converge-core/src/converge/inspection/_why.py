@@ -22,7 +22,7 @@ from converge.coordination._protocols.approval_record import ApprovalRecord
 from converge.coordination._tasks.ready import Filter
 from converge.coordination._tasks.record import TaskRecord, retry_id
 from converge.coordination.contract_net import Contract
-from converge.core._lineage import parent_of
+from converge.core._lineage import CLEANUP_KIND, can_resume, cleanup_id, parent_of
 from converge.core.text import printable, readable_duration, shorten_ids
 from converge.core.topic import Topic
 from converge.inspection._history import readable_attempt, readable_events
@@ -40,6 +40,13 @@ _MAX_MEMBERS = 5
 _YOUR_APPROVAL = "waits for your approval of "
 _SLEEP = re.compile(r"the end of (.+) at [\d :-]+ UTC")  # reworded, to show the time in the reader's zone
 _NO_TIMEOUT_SEC = 364 * 86_400.0  # a task that waits without a timeout is parked for a year
+_CLEANUP_STATES = {
+    "pending": " is waiting",
+    "assigned": " is running",
+    "completed": " is done",
+    "failed": " failed",
+    "cancelled": " was cancelled",
+}
 _IDLE_SEC = 15.0  # between two steps of its work, an agent may well be idle for a moment
 
 
@@ -128,8 +135,13 @@ def why(task: TaskRecord, facts: Facts) -> Reason:
     """Explain the state of `task`. Of several reasons, it gives the one that needs most attention."""
     _explain_awaited(task, facts)
     code, level, (first, *rest), blocker = _clause(task, facts)
-    if task.is_pending and level is not Level.FAILED and task.deadline < math.inf:
-        rest += ["; it fails unless it starts by ", Time(task.deadline)]
+    if task.is_open and level is not Level.FAILED:
+        if task.deadline == task.finish_by or (task.is_assigned and task.finish_by is not None):
+            rest += ["; it fails unless it ends by ", Time(task.finish_by or 0.0)]
+        elif task.is_pending and task.deadline < math.inf:
+            rest += ["; it fails unless it starts by ", Time(task.deadline)]
+    if "cleans_up" in task.constraints:
+        rest += ["; it is the cleanup of ", _task(str(task.constraints["cleans_up"]))]
     parts = (first[0].upper() + first[1:] if isinstance(first, str) else first, *rest)
     has_stop = isinstance(last := parts[-1], str) and last.endswith(("!", "?", "…"))
     return Reason(code, level, parts if has_stop else (*parts, "."), blocker)
@@ -349,7 +361,10 @@ def _find_offer(task: TaskRecord, facts: Facts) -> Reason:
         if not able:
             return nobody("nobody who could do it subscribes to its topic ", _code(task.topic["namespace"]))
     if task.journal_kind is not None:
-        able = [agent for agent in able if agent._journal_kind == task.journal_kind]
+        able = [agent for agent in able if can_resume(agent._journal_kind, task.journal_kind)]
+        if not able and "cleans_up" in task.constraints:
+            kind = task.journal_kind.removeprefix(CLEANUP_KIND)
+            return nobody("only a durable agent", *((" of the kind ", _code(kind)) if kind else ()), " can run it")
         if not able:
             advice = _code("converge retry --fresh")
             began = "only an agent of the kind ", _code(task.journal_kind), " can resume it"
@@ -435,6 +450,10 @@ def _ended(task: TaskRecord, facts: Facts) -> Reason:
         who = _agent(task.assigned_to or "", facts)
         return Reason("completed", Level.ENDED, (who, f" completed it in {took}{attempt}"))
     parts = (f"failed{attempt}{_detail(task.error)}",) if task.is_dead else _cancelled(task, facts)
+    if task.was_interrupted and (cleanup := facts.task(cleanup_id(task.id))) is not None:
+        while cleanup.has_failed and (again := facts.task(retry_id(cleanup.id))) is not None:
+            cleanup = again
+        parts += ("; its cleanup ", _task(cleanup.id), _CLEANUP_STATES[cleanup.state])
     if (copy := facts.task(retry_id(task.id))) is not None:
         return Reason("retried", Level.ENDED, (*parts, "; retried as ", _task(copy.id)))
     return Reason(task.state, Level.FAILED if task.is_dead else Level.ENDED, parts)

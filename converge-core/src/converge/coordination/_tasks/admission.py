@@ -257,7 +257,7 @@ def _held_until(record: TaskRecord, slot: Slot) -> float:
     if record.is_open and record.attempt + record.is_pending == slot.attempt:
         return math.inf
     for at, event, _, attempt, reason in record.events()[-1:]:
-        is_from_outside = event in ("cancelled", "timed out") or (event == "released" and reason is not None)
+        is_from_outside = event in ("cancelled", "timed out", "overdue") or (event == "released" and reason is not None)
         if is_from_outside and attempt == slot.attempt:
             return at + _STOPPING_SEC
     return -math.inf

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict, deque
 from typing import TYPE_CHECKING, Any
 
@@ -40,6 +41,7 @@ _AT_ONCE = 200
 _MAX_DEFERRED = 10_000
 _MAX_PARENTS = 1_000  # of a shared subtask; with more, it is wanted for good
 _FOR_GOOD = ""  # stands for a caller that never gives up a shared subtask; no task has this id
+_log = logging.getLogger(__name__)
 
 
 class Dependents:
@@ -49,8 +51,9 @@ class Dependents:
     processes sees both writes. An edge is deleted last, so `sweep` finds what a crash has left undone.
 
     An edge without `then` is a dependency. The others say "cancel" (a subtask, if its parent is cancelled), "abandon"
-    (a subtask, unless its parent has completed), "wake" (a parked parent), "withdraw" (an approval) or "close" (a
-    ballot or an auction, if the task that waits for it is cancelled).
+    (a subtask, unless its parent has completed), "wake" (a parked parent), "withdraw" (an approval), "close" (a
+    ballot or an auction, if the task that waits for it is cancelled), "clean" (submit its cleanup, if it was
+    interrupted) or "report" (log the events that it has not received).
     """
 
     def __init__(self, tasks: TaskStore, cache: TaskCache, writer: TaskWriter, clock: AwakeClock) -> None:
@@ -196,6 +199,8 @@ class Dependents:
                 woken.add(target)
             elif action == "withdraw":
                 self._withdraw(target, f"its task is {state}")
+            elif action == "clean":
+                changes |= self._cleanup_of(needed)
             elif action == "close":
                 self._close(target, state)
             elif action is None and state == "completed":
@@ -224,6 +229,8 @@ class Dependents:
         if not record.is_open or parent is None:
             return record
         if record.may_be_shared:
+            if not self._tasks.versions([record.id]):  # a forgotten task must get no side record
+                return record
             if self._update_parents(record, lambda parents: [each for each in parents if each not in left]):
                 return record
         elif parent.id not in left:
@@ -232,6 +239,18 @@ class Dependents:
         ended = f"is {left[parent_id]}" if TaskState(left[parent_id]).is_final else "starts again"
         reason = f"cancelled, as its parent {parent_id} {ended}; options(detached=True) lets a subtask go on"
         return record.end(TaskState.CANCELLED, reason, now)
+
+    def _cleanup_of(self, task_id: str) -> dict[str, Change]:
+        """Return the submission of a task's cleanup, by its id, if it needs one."""
+        for record, _ in self._tasks.read_each([task_id]):
+            if record.was_interrupted and "cleans_up" not in record.constraints and not self._tasks.is_resumed(record):
+                try:
+                    new = self._tasks.one_whole(record).to_cleanup(self._clock.time())
+                except (ValueError, UnknownTask, ForeignRecord) as error:  # it must not hold up the other edges
+                    _log.warning("the cleanup of task %s cannot be submitted: %s", task_id, error)
+                else:
+                    return {new.id: Change(new.id, lambda known, _now: known, new=new)}
+        return {}
 
     def _withdraw(self, approval_id: str, why: str) -> None:
         from converge.coordination.approvals import Approvals  # few tasks have any

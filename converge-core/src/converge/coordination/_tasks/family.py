@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
 from converge.coordination._tasks.record import retry_id
-from converge.core._lineage import journal_id, parent_of
+from converge.core._lineage import cleanup_id, first_id, journal_id, parent_of
 from converge.core._store.task_layout import CHILDREN, call_prefix, owned, parent_edge_key
 
 if TYPE_CHECKING:
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
 
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._tasks.store import TaskStore
+    from converge.core._lineage import Parent
 
 __all__ = ["Family"]
 
@@ -29,7 +31,8 @@ class Family:
 
     def children(self, record: TaskRecord) -> list[str]:
         """Return the ids of the subtasks of a task and of the tasks that it resumes, oldest first."""
-        copies = [journal_id(record.id, record.constraints)]
+        cleaned = record.constraints.get("cleans_up")
+        copies = [journal_id(record.id, record.constraints) if cleaned is None else cleanup_id(str(cleaned))]
         while copies[-1] != record.id and len(copies) < _MAX_COPIES:
             copies.append(retry_id(copies[-1]))
         return self._linked([key for each in copies for key in self._tasks.store.list(owned(CHILDREN, each))])
@@ -56,14 +59,24 @@ class Family:
         return [task_id for key, task_id in replaced.items() if key in tied]
 
     def still_needed(self, ended: Sequence[TaskRecord]) -> set[str]:
-        """Return the ids of those whose parent is open, or is durable and can still be retried."""
+        """Return the ids of those whose parent is open, or is durable and can still be retried or cleaned up."""
         parents = {each.id: parent for each in ended if (parent := parent_of(each.constraints)) is not None}
-        latest = {task_id: self._tasks.latest_copy(task_id) for task_id in {each.id for each in parents.values()}}
-        return {
-            task_id
-            for task_id, parent in parents.items()
-            if (record := latest[parent.id]) and (record.is_open or (record.has_failed and parent.attempt is None))
-        }
+        since = {parent: self._needs_since(parent) for parent in {*parents.values()}}
+        return {each.id for each in ended if each.id in parents and each.ended_at >= since[parents[each.id]]}
+
+    def _needs_since(self, parent: Parent) -> float:
+        """Return the Unix time from which a parent needs the subtasks that have ended; infinite if it needs none."""
+        latest = self._tasks.latest_copy(parent.id)
+        if parent.attempt is not None:
+            return -math.inf if latest is not None and latest.is_open else math.inf
+        found = [latest]
+        if latest is None or "cleans_up" in latest.constraints:  # others may go on with its journal
+            first = first_id(parent.id)
+            relatives = [each for each in self._tasks.ids(first + "~") if first_id(each) == first]
+            found = [*map(self._tasks.latest_copy, [first, *relatives])]
+        if not any(each is not None and (each.is_open or each.has_failed) for each in found):
+            return math.inf
+        return -math.inf
 
     def _linked(self, keys: list[str]) -> list[str]:
         links: dict[str, Any] = self._tasks.store.get_many(keys) if keys else {}

@@ -97,9 +97,12 @@ class TaskMaintenance:
         late = {
             key: found[each] for key, each in overdue.items() if each in found and key == f"{DUE}{found[each].token}"
         }
-        due += [record for record in late.values() if record.is_pending]
-        changed = self._apply([Change(each.id, _expire, (each,)) for each in {each.id: each for each in due}.values()])
-        missed = {key for key, record in late.items() if record.is_pending and record.id in changed}
+        changes = {each.id: Change(each.id, _expire, (each,)) for each in due}
+        now = self._clock.time()
+        failing = {key: record for key, record in late.items() if record.is_pending or record.is_out_of_time(now)}
+        changes |= {each.id: Change(each.id, _miss_deadline, (each,)) for each in failing.values()}
+        changed = self._apply([*changes.values()])
+        missed = {key for key, record in failing.items() if record.id in changed}
         self._tasks.remove_sides([key for key in overdue if key not in late or key in missed])
         return changed
 
@@ -129,7 +132,10 @@ def _wake(record: TaskRecord, due: TaskRecord, _now: float) -> TaskRecord:
 
 
 def _expire(record: TaskRecord, due: TaskRecord, now: float) -> TaskRecord:
-    """Expire a task's lease or deadline, unless the task has changed since it was `due`."""
-    if not is_same_lease(record, due):
-        return record
-    return record.miss_deadline(now) if record.is_pending else record.expire(now)
+    """Expire a task's lease, unless the task has changed since it was `due`."""
+    return record.expire(now) if is_same_lease(record, due) else record
+
+
+def _miss_deadline(record: TaskRecord, due: TaskRecord, now: float) -> TaskRecord:
+    is_too_late = record.is_open and record.token == due.token and record.is_out_of_time(now)
+    return record.miss_deadline(now) if is_too_late or is_same_lease(record, due) else record

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from attrs import field, frozen
 
 from converge.coordination._tasks.heads import HEAD
+from converge.core._lineage import can_resume
 from converge.core._store.task_layout import route_of
 from converge.core.errors import StoreCorruption
 from converge.core.plain import MAX_INT
@@ -82,7 +83,8 @@ class AgentFilter(Filter):
 
     def takes(self, record: TaskRecord | _Route) -> bool:
         """Return whether the kind fits too."""
-        return record.journal_kind in (None, self.journal_kind) and super().takes(record)
+        fits = record.journal_kind is None or can_resume(self.journal_kind, record.journal_kind)
+        return fits and super().takes(record)
 
 
 ANYTHING = Filter()

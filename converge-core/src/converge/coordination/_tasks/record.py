@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 import re
+import time
 import zlib
 from functools import lru_cache
 from itertools import takewhile
@@ -27,13 +28,15 @@ from converge.coordination.errors import ClaimLost, InvalidTransition
 from converge.core._budgets import INHERITED, budgets_of, check_budget
 from converge.core._digits import DIGITS
 from converge.core._exact_form import plain_inputs
-from converge.core._lineage import LINEAGE, check_lineage, once_key_of
+from converge.core._lineage import CLEANUP_KIND, LINEAGE, check_lineage, cleanup_id, journal_id, once_key_of
 from converge.core._store.lanes import LANE
+from converge.core._store.task_layout import TASK
 from converge.core._task_text import call_text, shorten_ids
 from converge.core.clock import backoff
 from converge.core.plain import Plain, check, copied, pack, repack, same, unpack_own
+from converge.core.store import MAX_KEY_BYTES
 from converge.core.task import Task, TaskState
-from converge.core.text import did_you_mean
+from converge.core.text import did_you_mean, readable_duration
 from converge.core.topic import Topic
 
 if TYPE_CHECKING:
@@ -70,9 +73,10 @@ _IMMUTABLE = (
     *("objective", "inputs", "outputs", "constraints", "evaluator"),
     *("pool_id", "topic", "required_capabilities", "priority", "depends_on", "idempotency_key"),
 )
+_FINISH = ("finish_by", "finish_within_sec")
 _CONSTRAINTS = frozenset(
     {"timeout_sec", "deadline", "claim_ttl_sec", "max_retries", "retry_backoff_sec", "max_attempts", "award_only"}
-    | {"cpu", "memory_mb", "budget", "delay_sec", "session", DIGITS, INHERITED, LIMITS, *LINEAGE}
+    | {"cpu", "memory_mb", "budget", "delay_sec", "session", DIGITS, INHERITED, LIMITS, *LINEAGE, *_FINISH}
 )
 _STATES = frozenset(state.value for state in TaskState if state is not TaskState.RUNNING)
 _SHAPE: dict[str, tuple[type, ...]] = {
@@ -86,7 +90,7 @@ _SHAPE: dict[str, tuple[type, ...]] = {
     **dict.fromkeys(("stamp", "adopted", "error_types"), (list, NoneType)),
     **dict.fromkeys(("required_capabilities", "depends_on", "history"), (list,)),
     **dict.fromkeys(("priority", "attempt", "failures", "not_started", "input_bytes"), (int,)),
-    **dict.fromkeys(("claimed_at", "lease_expires_at", "not_before"), (int, float, NoneType)),
+    **dict.fromkeys(("claimed_at", "lease_expires_at", "not_before", "finish_by"), (int, float, NoneType)),
     "submitted_at": (int, float),
 }
 
@@ -187,6 +191,8 @@ class TaskRecord:
     claimed_at: float | None = None
     lease_expires_at: float | None = None
     not_before: float | None = None
+    finish_by: float | None = None
+    """When it fails if it has not ended, by the earlier of the constraints `finish_by` and `finish_within_sec`."""
     result: Plain = None
     error: str | None = None
     error_types: list[str] | None = None
@@ -247,6 +253,9 @@ class TaskRecord:
             raise ValueError(f"task {task.id}: {error}") from None
         if delay := record._number("delay_sec", 0.0):
             given["not_before"] = now + delay
+        if not record.constraints.keys().isdisjoint(_FINISH):
+            period = record._number("finish_within_sec", math.inf)
+            given["finish_by"] = min(record._number("finish_by", math.inf), now + period)
         return record
 
     @classmethod
@@ -288,7 +297,9 @@ class TaskRecord:
             is_same_session = self.constraints.get("session") == other.constraints.get("session")
             return is_same_session and same(self.objective, other.objective)
         adopted = {*(self.adopted or ())} - other.constraints.keys()
-        ignored = dict.fromkeys((DIGITS, INHERITED, LIMITS, *LINEAGE, *adopted))
+        ignored = dict.fromkeys(
+            (DIGITS, INHERITED, LIMITS, *LINEAGE, *adopted, *(_FINISH if self.may_be_shared else ()))
+        )
         return same(self.constraints | ignored, other.constraints | ignored) and all(
             same(getattr(self, name), getattr(other, name))
             for name in _IMMUTABLE
@@ -359,6 +370,18 @@ class TaskRecord:
             id=task_id, state=_PENDING, idempotency_key=None, traceparent=None, submitted_by=None, **never
         ).to_task()
 
+    def to_cleanup(self, now: float) -> TaskRecord:
+        """Return the first record of the task that replays this one's journal to clean up. Raises `ValueError`."""
+        task = self.to_first_task(cleanup_id(self.id))
+        if len((TASK + task.id).encode()) > MAX_KEY_BYTES:
+            raise ValueError("its id is too long")
+        task.depends_on = []
+        for name in ("deadline", "award_only", *_FINISH):
+            task.constraints.pop(name, None)
+        task.constraints |= {"resumes": journal_id(self.id, self.constraints), "cleans_up": self.id, "detached": True}
+        record = TaskRecord.of(task, now, self.traceparent, self.submitted_by)
+        return record._with(journal_kind=CLEANUP_KIND + (self.journal_kind or ""))
+
     # -- current state
 
     @property
@@ -400,6 +423,13 @@ class TaskRecord:
         return self.state != _COMPLETED and self.state not in _OPEN
 
     @property
+    def was_interrupted(self) -> bool:
+        """Whether the task was CANCELLED, or has FAILED because it did not finish in time."""
+        if not self.is_dead:
+            return self.has_failed
+        return self.finish_by is not None and [each.event for each in self.events()[-1:]] == ["overdue"]
+
+    @property
     def is_pending(self) -> bool:
         """Whether the task waits for a claimant."""
         return self.state == _PENDING
@@ -428,7 +458,12 @@ class TaskRecord:
     @property
     def deadline(self) -> float:
         """The Unix time after which no attempt may start; infinite without one."""
-        return self._number("deadline", math.inf)
+        start_by = self._number("deadline", math.inf)
+        return start_by if self.finish_by is None else min(start_by, self.finish_by)
+
+    def is_out_of_time(self, now: float) -> bool:
+        """Return whether `finish_by` has passed, given that `deadline` has."""
+        return self.finish_by is not None and self.finish_by <= max(now, self.deadline)
 
     @property
     def max_attempts(self) -> float:
@@ -630,7 +665,8 @@ class TaskRecord:
 
     def begin_journal(self, agent_id: str, attempt: int, kind: str, now: float) -> TaskRecord:
         """Renew the lease, and keep the task for workers of this `kind`."""
-        return self.renew(agent_id, attempt, now)._with(journal_kind=kind)
+        stored = CLEANUP_KIND + kind if "cleans_up" in self.constraints else kind
+        return self.renew(agent_id, attempt, now)._with(journal_kind=stored)
 
     def revoke(self, by: str, attempt: int | None, now: float) -> TaskRecord:
         """Revoke the claim for an operator: PENDING at once; the attempt does not count."""
@@ -670,8 +706,13 @@ class TaskRecord:
 
     def miss_deadline(self, now: float) -> TaskRecord:
         """Fail the task because the deadline has passed."""
-        error = "the deadline has passed: no attempt may start any more"
-        return self._end(_FAILED, "overdue", now, error=error)
+        if not self.is_out_of_time(now):
+            return self._end(_FAILED, "overdue", now, error="the deadline has passed: no attempt may start any more")
+        when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(max(0.0, self.finish_by or 0.0)))
+        period = (self.finish_by or 0.0) - self.submitted_at
+        since = f"{readable_duration(period)} after" if period > 0 else "before"
+        error = f"timed out: it did not finish by its deadline, {when}, {since} it was submitted"
+        return self._end(_FAILED, "overdue", now, error=error)._with(error_types=[*_TIMEOUT_TYPES])
 
     def miss_dependency(self, dependency: str, state: str, now: float) -> TaskRecord:
         """Fail the task because a dependency will never be COMPLETED; unchanged unless it is PENDING."""
@@ -824,6 +865,10 @@ def _check_submitted(constraints: Mapping[str, Plain]) -> None:
     if isinstance(timeout, int | float) and timeout < _SHORTEST_SEC:
         raise ValueError(f"the constraint timeout_sec must be at least {_SHORTEST_SEC}, not {timeout!r}")
     check_lineage(constraints)
+    for name in constraints.keys() & _FINISH:
+        seconds = constraints[name]
+        if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not math.isfinite(seconds):
+            raise ValueError(f"the constraint {name} must be a finite number of seconds, not {seconds!r}")
     for name in ("cpu", "memory_mb", "delay_sec"):
         need = constraints.get(name, 0)
         if isinstance(need, bool) or not isinstance(need, int | float) or not 0 <= need < math.inf:

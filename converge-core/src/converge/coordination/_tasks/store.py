@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from converge.coordination._tasks.kinds import EndedTasks
 from converge.coordination._tasks.record import TaskRecord, retry_id
 from converge.coordination.errors import UnknownTask
-from converge.core._lineage import journal_id, parent_of
+from converge.core._lineage import cleanup_id, first_id, journal_id, parent_of
 from converge.core._store import task_layout as layout
 from converge.core._store.format import FormatGate
 from converge.core._store.lanes import LANE
@@ -144,6 +144,13 @@ class TaskStore:
         if numbers:
             found = self.read_many([last := f"{start}{max(numbers)}"]).get(last, found)
         return None if found is None else found[0]
+
+    def latest_cleanup(self, task_id: str) -> TaskRecord | None:
+        """Return the task that cleans up after this one, or its last copy."""
+        if len((TASK + retry_id(cleanup_id(task_id))).encode()) > MAX_KEY_BYTES:
+            return None
+        found = self.latest_copy(cleanup_id(task_id))
+        return found if found is not None and found.constraints.get("cleans_up") == task_id else None
 
     def decode(self, values: Mapping[str, tuple[Plain, int]]) -> dict[str, tuple[TaskRecord, int]]:
         """Return the tasks among these values and versions, by id."""
@@ -353,14 +360,25 @@ class TaskStore:
             for family in (layout.JOURNAL, layout.EVENTS, layout.STREAM)
         ]
         used = self.store.versions_of({f"{prefix}0" for prefix, _ in prefixes}) if prefixes else {}
+        going = {each.id for each in ended}
         return {
             key: TASK + record.id
             for prefix, record in prefixes
-            if f"{prefix}0" in used and (prefix.startswith(layout.STREAM) or not self._is_resumed(record))
+            if f"{prefix}0" in used and (prefix.startswith(layout.STREAM) or not self._leaves_journal(record, going))
             for key in self.store.list(prefix)
         }
 
-    def _is_resumed(self, record: TaskRecord) -> bool:
+    def _leaves_journal(self, record: TaskRecord, going: Collection[str]) -> bool:
+        """Return whether a later copy, a cleanup, or the task of this cleanup still needs the journal."""
+        is_cleanup, journal = "cleans_up" in record.constraints, journal_id(record.id, record.constraints)
+        if not is_cleanup and (not record.has_failed or self.is_resumed(record)):
+            return record.has_failed
+        relatives = {journal, *self.ids(first_id(journal) + "~")}.difference(going)
+        others = [each for each, _ in self.read_each([*relatives]) if journal_id(each.id, each.constraints) == journal]
+        return any(is_cleanup or "cleans_up" in each.constraints for each in others)
+
+    def is_resumed(self, record: TaskRecord) -> bool:
+        """Return whether a copy of this task goes on with its journal."""
         latest = self.latest_copy(record.id) if record.has_failed else None
         if latest is None or latest.id == record.id:
             return False

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from converge.coordination._tasks.limits import LIMITS, Limits
+from converge.core._lineage import can_resume
 from converge.core._shapes import PARAMETERS
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ class Terms:
 
     def is_of_other_kind(self, record: TaskRecord, agent_id: str) -> bool:
         """Return whether a worker of another kind than this agent has begun the task."""
-        return record.journal_kind is not None and record.journal_kind != self.journal_kinds.get(agent_id)
+        return record.journal_kind is not None and not can_resume(self.journal_kinds.get(agent_id), record.journal_kind)
 
     def limits(self) -> dict[str, Limits]:
         """Return the limits, possibly none, of each capability that an agent here has."""

@@ -94,7 +94,10 @@ def split(task: dict[str, Any], token: str) -> dict[str, Any]:
         if large := {name: task.pop(name) for name, size in sizes.items() if size > MAX_INLINE_BYTES}:
             sides[INPUT + token] = {"task": task["id"], "at": task["submitted_at"], **large}
             task["input_bytes"] = sum(sizes[name] for name in large)
-    if (deadline := task.get("constraints", {}).get("deadline")) is not None:
+    deadline = task.get("constraints", {}).get("deadline")
+    if "finish_by" in task:
+        deadline = task["finish_by"] if deadline is None else min(deadline, task["finish_by"])
+    if deadline is not None:
         times = {"until": deadline, "at": _last_event_at(task), "stamp": task.get("stamp")}
         sides[DUE + token] = {"task": task["id"], **times, LANE: [DEADLINES, milliseconds(deadline)]}
     if task.get("depends_on") and task["state"] == "pending":
