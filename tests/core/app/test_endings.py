@@ -73,7 +73,7 @@ def test_the_types_of_a_worker_are_stored_with_its_last_failure_only():
             seen.append(task._error_types)
             raise KeyError if task.attempt == 1 else ValueError
 
-    app.add(Payer)
+    app.add("payer", Payer)
 
     async def main():
         task_id = app.tasks.submit(Task(required_capabilities=["pay"], constraints={"max_retries": 1}))

@@ -4,8 +4,8 @@ import sys
 from typing import SupportsFloat, TypeVar
 
 from converge.app._handle import AnswerFailed, StepFailed, TaskFailed, type_name
-from converge.core._user_code import CallFailed, describe, traceback_of
-from converge.core.errors import ToolFailed
+from converge.core._user_code import describe, traceback_of
+from converge.core.errors import CallFailed, ToolFailed
 from converge.core.text import shorten_ids
 
 __all__ = ["GiveUp", "Parked", "Retry", "details_of", "reason_of", "types_of", "with_types"]

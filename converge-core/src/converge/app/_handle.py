@@ -44,7 +44,7 @@ class TaskFailed(ConvergeError, RuntimeError):
         """
         if isinstance(kind, tuple):
             return True in [*map(self.raised, kind)]  # a list, so that each is checked
-        if not isinstance(kind, type) or not issubclass(kind, BaseException):
+        if BaseException not in getattr(kind, "__mro__", ()):
             raise TypeError(f"raised() takes an exception class or a tuple of them, not {kind!r}")
         return bool(self._types) if kind is BaseException else type_name(kind) in self._types
 

@@ -644,9 +644,8 @@ class TaskManager:
         if (cleanup := self._tasks.latest_cleanup(record.id)) is not None:
             needed.append(cleanup.id)
         for each, _ in self._tasks.read_each([*needed]):
-            cleaned = each.constraints.get("cleans_up")
-            is_own = cleaned is not None and first_id(str(cleaned)) == first_id(record.id)
-            if is_own and each.has_failed:
+            cleaned = str(each.constraints.get("cleans_up", ""))
+            if each.has_failed and cleaned and first_id(cleaned) == first_id(record.id):
                 if not fresh:
                     advice = f"retry {each.id} first, or start over with fresh (`converge retry --fresh`)"
                     raise InvalidTransition(f"the cleanup of task {cleaned} is {each.state}; {advice}", record.id)
