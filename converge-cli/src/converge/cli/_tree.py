@@ -1,4 +1,4 @@
-"""The subtasks, steps and progress of a task, as `converge task` prints them."""
+"""The subtasks, steps, progress and events of a task, as `converge task` prints them."""
 
 from __future__ import annotations
 
@@ -40,6 +40,8 @@ def show_work(work: dict[str, Any], now: float) -> None:
         click.echo(f"\nsteps: {printable(steps['error'])}")
     rows = [(str(each["position"]), short_json(each["value"], _MAX_VALUE)) for each in progress["items"]]
     _show("progress", progress, ("position", "item"), rows)
+    rows = [(name, f"{count:,}") for name, count in work["unreceived_events"].items()]
+    _show("events not received", {"omitted": 0}, ("name", "count"), rows)
 
 
 def _show(title: str, part: dict[str, Any], header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:

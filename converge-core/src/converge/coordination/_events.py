@@ -6,17 +6,20 @@ through the events from there on, until it finds the key or a free number. So a 
 
 from __future__ import annotations
 
+import logging
+import re
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, cast
 from uuid import uuid4
 
+from converge.coordination._journal import last_restart, received
 from converge.coordination._streams import checked_size, first_number
 from converge.coordination.errors import InvalidTransition, TaskConflict
 from converge.core._digits import DIGITS, split_digits
 from converge.core._exact_form import refuse_exact
 from converge.core._lineage import digest, journal_id
 from converge.core._store import task_layout as layout
-from converge.core._store.updates import resolve
+from converge.core._store.updates import UNREADABLE, read_some, resolve
 from converge.core.errors import OutcomeUnknown
 from converge.core.plain import check
 from converge.core.store import Write
@@ -27,11 +30,21 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.store import Store, VersionedStore
 
-__all__ = ["check_event", "check_event_name", "read_event", "send_event", "store_event"]
+__all__ = [
+    "check_event",
+    "check_event_name",
+    "read_event",
+    "report_unreceived",
+    "send_event",
+    "store_event",
+    "unreceived",
+]
 
 MAX_EVENTS: Final = 10_000
 MAX_NAME_LENGTH: Final = 200
 _DEPTH_IN_JOURNAL: Final = 4  # of the durable task that receives it
+_NUMBERED = re.compile(r"([0-9a-f]{32}):([0-9]+)")  # the end of an event's key; notes and keys have other forms
+_log = logging.getLogger(__name__)
 
 
 def send_event(tasks: TaskManager, task_id: str, name: str, value: Plain, *, key: str | None = None) -> None:
@@ -42,7 +55,8 @@ def send_event(tasks: TaskManager, task_id: str, name: str, value: Plain, *, key
     of JSON, as for `TaskSubmitter.submit`.
 
     Raises `UnknownTask`, `InvalidTransition` if the task has ended, `TaskConflict` if the key was used for another
-    value, `TypeError` unless `value` is plain data, and `ValueError` beyond 256 KiB or 10,000 events of one name.
+    value, `TypeError` unless `value` is plain data, and `ValueError` beyond 256 KiB or 10,000 events of one name
+    since the task began or restarted. If the task ends without receiving an event, a warning is logged.
     """
     refuse_exact({name: value})
     store_event(tasks, task_id, name, value, key)
@@ -56,18 +70,21 @@ def store_event(tasks: TaskManager, task_id: str, name: str, value: Plain, key: 
     store, prefix = tasks._tasks.store, layout.owned(layout.EVENTS, journal_id(record.id, record.constraints))
     named, event_id = f"{prefix}{digest(name)}:", uuid4().hex if key is None else digest(key)
     marker: dict[str, Plain] = {prefix + "0": {}}  # has the events deleted with their task
+    report = tasks._dependents.edge("report", record.id, record.id)
     start = first_number(lambda number: not store.versions_of([f"{named}{number}"]))
     if key is not None:
-        if record.is_open and start < MAX_EVENTS:
+        if record.is_open and _has_room(store, record, name, start):
             _create(store, marker | {f"{named}key:{event_id}": {"start": start}})
         start = (_get(store, f"{named}key:{event_id}") or {"start": start})["start"]
     for number in count(start):
         while (event := _get(store, f"{named}{number}")) is None:
-            _check_room(record, name, number)
+            _check_room(store, record, name, number)
             new: dict[str, Plain] = {"id": event_id, "name": name, "value": value, "at": tasks._clock.time()}
             if digits is not None:
                 new[DIGITS] = digits
-            if f"{named}{number}" in _create(store, marker | {f"{named}{number}": new} | _wake_up(record)):
+            if f"{named}{number}" in _create(store, marker | report | {f"{named}{number}": new} | _wake_up(record)):
+                if (now := tasks._tasks.read_again(record.id)) is not None and not now[0].is_open:
+                    tasks._dependents.add("report", [(record.id, record.id)])  # its end may have missed this event
                 return
         if event["id"] == event_id:
             if digest(event["value"]) != digest(value):
@@ -81,6 +98,33 @@ def read_event(store: Store, journal_id: str, name: str, index: int) -> tuple[Pl
     """Return an event's value, the Unix time when it was sent, and its digits, or None. Each name counts from 0."""
     event = _get(store, f"{layout.owned(layout.EVENTS, journal_id)}{digest(name)}:{index}")
     return None if event is None else (event["value"], event["at"], event.get(DIGITS))
+
+
+def unreceived(store: VersionedStore, record: TaskRecord) -> dict[str, int]:
+    """Return how many events of each name wait for a task. If its journal cannot be read, all of them count."""
+    journal = journal_id(record.id, record.constraints)
+    prefix, last = layout.owned(layout.EVENTS, journal), dict[str, int]()
+    for key in store.list(prefix):
+        if numbered := _NUMBERED.fullmatch(key, len(prefix)):
+            last[numbered[1]] = max(last.get(numbered[1], 0), int(numbered[2]))
+    try:
+        taken = received(store, journal) if last else {}
+    except UNREADABLE:
+        taken = {}
+    sent = {f"{prefix}{named}:{number}": number + 1 for named, number in last.items()}
+    left: dict[str, int] = {}
+    for key, event, _ in read_some(store, [*sent]) if sent else ():
+        name = str(event.get("name")) if isinstance(event, dict) else key  # a damaged one has no name
+        left[name] = sent[key] - taken.get(name, 0)
+    return {name: left[name] for name in sorted(left) if left[name] > 0}
+
+
+def report_unreceived(store: VersionedStore, record: TaskRecord) -> None:
+    """Log the events that a task which has ended has not received, if there are any."""
+    if left := unreceived(store, record):
+        events = ", ".join(f"{number} of {name!r}" for name, number in left.items())
+        hint = "; a retry can still receive them" if record.has_failed else ""
+        _log.warning("task %s is %s and has not received these events: %s%s", record.id, record.state, events, hint)
 
 
 def check_event_name(name: object) -> None:
@@ -98,11 +142,18 @@ def check_event(name: object, value: object, key: object) -> None:
     check(value, f"the event {name!r}", _DEPTH_IN_JOURNAL)
 
 
-def _check_room(record: TaskRecord, name: str, number: int) -> None:
+def _has_room(store: Store, record: TaskRecord, name: str, number: int) -> bool:
+    if number < MAX_EVENTS:
+        return True
+    restart = last_restart(store, journal_id(record.id, record.constraints))
+    return restart is not None and number - restart["events"].get(name, 0) < MAX_EVENTS
+
+
+def _check_room(store: Store, record: TaskRecord, name: str, number: int) -> None:
     if not record.is_open:
         raise InvalidTransition(f"cannot send {name!r}: task {record.id} has already ended ({record.state})", record.id)
-    if number >= MAX_EVENTS:
-        raise ValueError(f"task {record.id} has the maximum of {MAX_EVENTS} events {name!r}; continue in a new task")
+    if not _has_room(store, record, name, number):
+        raise ValueError(f"task {record.id} has the maximum of {MAX_EVENTS} events {name!r}; have it call restart()")
 
 
 def _wake_up(record: TaskRecord) -> dict[str, Plain]:

@@ -16,6 +16,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Literal, cast
 
+from converge.coordination._journal import accept_changes
 from converge.coordination._tasks.admission import Admission
 from converge.coordination._tasks.batcher import MAX_TOGETHER, TaskBatcher
 from converge.coordination._tasks.cache import TaskCache, TaskChanges
@@ -44,7 +45,7 @@ from converge.coordination.errors import ClaimLost, InvalidTransition, UnknownTa
 from converge.core._deprecated import keep_old_names
 from converge.core._lineage import first_id, journal_id, parent_of
 from converge.core._store.memory import MemoryStore
-from converge.core._store.task_layout import HELD, LIMITED, PREFIX, held_lane, milliseconds
+from converge.core._store.task_layout import EVENTS, HELD, JOURNAL, LIMITED, PREFIX, held_lane, milliseconds, owned
 from converge.core.clock import AwakeClock, Clock, SystemClock
 from converge.core.task import Task, TaskState
 from converge.observability.metrics import Sample
@@ -591,6 +592,7 @@ class TaskManager:
         constraints: Mapping[str, Plain] | None = None,
         by: str | None = None,
         fresh: bool = False,
+        changed: bool = False,
     ) -> str:
         """Submit a copy of a FAILED or CANCELLED task, and return the copy's id: `<id>~2`, then `~3`, ….
 
@@ -601,7 +603,12 @@ class TaskManager:
         The copy resumes the journal of a durable task and keeps its `once_key` and its kind of worker, unless it is
         `fresh`. It waits for the task's cleanup, if that is open; if that has failed, only a `fresh` copy is possible.
         It gets a new period for `finish_within_sec`, and no `finish_by` that has passed.
+
+        With `changed`, it resumes although it now makes other calls than before, as after a change of configuration.
+        Raises `ValueError` if it is also `fresh`, and `InvalidTransition` while a cleanup is open.
         """
+        if fresh and changed:
+            raise ValueError("a task either starts over (fresh) or resumes with other calls (changed); choose one")
         self._tasks.format.migrate()
         record, version = self._tasks.read_existing(task_id)
         if not record.has_failed:
@@ -622,20 +629,29 @@ class TaskManager:
             copy.constraints["detached"] = True  # its parent may have ended
         copy.constraints |= constraints or {}
         copy.submitted_by = by
-        copy.depends_on = self._dependencies_of_copy(record, fresh=fresh)
+        copy.depends_on = self._dependencies_of_copy(record, fresh=fresh, changed=changed)
         new = self._planner.new_records([copy], get_current_traceparent())[copy.id]
         new = new.relabelled(journal_kind=None if fresh else record.journal_kind)
         self._cancel_replaced([new])
+        journal = journal_id(task_id, record.constraints)
+        if (
+            changed
+            and not self._tasks.versions([copy.id])
+            and self._tasks.store.versions_of([owned(JOURNAL, journal) + "0"])
+        ):
+            accept_changes(self.store, journal, copy.id)
         results = self._commit(changes := [self._planner.submission(new)])
         self._share(changes, results)
         raised(results[0])
+        if not fresh and self.store.get(owned(EVENTS, journal) + "0") is not None:
+            self._dependents.add("report", [(copy.id, copy.id)])
         (marked,) = self._writer.apply([Change(task_id, _mark_retried, (version,))])
         if isinstance(marked, Exception) and not isinstance(marked, UnknownTask):  # the copy shows it while it is kept
             self._count("hints_left")
             _log.warning("could not mark task %s as retried: %s", task_id, marked)
         return copy.id
 
-    def _dependencies_of_copy(self, record: TaskRecord, *, fresh: bool) -> list[str]:
+    def _dependencies_of_copy(self, record: TaskRecord, *, fresh: bool, changed: bool) -> list[str]:
         """Return the latest copies of a task's dependencies and of its cleanup. Raises if the cleanup has failed."""
         for copy, _ in self._tasks.read_each([retry_id(record.id)]):
             return [*copy.depends_on]  # a repeated call must not conflict with the first
@@ -645,7 +661,11 @@ class TaskManager:
             needed.append(cleanup.id)
         for each, _ in self._tasks.read_each([*needed]):
             cleaned = str(each.constraints.get("cleans_up", ""))
-            if each.has_failed and cleaned and first_id(cleaned) == first_id(record.id):
+            if not cleaned or first_id(cleaned) != first_id(record.id):
+                continue
+            if changed and each.is_open:  # accepting the changes would shut the cleanup out of the journal
+                raise InvalidTransition(f"task {each.id} is still cleaning up; retry when it has ended", record.id)
+            if each.has_failed:
                 if not fresh:
                     advice = f"retry {each.id} first, or start over with fresh (`converge retry --fresh`)"
                     raise InvalidTransition(f"the cleanup of task {cleaned} is {each.state}; {advice}", record.id)

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar
 
 from converge.coordination._calls import PREFIX as CALL
 from converge.coordination._calls import Call
+from converge.coordination._events import unreceived
+from converge.coordination._journal import retry_warning
 from converge.coordination._names import NameRecord
 from converge.coordination._pools import PoolPolicies, PoolRecord
 from converge.coordination._protocols.approval_record import ApprovalRecord, ApprovalState
@@ -25,13 +27,13 @@ from converge.coordination._tasks.family import Family
 from converge.coordination._tasks.record import retry_id
 from converge.coordination._tasks.store import TaskStore, id_of
 from converge.coordination.contract_net import Contract
-from converge.core._lineage import cleanup_id, parent_of
+from converge.core._lineage import cleanup_id, journal_id, parent_of
 from converge.core._names import NAME
 from converge.core._store.format import FORMAT, format_of
 from converge.core._store.records import Follower
 from converge.core._store.task_layout import ENDED, MAX_INLINE_BYTES, TASK
 from converge.core.clock import AwakeClock, Clock, SystemClock
-from converge.core.errors import CursorExpired, ForeignRecord
+from converge.core.errors import CursorExpired, ForeignRecord, StoreCorruption
 from converge.core.plain import repack
 from converge.core.store import DELETED, MAX_KEY_BYTES, versioned
 from converge.core.text import shorten_ids
@@ -200,7 +202,8 @@ class StoreView:
         those, and the whole journal. Raises `ValueError` if `limit` is below 1.
 
         `conversation` lists the work of a model in the same way. `usage` adds up its calls in up to 300 tasks of the
-        tree, and says whether that `is_partial`.
+        tree, and says whether that `is_partial`. `unreceived_events` counts by name the events that it has not taken.
+        `retry_warning` is what to know before resuming a task that has failed, or None.
         """
         if limit < 1:
             raise ValueError(f"limit must be at least 1, not {limit!r}")
@@ -220,11 +223,19 @@ class StoreView:
             "steps": describe_steps(self.store, task._record, limit),
             "conversation": describe_conversation(self.store, task._record, limit),
             "usage": total_usage(self.store, tree[:_MAX_SUMMED]) | {"is_partial": len(tree) > _MAX_SUMMED},
+            "unreceived_events": unreceived(self.store, task._record),
+            "retry_warning": self._retry_warning(task._record),
             "progress": {
                 "items": [{"position": position, "value": value} for position, value in emitted],
                 "omitted": emitted[0][0] - 1 if emitted else 0,
             },
         }
+
+    def _retry_warning(self, task: TaskRecord) -> str | None:
+        try:
+            return retry_warning(self.store, journal_id(task.id, task.constraints)) if task.has_failed else None
+        except StoreCorruption:  # `steps` has the error
+            return None
 
     def _tree(self, siblings: list[TaskRecord], limit: int, depth: int = 0) -> list[dict[str, Plain]]:
         def urgency(task: TaskRecord) -> tuple[bool, bool, bool]:

@@ -249,24 +249,39 @@ def event(task_id: str, name: str, value: str, key: str | None, store: str | Non
 @click.command()
 @_task_ids
 @click.option("--fresh", is_flag=True, help="Start over: repeat finished steps and subtasks, under new once keys.")
+@click.option(
+    "--changed",
+    is_flag=True,
+    help="Resume although the task now makes other calls than before, as after a change of configuration.",
+)
 @wait_option
 @store_option
-def retry(task_ids: tuple[str, ...], fresh: bool, wait: float | None, store: str | None) -> None:
+def retry(task_ids: tuple[str, ...], fresh: bool, changed: bool, wait: float | None, store: str | None) -> None:
     """Submit failed or cancelled tasks again, and print the ids of the new ones. A durable task resumes.
 
     With --wait and one ID, the result is printed instead, as by `converge submit`.
     """
     if wait is not None and len(task_ids) > 1:
         raise click.UsageError("--wait takes one task; retry them one by one, or leave it out")
+    if fresh and changed:
+        raise click.UsageError("--fresh starts over and --changed resumes; choose one")
 
     def act(manager: TaskManager, task_id: str) -> None:
-        latest = StoreView(manager.store).latest_retry(task_id)
-        copy_id = manager.requeue(task_id, by=current_user(), fresh=fresh)  # submits nothing if there is a copy
+        view = StoreView(manager.store)
+        latest, task = view.latest_retry(task_id), view.task(task_id)
+        warning = None
+        if task is not None and latest is None and not fresh:  # first: a worker may soon go on with the journal
+            warning = view.describe_work(task, limit=1)["retry_warning"]
+        # This submits nothing if there is a copy.
+        copy_id = manager.requeue(task_id, by=current_user(), fresh=fresh, changed=changed)
+        if warning:
+            click.echo(printable(shorten_ids(f"warning: task {task_id}: {warning}")), err=True)
         if latest is not None and latest.state in ("failed", "cancelled"):
             text = f"task {task_id} was already retried without success; run `converge retry {latest.id}`"
             raise InvalidTransition(shorten_ids(text), task_id)
-        if latest is not None and fresh:
-            text = f"task {task_id} was already retried as {latest.id}, so --fresh cannot be applied"
+        if latest is not None and (fresh or changed):
+            flag = "--fresh" if fresh else "--changed"
+            text = f"task {task_id} was already retried as {latest.id}, so {flag} cannot be applied"
             raise InvalidTransition(shorten_ids(text), task_id)
         _report(manager, copy_id if latest is None else latest.id, wait)
 

@@ -91,6 +91,10 @@ class Dependents:
         )
         self.settle(dict.fromkeys(needed for needed, _ in pairs))
 
+    def edge(self, action: str, needed: str, target: str) -> dict[str, Any]:
+        """Return the record that `add` would write, by its key, for a caller that has a commit of its own."""
+        return {_key_of(needed, action, target, None): edge(needed, action, target, self._clock.time())}
+
     def remove(self, action: str, needed: str, target: str, attempt: int | None) -> None:
         """Undo `add`, unless the action has been applied."""
         self._tasks.store.delete(_key_of(needed, action, target, attempt))
@@ -201,6 +205,8 @@ class Dependents:
                 self._withdraw(target, f"its task is {state}")
             elif action == "clean":
                 changes |= self._cleanup_of(needed)
+            elif action == "report":
+                self._report(needed)
             elif action == "close":
                 self._close(target, state)
             elif action is None and state == "completed":
@@ -251,6 +257,12 @@ class Dependents:
                 else:
                     return {new.id: Change(new.id, lambda known, _now: known, new=new)}
         return {}
+
+    def _report(self, task_id: str) -> None:
+        from converge.coordination._events import report_unreceived  # few tasks have any
+
+        for record, _ in self._tasks.read_each([task_id]):
+            report_unreceived(self._tasks.store, record)
 
     def _withdraw(self, approval_id: str, why: str) -> None:
         from converge.coordination.approvals import Approvals  # few tasks have any

@@ -6,9 +6,11 @@ import math
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
+from converge.coordination._journal import last_restart
 from converge.coordination._tasks.record import retry_id
 from converge.core._lineage import cleanup_id, first_id, journal_id, parent_of
 from converge.core._store.task_layout import CHILDREN, call_prefix, owned, parent_edge_key
+from converge.core.errors import ForeignRecord, StoreCorruption
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -74,9 +76,17 @@ class Family:
             first = first_id(parent.id)
             relatives = [each for each in self._tasks.ids(first + "~") if first_id(each) == first]
             found = [*map(self._tasks.latest_copy, [first, *relatives])]
-        if not any(each is not None and (each.is_open or each.has_failed) for each in found):
-            return math.inf
-        return -math.inf
+        resumable = [each for each in found if each is not None and (each.is_open or each.has_failed)]
+        return min(
+            map(self._restarted_at, {journal_id(each.id, each.constraints) for each in resumable}), default=math.inf
+        )
+
+    def _restarted_at(self, journal: str) -> float:
+        try:
+            restart = last_restart(self._tasks.store, journal)
+        except (ForeignRecord, StoreCorruption):  # it must not stop retention
+            return -math.inf
+        return -math.inf if restart is None else restart["at"]
 
     def _linked(self, keys: list[str]) -> list[str]:
         links: dict[str, Any] = self._tasks.store.get_many(keys) if keys else {}

@@ -1,0 +1,50 @@
+"""What the commands say when a durable task has ended: its events, and the warning before a retry."""
+
+import json
+
+import pytest
+
+from converge.coordination._journal import WARNING, JournalLog, read_calls
+from converge.coordination.task_manager import TaskManager
+from converge.core.task import Task
+from converge.extensions.storage.sqlite import SQLiteStore
+
+
+@pytest.fixture
+def tasks(tmp_path, monkeypatch):
+    """A manager whose task `trip` has a journal with one call and a warning."""
+    monkeypatch.setenv("CONVERGE_STORE", "sqlite:run.db")
+    with SQLiteStore(tmp_path / "run.db") as store:
+        tasks = TaskManager(store)
+        tasks.submit(Task("trip"))
+        calls = [("pay", {"kind": "step", "name": "pay"}), (WARNING, {"text": "refund may have undone pay"})]
+        JournalLog(store, "trip").append("trip", 1, calls)
+        yield tasks
+
+
+def test_a_task_shows_the_events_that_it_has_not_received(converge, tasks):
+    converge("event", "trip", "paid", "5")
+    tasks.cancel_task("trip")
+    assert "events not received:" in converge("task", "trip").out
+    assert json.loads(converge("task", "trip", "--json").out)["unreceived_events"] == {"paid": 1}
+
+
+@pytest.mark.parametrize("flags", [(), ("--changed",), ("--fresh",)])
+def test_a_retry_warns_if_it_resumes(converge, tasks, flags):
+    tasks.fail_task("trip", "no")
+    done = converge("retry", "trip", *flags)
+    assert done.out == "trip~2\n"
+    assert ("warning: task trip: refund may have undone pay\n" in done.err) == (flags != ("--fresh",))
+    assert read_calls(tasks.store, "trip")["pay"].get("loose", False) == (flags == ("--changed",))
+
+
+def test_changed_is_refused_where_it_cannot_be_applied(converge, tasks):
+    tasks._dependents.add("clean", [("trip", "trip")])
+    tasks.cancel_task("trip")
+    assert "choose one" in converge("retry", "trip", "--changed", "--fresh").err
+    with pytest.raises(ValueError, match="choose one"):
+        tasks.requeue("trip", fresh=True, changed=True)
+    assert "trip~cleanup is still cleaning up" in converge("retry", "trip", "--changed").err
+    assert tasks.get_task("trip~2") is None
+    converge("retry", "trip")
+    assert "so --changed cannot be applied" in converge("retry", "trip", "--changed").err
