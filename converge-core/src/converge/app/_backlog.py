@@ -45,11 +45,11 @@ def _adopt(tasks: TaskManager, subscription: Subscription, origin: str) -> bool:
     stopped = [key for key in runs if not runs[key]]
     events = {
         message.id: message.payload["event"]
-        for message in unread_in(names.store, stopped)
+        for message in unread_in(names.store, stopped, runs)
         if Topic(subscription.topic) in message.topics and "event" in message.payload and message.verify()
     }
     if events:
         tasks.submit_many(subscription.task(event_id, event) for event_id, event in events.items())
     for key in stopped:
-        close_mailbox(names.store, key)
+        close_mailbox(names.store, key, keeps_digests=any(runs.values()))  # for the backlog of those that still run
     return any(runs.values())

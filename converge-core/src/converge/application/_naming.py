@@ -71,6 +71,7 @@ class Naming:
         self.here: dict[str, Named] = {}
         """The enrolled agents, by name."""
         self._former_names: dict[str, str] = {}  # by the names of members whose keys were rotated
+        self._rotated: set[str] = set()  # the keys that new ones have replaced on this disk
         self._follower = Follower(pools.store, NAME)
         self._records: dict[str, NameRecord] = {}  # of the names here, as of the last look
         self._inheritances: dict[tuple[str, str], Inheritance] = {}  # by old key and heir
@@ -87,6 +88,8 @@ class Naming:
                 raise ConfigError(member.config.place, f"the key {key.id[:8]} of {member.name} is revoked{advice}")
             if key.name is not None:
                 self._former_names[member.name] = key.name
+            if key.ending is not None:
+                self._rotated.add(key.id)
             usable.append(member if key.ending is None else with_new_key(member))
         return usable
 
@@ -225,10 +228,9 @@ class Naming:
         return self._records[named.name]
 
     def _inherit(self, named: Named, key: str) -> None:
-        inheritance = self._inheritances.get((key, named.key))
+        inheritance, replicas = self._inheritances.get((key, named.key)), self._records[named.name].replicas
         if inheritance is None:
-            replica = self._records[named.name].replicas[key]
-            if replica.is_due and read_key(self._store, key).ending is None:
+            if replicas[key].is_due and read_key(self._store, key).ending is None:
                 self.names.end(key, RETIRED, "its rotation")
             for pool in self._pools.get_pools_for_agent(key):
                 if pool in self._pools.get_pools_for_agent(named.key):
@@ -239,7 +241,9 @@ class Naming:
             self._inheritances[key, named.key] = inheritance
         if isinstance(transport := named.runtime.transport, StoreTransport):
             topics = {*transport.subscriptions, *named.runtime.agent.topics}
-            if count := inheritance.move(topics):
+            others = [other for other, each in replicas.items() if each.origin == replicas[key].origin]
+            # After a rotation this is still the same machine, so what other machines have handled does not matter.
+            if count := inheritance.move(topics, () if key in self._rotated else others):
                 _log.info("%s inherits %d messages from its former key %s", named.member.name, count, key[:8])
 
     def _joins_pools_of(self, named: Named, key: str) -> bool:
