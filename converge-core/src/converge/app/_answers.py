@@ -8,13 +8,11 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from attrs import evolve
-
 from converge.app._endings import details_of, reason_of
 from converge.app._writes import outlast_outage
 from converge.coordination._calls import ABSTAINED, FAILED, VOTE, Call, Calls
-from converge.coordination._protocols.approval_record import ApprovalState
 from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC
+from converge.coordination.approvals import Approvals, ApprovalState
 from converge.coordination.errors import TaskConflict
 from converge.core._budgets import inherit_budgets
 from converge.core._user_code import FailureStreak
@@ -60,7 +58,7 @@ class Answer:
         logged_agent.set(agent.name)
         try:
             with continuing(call.traceparent):
-                if call.approval is not None:  # from before a restart
+                if call.approval is not None and await self._on_store(partial(self._takes_over, call.approval)):
                     await self._wait_for_approval(call.approval)
                 elif (found := await find()) is None:
                     await self._end(ABSTAINED, None)
@@ -92,16 +90,25 @@ class Answer:
             streak.failed()
             await asyncio.sleep(streak.pause)
         if outcome.status == "waiting":
-            await self._change(lambda call: evolve(call, approval=str(outcome.value)) if call.is_open else call)
             await self._wait_for_approval(str(outcome.value))
         elif outcome.status != "done":
             raise _NoAnswer(outcome.error)
 
+    def _takes_over(self, approval_id: str) -> bool:
+        """Take over the request of an earlier holder of the seat, and return whether it decides the answer."""
+        approvals = Approvals(self._calls.store)
+        if (record := approvals._take_over(approval_id, self._agent.id)) is None:
+            return False
+        if self._context._gate is None:  # since a deploy
+            record = approvals.withdraw(approval_id, "its agent no longer needs approval")
+            return record.standing is ApprovalState.DENIED
+        return True
+
     async def _wait_for_approval(self, approval_id: str) -> None:
         """Wait until the runtime has executed the decision. Raises `_NoAnswer` if it never will."""
-        gate = self._context._gate
+        approvals = Approvals(self._calls.store)
         while True:
-            record = None if gate is None else await self._on_store(partial(gate.approvals.get, approval_id))
+            record = await self._on_store(partial(approvals.get, approval_id))
             if record is None:
                 raise _NoAnswer("its approval is gone")
             if record.standing in (ApprovalState.DENIED, ApprovalState.EXPIRED):
@@ -113,10 +120,9 @@ class Answer:
             await asyncio.sleep(_APPROVAL_SEC)
 
     async def _end(self, state: str, reason: str | None) -> None:
-        await self._change(lambda call: call.ended(state, reason, by=self._agent.id))
-
-    async def _change(self, move: Callable[[Call], Call]) -> None:
-        await self._on_store(partial(self._calls.change, [self._call], move))
+        await self._on_store(
+            lambda: self._calls.change([self._call], lambda it: it.ended(state, reason, by=self._agent.id))
+        )
 
     async def _on_store(self, work: Callable[[], _T]) -> _T:
         on_store = self._context.node.caller(self._calls.store)

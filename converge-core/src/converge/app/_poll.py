@@ -55,6 +55,8 @@ class Poll:
         self._store = context.pools.store
         self._feed = context.node._call_feed(self._store)
         self._changed = asyncio.Event()
+        self.void: str | None = None
+        """The id of the last poll of this step that has come to nothing."""
         self._requests: dict[str, tuple[Call, asyncio.Task[None]]] = {}  # by the id of the call
         self._sent_at: dict[str, float] = {}  # of the requests that await a reply
 
@@ -80,7 +82,7 @@ class Poll:
         if caller is not None and self._replay is not None:
             poll_id = str(UUID(digest(self._replay.writer.log.salt, caller.once_key)))
             while await self._on_store(partial(is_void, self._store, poll_id)):
-                poll_id = str(UUID(digest(poll_id)))
+                self.void, poll_id = poll_id, str(UUID(digest(poll_id)))
         call = evolve(self._call, poll=poll_id, traceparent=get_current_traceparent())
         if caller is None or caller.task_id is None:
             return call
@@ -133,7 +135,7 @@ class Poll:
     def _send_messages(self, calls: dict[str, Call]) -> bool:
         """Start a request for each call that needs one, and end those that are over. Return whether one began."""
         for call_id, (asked, request) in [*self._requests.items()]:
-            if call_id not in calls or calls[call_id].node != asked.node:
+            if call_id not in calls or (calls[call_id].node, calls[call_id].by) != (asked.node, asked.by):
                 request.cancel()
                 del self._requests[call_id]
                 self._sent_at.pop(call_id, None)

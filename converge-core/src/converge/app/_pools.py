@@ -6,6 +6,7 @@ import math
 import time
 from datetime import timedelta
 from functools import partial
+from numbers import Real
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 from attrs import field, frozen
@@ -193,12 +194,13 @@ class AppPool:
         call, context = self._call("vote", question, timeout, options=[*options]), self._client.require_agent().context
         pools = context.pools
         assert pools is not None  # an app has them
+        poll = Poll(context, replay, call)
 
         def open_ballot(call: Call) -> tuple[float, float]:
-            ballot = _polls.open_ballot(pools, call, rules)
+            ballot = _polls.open_ballot(pools, call, rules, poll.void)
             return ballot.opened_at, ballot.deadline
 
-        ballot = await Poll(context, replay, call).hold(open_ballot, partial(_polls.close_ballot, pools))
+        ballot = await poll.hold(open_ballot, partial(_polls.close_ballot, pools))
         if ballot.failure is not None:
             raise AnswerFailed(f"the governance of pool {self.name!r}: {ballot.failure}")
         return _ballot_report(ballot)
@@ -207,6 +209,8 @@ class AppPool:
         from converge.coordination._calls import Call  # as above
 
         seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+        if not issubclass(type(seconds), Real):
+            raise TypeError(f"timeout must be a number of seconds or a timedelta, not {timeout!r}")
         if not 0 < seconds < math.inf:
             raise ValueError(f"timeout must be a finite number of seconds above 0, not {timeout!r}")
         blank: dict[str, Any] = {"poll": "", "who": "", "seat": "", "shown": "", "is_named": False}

@@ -140,6 +140,6 @@ class Answering:
             node=self._node_id,
             takes=call.takes + (way == OWN),
             wants_message=way == BY_MESSAGE,
+            messaged=call.messaged if call.by == named.key else None,
             is_voter=way == OWN,
-            approval=call.approval if call.by == named.key else None,
         )

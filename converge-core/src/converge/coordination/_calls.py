@@ -12,12 +12,14 @@ The closed poll has the answers in its own record, and its calls are deleted.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
 from attrs import asdict, evolve, field, frozen, validators
 
+from converge.coordination.errors import UnknownApproval
 from converge.core._lineage import digest
 from converge.core._names import read_key
 from converge.core._store.records import Records
@@ -62,7 +64,7 @@ class Call:
     takes: int = 0  # by processes that did not give it back
     wants_message: bool = False
     messaged: str | None = None  # the `node` for which the message was sent; "" for a seat without a name
-    approval: str | None = None
+    approval: str | None = None  # the request for its answer, which passes to each key that takes it
 
     state: str = field(default=OPEN, validator=validators.in_((OPEN, ANSWERED, ABSTAINED, FAILED, SILENT)))
     answer: Plain = None
@@ -160,7 +162,14 @@ class Calls:
             self.store.delete_many(PREFIX + call_id for call_id in ids)
 
     def _change(self, ids: Iterable[str], move: Callable[[Call], Call]) -> list[Call]:
-        return [*self._records.change_many(ids, lambda _, call: None if call is None else move(call)).values()]
+        calls = [*self._records.change_many(ids, lambda _, call: None if call is None else move(call)).values()]
+        for call in calls:
+            if call.approval is not None and not call.is_open:
+                from converge.coordination.approvals import Approvals  # few calls need one
+
+                with suppress(UnknownApproval):
+                    Approvals(self.store).withdraw(call.approval, f"its {call.kind} is no longer awaited")
+        return calls
 
     def _ids(self, poll: str | None) -> list[str]:
         return [key.removeprefix(PREFIX) for key in self.store.list(PREFIX + ("" if poll is None else digest(poll)))]

@@ -14,7 +14,7 @@ from converge.coordination._calls import FAILED, Call, Calls
 from converge.coordination._counting import WITHDRAWN, with_answers
 from converge.coordination._protocols.auction_record import AuctionRecord, AuctionRules
 from converge.coordination._protocols.ballot_record import Ballot, BallotResult
-from converge.coordination._seats import Seat, Seats, named_in
+from converge.coordination._seats import Seats, named_in
 from converge.core._names import REVOKED, is_fingerprint, read_keys
 from converge.network.errors import Undeliverable
 from converge.policy.trust import is_trusted
@@ -31,16 +31,20 @@ BY_MESSAGE: Final = "message"
 UNABLE: Final = "unable"
 
 
-def open_ballot(pools: PoolManager, call: Call, rules: dict[str, Any]) -> Ballot:
+def open_ballot(pools: PoolManager, call: Call, rules: dict[str, Any], earlier_id: str | None = None) -> Ballot:
     """Open a ballot with a copy of `call` to each seat, or return it if it exists. Raises like `PoolBallots.open`.
 
-    Whoever the governance names is asked even without a seat: that agent may not have started yet.
+    Whoever the governance names is asked even without a seat: that agent may not have started yet. If the ballot
+    `earlier_id` was withdrawn, the new one goes on with its electorate, its rules and its votes.
     """
     box = ballots.PoolBallots(pools)
     ballot = box.get(call.poll)
     if ballot is not None and ballot.is_closed:
         return ballot
     seats = Seats(pools.store, pools._records.get(call.pool))
+    if ballot is None and earlier_id is not None and (earlier := box.get(earlier_id)) and earlier.is_withdrawn:
+        reopened = evolve(earlier, closed_at=None, is_withdrawn=False, reason=None, abstained=[], missing={})
+        ballot = box._create(evolve(reopened, id=call.poll, opened_at=box._clock.time(), deadline=call.deadline))
     if ballot is None:
         draft = Ballot(
             id=call.poll,
@@ -130,6 +134,15 @@ def withdraw(store: VersionedStore, poll_id: str, now: float) -> None:
     calls.delete(poll_id)
 
 
+def has_ended(store: VersionedStore, poll_id: str) -> bool:
+    """Return whether this is the ballot or the auction of an app, and has ended."""
+    ballot = ballots._records(store).find(poll_id)
+    if ballot is not None:
+        return ballot.has_calls and ballot.is_closed
+    auction = bidding._records(store).find(poll_id)
+    return auction is not None and auction.pool_id is not None and not auction.is_open
+
+
 def is_void(store: VersionedStore, poll_id: str) -> bool:
     """Return whether a ballot or an auction was withdrawn, or its governance has failed."""
     ballot = ballots._records(store).find(poll_id)
@@ -143,14 +156,15 @@ def _ask(
     store: VersionedStore, seats: Seats, seat_ids: Iterable[str], names: dict[str, str], call_to: Callable[[str], Call]
 ) -> None:
     calls = Calls(store)
-    asked = [_addressed(call_to(each), each, seats.find(names.get(each, each)), store) for each in seat_ids]
+    asked = [_addressed(call_to(each), each, names.get(each), seats, store) for each in seat_ids]
     have_calls = {call.seat for call in calls.of(asked[0].poll)} if asked else set()
     calls.open(call for call in asked if call.seat not in have_calls)
 
 
-def _addressed(call: Call, seat_id: str, seat: Seat | None, store: VersionedStore) -> Call:
-    if seat is None:
-        return evolve(call, who=seat_id, seat=seat_id, shown=seat_id, is_named=not is_fingerprint(seat_id))
+def _addressed(call: Call, seat_id: str, name: str | None, seats: Seats, store: VersionedStore) -> Call:
+    if (seat := seats.find(name or seat_id)) is None:
+        call = evolve(call, who=seat_id, seat=seat_id, shown=name or seat_id, is_named=not is_fingerprint(seat_id))
+        return call if name is None else call.unable("it was removed from the pool")
     call = evolve(call, who=seat.who, seat=seat_id, shown=seat.shown, is_named=seat.record is not None)
     if seat.record is None:
         return call

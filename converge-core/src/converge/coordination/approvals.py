@@ -126,14 +126,33 @@ class Approvals:
         `ApprovalRefused` when `MAX_WAITING` decisions of the agent already wait, and `TypeError` or `ValueError` for a
         decision that cannot be stored (docs/approvals.md).
         """
+        approval_id = str(uuid4())
+        self._ask(approval_id, agent_id, decision, about, timeout_sec, needs=needs, task_id=task_id, attempt=attempt)
+        return approval_id
+
+    def _ask(
+        self, approval_id: str, agent_id: str, decision: Decision, about: str | None, timeout_sec: float, **fields: Any
+    ) -> None:
         check_agent(agent_id)
         if not 0 < timeout_sec < float("inf"):
             raise ValueError(f"timeout_sec must be a finite number above 0, not {timeout_sec!r}")
-        approval_id = str(uuid4())
         if len([one for one in self.of_agent(agent_id) if one.standing is ApprovalState.WAITING]) >= MAX_WAITING:
             raise ApprovalRefused(f"{MAX_WAITING} decisions of {agent_id!r} already wait for approval", approval_id)
-        self._create(approval_id, agent_id, decision, about, timeout_sec, needs=needs, task_id=task_id, attempt=attempt)
-        return approval_id
+        self._create(approval_id, agent_id, decision, about, timeout_sec, **fields)
+
+    def _take_over(self, approval_id: str, agent_id: str) -> ApprovalRecord | None:
+        """Give the request for a vote or a bid, if it exists, to the key that now answers for its name.
+
+        An execution that was interrupted or refused is repeated, since a seat's answer counts only once.
+        """
+
+        def taken(_: str, record: ApprovalRecord | None) -> ApprovalRecord | None:
+            if record is not None and record.standing in (ApprovalState.STARTED, ApprovalState.DONE):
+                again = {"state": ApprovalState.APPROVED.value, "outcome": None, "error": None, "ended_at": None}
+                return evolve(record, agent_id=agent_id, told=False, **again)  # type: ignore[arg-type]  # as the fields are
+            return record if record is None or record.agent_id == agent_id else evolve(record, agent_id=agent_id)
+
+        return self._records.change_many([approval_id], taken).get(approval_id)
 
     def _ask_for_step(self, approval_id: str, task_id: str, decision: Decision, timeout_sec: float, needs: int) -> None:
         """Like `ask`, once for each id. The answer wakes the task."""

@@ -154,7 +154,11 @@ def _line(record: ApprovalRecord, view: StoreView) -> str:
         parts.append(f"task {shorten_ids(record.task_id)}" + (f", attempt {record.attempt}" if record.attempt else ""))
     if record.is_open:
         parts.append(f"expires {_time(record.expires_at)}")
-    return f"{printable('  '.join(parts))}\n    {printable(text)}"
+    is_answer = record.decision.get("type") in ("Vote", "SubmitBid") and not record.about.startswith(
+        ("Vote(", "SubmitBid(")
+    )
+    about = f"\n    {printable(record.about)}" if is_answer else ""  # the decision has only the id of its poll
+    return f"{printable('  '.join(parts))}\n    {printable(text)}{about}"
 
 
 def _time(at: float) -> str:
