@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from converge.application._builder import RuntimeBuilder
     from converge.application._keys import Member
     from converge.application._naming import Naming
+    from converge.application._pool_changes import PoolChanges
 
 __all__ = ["following_keys"]
 
@@ -31,11 +32,18 @@ _log = logging.getLogger(__name__)
 
 @asynccontextmanager
 async def following_keys(
-    naming: Naming, builder: RuntimeBuilder, members: Callable[[], Iterable[Member]], end: Callable[[Member, str], None]
+    naming: Naming,
+    pools: PoolChanges | None,
+    builder: RuntimeBuilder,
+    members: Callable[[], Iterable[Member]],
+    end: Callable[[Member, str], None],
 ) -> AsyncIterator[None]:
-    """During the block, answer calls, and `end` each of `members` whose key is "revoked" or is to be "rotated"."""
+    """During the block, answer calls, and `end` each of `members` whose key is "revoked" or is to be "rotated".
+
+    It also follows the settings of `pools`.
+    """
     node, store = builder._node, builder.pools.store
-    jobs = [start_job(_follow(naming, builder, members, end), name="converge-keys")]
+    jobs = [start_job(_follow(naming, pools, builder, members, end), name="converge-keys")]
     answering = None
     if any(each.runtime.agent._way_to_answer(kind) != UNABLE for each in naming.here.values() for kind in (VOTE, BID)):
         answering = Answering(naming, builder.pools, node._call_feed(store), node.id)
@@ -57,11 +65,21 @@ async def following_keys(
 
 
 async def _follow(
-    naming: Naming, builder: RuntimeBuilder, members: Callable[[], Iterable[Member]], end: Callable[[Member, str], None]
+    naming: Naming,
+    pools: PoolChanges | None,
+    builder: RuntimeBuilder,
+    members: Callable[[], Iterable[Member]],
+    end: Callable[[Member, str], None],
 ) -> None:
     node, streak, now = builder._node, FailureStreak(), asyncio.get_running_loop().time
     assert node._ended_keys is not None  # a builder sets it
     looked_at = trusts_silence_at = now()
+
+    def look(present: list[Member]) -> list[Member]:
+        if pools is not None:
+            pools.look(present, may_restore=now() >= trusts_silence_at)
+        return naming.look(may_replace=now() >= trusts_silence_at) if naming.here else []
+
     while True:
         await asyncio.sleep(_LOOK_SEC)
         await node._ended_keys.refresh()
@@ -69,12 +87,12 @@ async def _follow(
             for member in [*members()]:
                 if (ending := ended.get(member.identity.fingerprint)) is not None:
                     end(member, REVOKED if ending.state == REVOKED else "rotated")
-        if not naming.here:
+        if not naming.here and pools is None:
             continue
         if now() - looked_at > 2 * HEARTBEAT_SEC:  # after an outage, the others need a moment to be heard again
             trusts_silence_at = now() + 2 * HEARTBEAT_SEC
         try:
-            due = await node.caller(builder.pools)(lambda: naming.look(may_replace=now() >= trusts_silence_at))  # noqa: B023  # awaited at once
+            due = await node.caller(builder.pools)(look, [*members()])
         except Exception as error:  # noqa: BLE001  # the store may be down; retry
             streak.failed()
             level = logging.WARNING if streak.failures == 1 else logging.DEBUG

@@ -1,4 +1,7 @@
-"""What a run does about the pools that exist: it applies its settings or says why not, and checks their members."""
+"""What a run does about the pools that exist: it applies its settings or says why not, and checks their members.
+
+Settings that a run has brought last while a run with them is going. After that, a run that is left restores its own.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,9 @@ from converge.coordination._names import SILENT_SEC
 from converge.coordination._polls import OWN, UNABLE
 from converge.coordination._seats import Seats, named_in
 from converge.core._names import Key, is_fingerprint, read_keys
+from converge.core._store.records import Follower
 from converge.core.plain import same
+from converge.core.store import DELETED
 from converge.core.text import did_you_mean, shorten_ids
 from converge.policy._scrypt import verifies
 from converge.policy.admission import WhitelistAdmission
@@ -48,6 +53,11 @@ class PoolChanges:
         self._naming = naming
         self._node_id = node_id
         self._token_of = token_of
+        self._follower = Follower(pools.store, "pool:")
+        self._stored: dict[str, PoolRecord] = {}  # the pools of `config`, as of the last look
+        self._own: dict[str, PoolRecord] = {}  # each with the last settings of this run or of a command
+        self._differing: dict[str, PoolRecord] = {}  # the records that differ from those; checking a token is slow
+        self._given_up: dict[str, PoolRecord] = {}  # the records in which there was nothing to restore
 
     def check(self, agents: Sequence[tuple[Member, Agent]]) -> None:
         """Name those of `agents` that cannot vote or bid. Raises `ConfigError` for a governance that cannot work."""
@@ -68,6 +78,38 @@ class PoolChanges:
             note = self._apply(self._config.place(f"[[pools]] {index}"), wanted, stored, own)
             if note is not None and not is_quiet:
                 _log.warning("%s", note)
+            stored = self._stored[pool.id] = self._pools._records.get(pool.id)
+            is_own = stored.changed_on is None or not _differences(wanted, stored.settings, self._token_of(pool.id))
+            self._own[pool.id] = stored if is_own else evolve(wanted, changed_on=self._node_id)
+            self._keep(stored)
+
+    def look(self, members: Sequence[Member], *, may_restore: bool) -> None:
+        """Log the settings that others have changed, and restore those of runs that have all ended."""
+        for key, value, _ in self._follower.poll()[1]:
+            if (before := self._stored.get(key.removeprefix("pool:"))) is not None and value is not DELETED:
+                stored = self._stored[before.id] = self._pools._records.decoded(key, value)
+                if stored.changed_on is None:
+                    self._own[stored.id] = stored
+                elif changes := self._changes(before, stored):
+                    _log.warning("another run has changed pool %r: %s", stored.id, changes)
+        for stored in [*self._stored.values()]:
+            if self._keep(stored) or not may_restore or self._given_up.get(stored.id) is stored:
+                continue
+            if not self._is_running(stored):
+                self._restore(stored, [member for member in members if stored.id in member.config.pools])
+
+    def report_added(self) -> None:
+        """Name the agents here that are about to become members beside others, since they outlast a short run."""
+        for pool in self._config.pools:
+            stored = self._pools._records.get(pool.id)
+            seats = Seats(self._pools.store, stored)
+            here = [each for each in self._naming.here.values() if pool.id in each.member.config.pools]
+            new = [each.name for each in here if each.member.key_file and each.name not in stored.removed]
+            if seats.all and (names := [name for name in new if seats.find(name) is None]):
+                text = (
+                    "pool %r gets new members, and waits for them even after this run: %s; see `converge pools remove`"
+                )
+                _log.warning(text, pool.id, ", ".join(names))
 
     def report_omitted(self) -> None:
         """Name the members that nothing here declares or runs, since votes and auctions wait for them."""
@@ -127,7 +169,7 @@ class PoolChanges:
         command = f"`converge pools set {pool} {' '.join(f'--{option} …' for option in options)}`"
         what = ", ".join(option.replace("-", "_") for option in options)
         is_earlier = any(not _differences(wanted, each, token) for each in stored.earlier)
-        if is_earlier and (stored.changed_on is None or self._is_running(stored.changed_on)):
+        if is_earlier and (stored.changed_on is None or self._is_running(stored)):
             by = "a command" if stored.changed_on is None else "a newer run"
             return f"pool {pool!r} keeps its {what}: {by} has replaced what this run has; to go back, run {command}"
         if removed := [_OPTIONS.get(name, name) for name, value in changes.items() if value is None]:
@@ -138,13 +180,69 @@ class PoolChanges:
                 problem = f"pool {pool!r} does not admit {members[0].name}, so this run cannot change its {what}"
                 raise ConfigError(place, f"{problem}; correct the setting, or apply it with {command}")
             return f"pool {pool!r} keeps its {what}, since this run has none of its members; run {command}"
-        self._pools._records.change(pool, lambda record: record.with_settings(changes, self._node_id))
-        return (
-            f"pool {pool!r} has a new {what}; open ballots keep their rules{self._unlisted(evolve(stored, **changes))}"
+        new = self._pools._records.change(pool, lambda record: record.with_settings(changes, self._node_id))
+        details = f"({self._changes(stored, new)}){self._unlisted(new)}"
+        return f"pool {pool!r} has a new {what}; open ballots keep their rules {details}"
+
+    def _keep(self, stored: PoolRecord) -> bool:
+        """Return whether the pool has the settings of this run or of a command, and note this run in it."""
+        if stored.changed_on is None or self._node_id in stored.declared_on:
+            return True
+        if self._differing.get(stored.id) is stored:
+            return False
+        if _differences(self._own[stored.id], stored.settings, self._token_of(stored.id)):
+            self._differing[stored.id] = stored
+            return False
+        running = self._running()
+
+        def keep(record: PoolRecord) -> PoolRecord:
+            kept_by = sorted(running.intersection(record.kept_by) | {self._node_id})
+            return evolve(record, kept_by=kept_by) if same(record.settings, stored.settings) else record
+
+        self._pools._records.change(stored.id, keep)
+        return True
+
+    def _restore(self, stored: PoolRecord, members: Sequence[Member]) -> None:
+        """Undo the settings of runs that have ended, as far as a start may: this removes no policy."""
+        own, token = self._own[stored.id], self._token_of(stored.id)
+        changes = {
+            name: value for name, value in _differences(own, stored.settings, token).items() if value is not None
+        }
+        if not changes or not self._is_admitted(stored, members, token):
+            self._given_up[stored.id] = stored
+            text = "pool %r keeps the settings of a run that has ended: %s; see `converge pools set`"
+            _log.warning(text, stored.id, self._changes(own, stored))
+            return
+
+        def restore(record: PoolRecord) -> PoolRecord:
+            if record.declared_on != stored.declared_on:
+                return record
+            restored = record.with_settings(changes, own.changed_on and self._node_id)
+            # The undone settings do not count as replaced, so that a deploy can bring them again.
+            return evolve(restored, earlier=restored.earlier[:-1] if own.changed_on else own.earlier)
+
+        new = self._stored[stored.id] = self._pools._records.change(stored.id, restore)
+        if restored := self._changes(stored, new):
+            _log.warning("the run that changed pool %r has ended, so that is undone: %s", stored.id, restored)
+
+    def _changes(self, old: PoolRecord, new: PoolRecord) -> str:
+        """Return the old and the new value of each setting that differs, without secrets."""
+        if not (names := [name for name, value in old.settings.items() if not same(value, new.settings[name])]):
+            return ""
+        from converge.inspection._pool_check import shown_rules  # few runs get here
+
+        was, now = (shown_rules(each, self._pools._policies.of(each)) for each in (old, new))
+        return "; ".join(
+            f"{name} has other secret options" if was[name] == now[name] else f"{name} was {was[name]}, is {now[name]}"
+            for name in names
         )
 
-    def _is_running(self, node_id: str) -> bool:
-        return self._naming.nodes._last_heard().get(node_id, SILENT_SEC) < SILENT_SEC
+    def _is_running(self, stored: PoolRecord) -> bool:
+        """Return whether a run that has brought the pool's settings is still going."""
+        return not self._running().isdisjoint(stored.declared_on)
+
+    def _running(self) -> set[str]:
+        return {node for node, seconds in self._naming.nodes._last_heard().items() if seconds < SILENT_SEC}
 
     def _is_admitted(self, stored: PoolRecord, members: Sequence[Member], token: str | None) -> bool:
         """Return whether the pool's present admission lets this run in, so that a change does not get round it."""

@@ -172,6 +172,7 @@ class Application:
             await builder._node.run(Sweeper(builder.tasks.store, config.retention, tasks=builder.tasks)._log_retention)
         self._is_stopping, self._ending = False, {}
         self._naming = naming = Naming(builder.pools, builder._node.id, self._plugins.pool_token)
+        changes = PoolChanges(config, builder.pools, naming, builder._node.id, self._plugins.pool_token)
         self._members = await builder._node.caller(builder.pools)(naming.with_usable_keys, self._members)
         inboxes = [Inbox() for _ in self._members]
         runtimes: dict[str, AgentRuntime] = {}
@@ -202,10 +203,11 @@ class Application:
                 await stack.enter_async_context(self._watch(monitor))
             has_started = False
             try:
-                has_started = await self._start_unless_stopped(runtimes, builder, stop)
+                has_started = await self._start_unless_stopped(runtimes, builder, changes, stop)
             finally:
                 if naming.here or (has_started and getattr(builder.tasks.store, "shared", False)):
-                    keys = following_keys(naming, builder, lambda: self._members, partial(self._end_key, builder))
+                    pools, end = changes if has_started and config.pools else None, partial(self._end_key, builder)
+                    keys = following_keys(naming, pools, builder, lambda: self._members, end)
                     await following.enter_async_context(keys)
             if has_started:
                 self._runtimes = runtimes
@@ -304,10 +306,10 @@ class Application:
             await asyncio.sleep(_DRAIN_CHECK_SEC)
 
     async def _start_unless_stopped(
-        self, runtimes: dict[str, AgentRuntime], builder: RuntimeBuilder, stop: asyncio.Event
+        self, runtimes: dict[str, AgentRuntime], builder: RuntimeBuilder, changes: PoolChanges, stop: asyncio.Event
     ) -> bool:
         """Start the agents; False when `stop` is set before all have started."""
-        starting = asyncio.create_task(self._start(runtimes, builder))
+        starting = asyncio.create_task(self._start(runtimes, builder, changes))
         stopped = asyncio.create_task(stop.wait())
         try:
             await asyncio.wait({starting, stopped}, return_when=asyncio.FIRST_COMPLETED)
@@ -321,18 +323,20 @@ class Application:
                 starting.cancel()
                 await asyncio.gather(_stop(runtimes.values()), asyncio.wait({starting}))
 
-    async def _start(self, runtimes: dict[str, AgentRuntime], builder: RuntimeBuilder) -> None:
+    async def _start(self, runtimes: dict[str, AgentRuntime], builder: RuntimeBuilder, changes: PoolChanges) -> None:
         await builder._tool_sources.open()
         tools = {member.config.name: runtimes[member.name].tool_names() for member in self._members}
         await self._plugins.check_approval_tools(tools)
         on_store = builder._node.caller(builder.pools)
         config, naming = self._config, self._naming
-        changes = PoolChanges(config, builder.pools, naming, builder._node.id, self._plugins.pool_token)
         if config.pools:
             await on_store(changes.check, [(member, runtimes[member.name].agent) for member in self._members])
             everyone = members(config) if config.run.processes > 1 and self._has_own_keys else self._members
+            await _announce(builder)
             await on_store(partial(changes.apply, everyone, is_quiet=self._process > 0))
         await self._enrol(builder, self._members, runtimes)
+        if config.pools and not self._has_own_keys and self._process == 0:  # a program, which may be a short script
+            await on_store(changes.report_added)
         if config.pools:
             # First, so that no vote begins with a part of its electorate.
             for member in await on_store(naming.enrol_others, self._registered_members()):
@@ -365,8 +369,7 @@ class Application:
             or (is_shared and member.key_file and (member.config.identity or runtimes[member.name].agent._needs_name))
         ]
         if named:
-            node._heartbeat_sec = HEARTBEAT_SEC
-            await node.announce(builder._discovery)  # first, or other replicas would take these for dead
+            await _announce(builder)
             node._seat_ids |= await node.caller(builder.pools)(self._naming.enrol, named)
 
     async def _wait_stopped(self, name: str) -> None:
@@ -402,6 +405,12 @@ class Application:
         finally:
             for task in {*running, stopped}:
                 task.cancel()
+
+
+async def _announce(builder: RuntimeBuilder) -> None:
+    """Start the heartbeat before a record names this node, or others would take it for dead."""
+    builder._node._heartbeat_sec = HEARTBEAT_SEC
+    await builder._node.announce(builder._discovery)
 
 
 def _start_groups(members: Iterable[Member]) -> Iterator[list[Member]]:

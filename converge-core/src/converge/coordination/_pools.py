@@ -44,7 +44,8 @@ class PoolRecord:
 
     With `allowed_task_types` None, tasks of any type are allowed. `members` are keys. `vacant` are the names that keep
     their seats while they have no key, and `removed` those that may not join again. `earlier` are the latest settings
-    that were replaced, and `changed_on` is the node whose deploy has replaced the last of them.
+    that were replaced, and `changed_on` is the node whose deploy has replaced the last of them. `kept_by` are other
+    nodes whose runs have the present settings.
     """
 
     id: str
@@ -59,6 +60,7 @@ class PoolRecord:
     removed: list[str] = field(factory=list)
     earlier: list[dict[str, Any]] = field(factory=list)
     changed_on: str | None = None
+    kept_by: list[str] = field(factory=list)
 
     @classmethod
     def from_plain(cls, data: object) -> PoolRecord:
@@ -71,7 +73,7 @@ class PoolRecord:
             raise ValueError(str(error)) from None
         _check_id(record.id)
         _check_threshold(record.trust_threshold)
-        for members in (record.members, record.vacant, record.removed):
+        for members in (record.members, record.vacant, record.removed, record.kept_by):
             _check_members(members)
         for topic in _listed(record.topics, "topics"):
             Topic.from_dict(topic)
@@ -82,7 +84,7 @@ class PoolRecord:
 
     def to_plain(self) -> dict[str, Plain]:
         """Return the record as plain data."""
-        return without_empty(asdict(self, recurse=False), ("vacant", "removed", "earlier", "changed_on"))
+        return without_empty(asdict(self, recurse=False), ("vacant", "removed", "earlier", "changed_on", "kept_by"))
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -94,7 +96,13 @@ class PoolRecord:
         if same(self.settings, changed := {**self.settings, **settings}):
             return self
         earlier = [each for each in self.earlier if not same(each, changed)]
-        return evolve(self, **settings, earlier=[*earlier, self.settings][-_EARLIER_KEPT:], changed_on=node_id)
+        earlier = [*earlier, self.settings][-_EARLIER_KEPT:]
+        return evolve(self, **settings, earlier=earlier, changed_on=node_id, kept_by=[])
+
+    @property
+    def declared_on(self) -> list[str]:
+        """The nodes whose runs have brought the present settings; none if a command has, or the pool's creation."""
+        return [] if self.changed_on is None else [self.changed_on, *self.kept_by]
 
     @property
     def policies(self) -> dict[str, _Table | None]:
