@@ -13,7 +13,7 @@ from click.shell_completion import ShellComplete
 from converge.cli.main import cli
 from converge.coordination._subscriptions import Subscription
 from converge.coordination.approvals import Approvals
-from converge.core.decisions import InvokeTool
+from converge.core.decisions import InvokeTool, Vote
 from converge.extensions.storage.sqlite import SQLiteStore
 from tests.dashboard.board import KEYS, SECOND_KEY, Board
 from tests.dashboard.browser import wait_until
@@ -172,10 +172,25 @@ def test_why_names_the_awaited_members_and_whether_they_run(converge, board):
     assert words(converge("why", "decide")) == "Waits for the votes of counsel and style in the pool board until TIME."
     board.stop("west")
     assert words(converge("why", "sell")) == "Waits for the bid of style (not running) in the pool board until TIME."
-    assert converge("doctor").code == 0
+    doctor = converge("doctor")
+    assert doctor.code == 1
+    for text in ("stuck: Waits for the bid of style (not running)", "the votes of style (not running)", "pools remove"):
+        assert text in doctor.out
     board.tasks.revoke_claim("sell", by="carol")
     assert board.tasks.claim(KEYS["security"], "sell")
     assert data(converge, "why", "sell")["why_code"] == "working"  # the auction was that of an earlier attempt
+
+
+def test_a_removed_member_that_the_governance_names_is_to_be_added_again(converge, board):
+    converge("pools", "remove", "board", "style")
+    board.pools.change_pool({"id": "board", "governance": {"use": "veto", "veto_agent_id": "style"}})
+    for command in (["doctor"], ["pools", "show", "board"]):
+        assert "run `converge pools add board style` and restart it" in converge(*command).out
+
+
+def test_the_request_for_a_vote_shows_its_question(converge, board):
+    Approvals(board.store).ask(KEYS["style"], Vote("7", "yes"), about="the vote 'yes' in pool 'board' on 'Release?'")
+    assert "in pool 'board' on 'Release?'" in converge("approvals", "list").out
 
 
 def test_doctor_tells_a_missing_veto_holder_from_a_pool_that_is_down(converge, board):

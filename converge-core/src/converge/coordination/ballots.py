@@ -414,9 +414,9 @@ def _caller(store: VersionedStore, ballot_id: str, agent_id: str) -> tuple[Key, 
     """Return the key of a voter, and the call that it answers if there is one. Raises `VoteRefused`."""
     key, call = Calls(store).find(ballot_id, agent_id)
     if key.ending is not None:
-        raise VoteRefused(ballot_id, agent_id, f"its key is {key.ending.state}")
+        raise VoteRefused(ballot_id, agent_id, f"its key is {key.ending.state}", key.name)
     if call is not None and call.seat != agent_id != call.by and not _is_member(store, call.pool, agent_id):
-        raise VoteRefused(ballot_id, agent_id, f"pool {call.pool!r} has not admitted this key")
+        raise VoteRefused(ballot_id, agent_id, f"pool {call.pool!r} has not admitted this key", key.name)
     return key, call
 
 
@@ -426,7 +426,7 @@ def _answer(store: VersionedStore, call: Call, agent_id: str, option: Plain, now
         offered = as_offered(option, call.options)
         return bool(Calls(store).change([call], lambda known: known.answered(agent_id, offered, None, now)))
     except ValueError as error:
-        raise VoteRefused(call.poll, agent_id, str(error)) from None
+        raise VoteRefused(call.poll, agent_id, str(error), call.shown if call.is_named else None) from None
 
 
 def _seat_in(store: VersionedStore, ballot: Ballot, agent_id: str) -> str:

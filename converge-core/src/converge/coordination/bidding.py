@@ -132,7 +132,7 @@ class BiddingProtocol:
         """
         key, call = Calls(self._records.store).find(self.auction_id, check_agent(agent_id))
         if key.ending is not None:
-            raise self._refused(agent_id, f"its key is {key.ending.state}")
+            raise self._refused(key.who, f"its key is {key.ending.state}")
         if call is not None:
             return self._answer(call, agent_id, amount, content)
         twins = self._twins_of(key)
@@ -154,9 +154,9 @@ class BiddingProtocol:
             now = self._clock.time()
             stored = Calls(self._records.store).change([call], lambda it: it.answered(agent_id, amount, content, now))
         except ValueError as error:
-            raise self._refused(agent_id, str(error)) from None
+            raise self._refused(call.shown, str(error)) from None
         if not stored:
-            raise self._refused(agent_id, "the auction has ended")
+            raise self._refused(call.shown, "the auction has ended")
         return Bid(agent_id, amount, content, stored[0].at or now)
 
     def _twins_of(self, key: Key) -> set[str]:
@@ -166,8 +166,8 @@ class BiddingProtocol:
         records = Names(self._records.store).find([key.name]).values()
         return {other for record in records for other in record.replicas} - {key.id}
 
-    def _refused(self, agent_id: str, reason: str) -> AuctionRefused:
-        text = f"the bid of {agent_id!r} in auction {self.auction_id!r} is refused: {reason}"
+    def _refused(self, who: str, reason: str) -> AuctionRefused:
+        text = f"the bid of {who!r} in auction {self.auction_id!r} is refused: {reason}"
         return AuctionRefused(text, self.auction_id)
 
     def resolve(self, *, agent_id: str | None = None) -> str | None:

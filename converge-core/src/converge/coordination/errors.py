@@ -137,14 +137,15 @@ class UnknownPool(PoolError, LookupError):
 
 
 class VoteRefused(ConvergeError, ValueError):
-    """The vote was not counted. Attributes: `vote_id`, `agent_id`, `reason`."""
+    """The vote was not counted. Attributes: `vote_id`, `agent_id`, `reason`, and the voter's `name` or None."""
 
-    def __init__(self, vote_id: str, agent_id: str, reason: str) -> None:
-        super().__init__(f"the vote of {agent_id!r} in {vote_id!r} does not count: {reason}")
+    def __init__(self, vote_id: str, agent_id: str, reason: str, name: str | None = None) -> None:
+        super().__init__(f"the vote of {name or agent_id!r} in {vote_id!r} does not count: {reason}")
         self.vote_id, self.agent_id, self.reason = vote_id, agent_id, reason
+        self.name = name
 
-    def __reduce__(self) -> tuple[type[VoteRefused], tuple[str, str, str]]:
-        return type(self), (self.vote_id, self.agent_id, self.reason)
+    def __reduce__(self) -> tuple[type[VoteRefused], tuple[str, str, str, str | None]]:
+        return type(self), (self.vote_id, self.agent_id, self.reason, self.name)
 
 
 class BallotError(ConvergeError, ValueError):

@@ -64,6 +64,10 @@ def problems(
     for text in named_in(model, pool.governance):
         if (seat := seats.find(text)) is None:
             fix = f"start that agent as a member, or run {change}"
+            if removed := {text, text.removesuffix("-1")}.intersection(pool.removed):
+                fix = (
+                    f"it was removed; run `converge pools add {pool.id} {max(removed)}` and restart it, or run {change}"
+                )
             yield _problem(f"its governance names {shorten_ids(text)}, who is no member", fix, is_blocking=True)
         elif (found := _named(by_id[seat.id], change, is_up=is_up, is_needed=text in alone)) is not None:
             yield found

@@ -302,7 +302,7 @@ def _answers(task: TaskRecord, facts: Facts) -> Reason | None:
     if len(calls) > _MAX_MEMBERS:
         parts += (f" and {len(calls) - _MAX_MEMBERS:,} more",)
     parts += (" in the pool ", Name("pool", last.pool, _name(last.pool)), " until ", Time(last.deadline))
-    if facts.agents and any(call.is_required and call.who in absent for call in calls):
+    if facts.agents and any((call.is_named or call.is_required) and call.who in absent for call in calls):
         return Reason(f"{last.kind}s", Level.STUCK, parts)
     return Reason(f"{last.kind}s", Level.WORKING if task.is_assigned else Level.WAITING, parts)
 

@@ -32,7 +32,8 @@ __all__ = ["doctor"]
 _MIN_FREE_BYTES: Final = 100_000_000
 _MAX_SKEW_SEC: Final = 30.0
 _MAX_FINDINGS: Final = 5
-_FIRST_AID: Final = {"nobody": "start an agent that can do it", "votes": "start the members that are not running"}
+_ABSENT: Final = "start the members that are not running, or take them out with `converge pools remove`"
+_FIRST_AID: Final = {"nobody": "start an agent that can do it", "votes": _ABSENT, "bids": _ABSENT}
 
 
 class _Finding(NamedTuple):

@@ -56,4 +56,5 @@ def _remove(topic: str, name: str, store: str | None) -> None:
     if left := found[0]["running"] + found[0]["waiting"]:
         click.echo(f"It leaves {counted(left, 'open task')}; see `converge tasks`.", err=True)
     if found[0]["workers"]:
-        click.echo(printable(f"{name} still runs, and subscribes again at its next start."), err=True)
+        text = f"{name} still runs: it goes on handling the events of its own program, unlisted, and subscribes again"
+        click.echo(printable(f"{text} at its next start. Deploy the program without it."), err=True)
