@@ -175,9 +175,6 @@ async def test_a_veto_by_fingerprint_follows_its_name_to_a_new_disk(cluster):
 
 @on_machines
 async def test_a_vote_that_needs_approval_counts_once_approved_and_fails_once_denied(cluster):
-    class Careful(Fixed):
-        needs_approval = ("Vote",)
-
     def define(app, _machine):
         board = app.pool("board", governance="democratic")
         board.add(app.add("a", Careful, "yes"))
@@ -190,6 +187,72 @@ async def test_a_vote_that_needs_approval_counts_once_approved_and_fails_once_de
         answer(approvals.waiting()[0].id, by="kim")
         ballot = await asyncio.wait_for(voting, 5)
         assert (ballot.option, {*ballot.missing}) == (option, {*missing})
+
+
+class Careful(Fixed):
+    needs_approval = ("Vote", "SubmitBid")
+
+
+class CarefulByMessage(Agent):
+    needs_approval = ("Vote",)
+
+    def decide(self, messages, tasks):
+        return [Vote(each.payload["ballot"], "yes") for each in messages]
+
+
+def careful_board(*member):
+    def define(app, machine):
+        parts = board_of(governance="democratic")(app, machine)
+        parts.board.add(app.add("a", *member))
+        return parts
+
+    return define
+
+
+@pytest.mark.parametrize("member", [(Careful, "yes"), (CarefulByMessage,)])
+@pytest.mark.parametrize("answer", ["approve", "deny"])
+@pytest.mark.parametrize("is_early", [True, False])
+@on_machines
+async def test_a_name_has_one_request_for_a_vote_whichever_key_holds_its_seat(cluster, member, answer, is_early):
+    cluster.define, approvals = careful_board(*member), Approvals(cluster.store)
+    old = await cluster.start()
+    handle = old.parts.decide.submit(0.001)
+    await asyncio.sleep(5)
+    (request,) = approvals.waiting()
+    assert request.about == "the vote 'yes' in pool 'board' on '?'"
+    await old.stop()
+    if is_early:
+        getattr(approvals, answer)(request.id, by="kim")
+    new = await cluster.start()
+    await asyncio.sleep(5)
+    if not is_early:
+        cluster.members.rotate("a")
+        await asyncio.sleep(5)
+        getattr(approvals, answer)(request.id, by="kim")
+    assert await new.parts.decide.handle(handle.id) == ("yes" if answer == "approve" else None)
+    assert [each.id for each in approvals.all()] == [request.id]
+
+
+@on_machines
+async def test_the_request_for_an_answer_ends_with_its_poll(cluster):
+    parts, approvals = (await cluster.start(careful_board(Careful, 7))).parts, Approvals(cluster.store)
+    handle = parts.decide.submit(1)
+    assert (await parts.board.bidding("lamp", timeout=5)).missing == {"a": "silent"}
+    assert len(approvals.waiting()) == 1
+    handle.cancel()
+    await asyncio.sleep(2)
+    assert sorted(each.error for each in approvals.all()) == [
+        f"its {kind} is no longer awaited" for kind in ("bid", "vote")
+    ]
+
+
+@on_machines
+async def test_bad_answers_name_their_member_and_a_bad_timeout_says_what_to_give(cluster):
+    board = (await cluster.start(board_of(-1, governance="democratic"))).parts.board
+    assert "the vote of 'a' in" in (await board.ballot("?", ["yes"])).missing["a"]
+    assert "the bid of 'a' in" in (await board.bidding("lamp")).missing["a"]
+    with pytest.raises(TypeError, match="timeout must be a number of seconds or a timedelta, not '2d'"):
+        await board.ballot("?", ["yes"], timeout="2d")
 
 
 # -- seats
@@ -266,6 +329,21 @@ async def test_cancelling_the_caller_withdraws_its_vote(cluster):
     await asyncio.sleep(10)
     assert machine.app.tasks.get_task(go_on).state is TaskState.PENDING
     assert len(PoolBallots(cluster.pools).list_open()) == 1
+
+
+@on_machines
+async def test_the_retry_of_a_cancelled_task_keeps_the_votes_and_the_rules_of_its_ballot(cluster):
+    old = await cluster.start(board_of(SILENT, SILENT, "veto", SILENT, governance=VETO))
+    handle = old.parts.decide.submit(3)
+    await asyncio.sleep(10)
+    handle.cancel()
+    await asyncio.sleep(2)
+    await old.stop()
+    cluster.members.remove("board", "d")
+    asked = []
+    new = await cluster.start(board_of("yes", "yes", "yes", asked=asked, governance="democratic"))
+    assert await asyncio.wait_for(new.parts.decide.handle(new.app.tasks.requeue(handle.id)), 10) is None
+    assert sorted(name for name, _ in asked) == ["a", "b"]
 
 
 @on_machines
@@ -459,6 +537,54 @@ async def test_a_deploy_changes_the_rules_and_an_open_ballot_keeps_its_own(clust
     assert [await new.parts.decide.handle(handle.id), await new.parts.decide.submit(1)] == ["yes", "no"]
 
 
+@pytest.mark.parametrize("ending", ["stop", "kill"])
+@on_machines
+async def test_the_settings_of_a_run_that_has_ended_are_undone_by_one_that_goes_on(cluster, caplog, ending):
+    board = (await cluster.start(board_of("yes", "yes", "veto", governance=VETO))).parts.board
+    for _ in range(2):
+        canary = await cluster.start(board_of("yes", "yes", "veto", governance="democratic"))
+        await asyncio.sleep(30)
+        assert cluster.pools.governance_table("board") == {"use": "democratic"}
+        await getattr(canary, ending)()
+        await asyncio.sleep(2 if ending == "stop" else 25)
+        assert (await board.ballot("?", ["yes", "no"])).reason == "c voted 'veto'"
+    assert f"another run has changed pool 'board': governance was {VETO}, is {{'use': 'democratic'}}" in caplog.text
+    assert f"so that is undone: governance was {{'use': 'democratic'}}, is {VETO}" in caplog.text
+
+
+@on_machines
+async def test_a_rolling_deploy_keeps_its_settings_while_any_of_its_runs_goes_on(cluster, caplog):
+    old = [await cluster.start(board_of("yes", "yes", "yes", governance=VETO)) for _ in range(2)]
+    new = [await cluster.start(board_of("yes", "yes", "yes", governance="democratic")) for _ in range(2)]
+    for machine in (new[0], *old):
+        await machine.stop()
+        await asyncio.sleep(30)
+        assert cluster.pools.governance_table("board") == {"use": "democratic"}
+    assert "undone" not in caplog.text
+
+
+@on_machines
+async def test_undoing_a_run_returns_to_a_command_and_removes_no_policy(cluster, caplog):
+    await cluster.start(board_of("yes", "yes", "yes", governance="democratic"))
+    cluster.pools.change_pool({"id": "board", "governance": VETO})
+    await asyncio.sleep(2)
+    for governance in ("quorum", VETO):
+        trust = {"trust": "default"} if governance is VETO else {}
+        await (await cluster.start(board_of("yes", "yes", "yes", governance=governance, **trust))).stop()
+        await asyncio.sleep(5)
+        assert cluster.pools.governance_table("board") == VETO
+    assert caplog.text.count("keeps the settings of a run that has ended: trust_model was None") == 1
+
+
+@on_machines
+async def test_a_program_says_which_members_it_adds_for_good(cluster, caplog):
+    await cluster.start(board_of("yes"))
+    await cluster.start(board_of("yes"))
+    assert warnings_in(caplog) == []
+    await cluster.start(board_of("yes", "yes"))
+    assert "gets new members, and waits for them even after this run: b;" in caplog.text
+
+
 @on_machines
 async def test_a_command_outlasts_a_restart_and_a_run_removes_no_policy(cluster, caplog):
     await (await cluster.start(board_of("yes", governance="democratic"))).stop()
@@ -567,6 +693,35 @@ async def test_the_replacement_of_a_subscriber_inherits_its_backlog(cluster, cap
         await asyncio.sleep(30)
     assert sorted(order for order, _ in seen) == [1, 2]
     assert warnings_in(caplog) == []
+
+
+@pytest.mark.parametrize("last", ["machine", "deployment"])
+@on_machines
+async def test_an_event_that_was_handled_is_not_inherited(cluster, last):
+    seen, machine = [], None
+    for order, each in enumerate(["machine", "machine", "machine", last]):
+        old, machine = machine, await cluster.start(shop(seen, each))
+        await asyncio.sleep(2)
+        if old is not None:
+            await old.stop()
+        await asyncio.sleep(10)
+        await machine.parts.publish(order)
+        await asyncio.sleep(2)
+    assert [order for order, _ in seen] == [0, 1, 2, 3]
+
+
+@on_machines
+async def test_a_rotated_subscriber_gets_the_events_that_its_machine_has_missed(cluster):
+    seen = []
+    cluster.define = shop(seen, "machine")
+    north, south = await cluster.start(), await cluster.start()
+    await south.stop()
+    await north.parts.publish(1)
+    await asyncio.sleep(1)
+    cluster.members.rotate("invoice")
+    again = await cluster.start(disk=south.disk)
+    await asyncio.sleep(2)
+    assert seen == [(1, north), (1, again)]
 
 
 @on_machines

@@ -1,21 +1,26 @@
 """Machines start, die, return with empty disks and rotate keys, while votes, auctions and events go on.
 
 Every outcome equals that of one undisturbed machine, which the oracle calculates without Converge. Only a poll whose
-time has run out may differ: a vote then decides nothing, and an auction says who was missing.
+time has run out may differ: a vote then decides nothing, and an auction says who was missing. A person is asked
+once for each vote that needs approval, and no machine inherits an event that had been handled.
 """
 
 import asyncio
 import logging
+import time
 from collections import Counter
 from random import Random
 from types import SimpleNamespace
 
 import pytest
+from attrs import evolve
 
 from converge.app import Member
 from converge.application import _answering
 from converge.coordination import _names
+from converge.coordination.approvals import Approvals
 from converge.core.tools import current_call
+from converge.network.transport._inheritance import Inheritance
 from tests.core.app.machines import Cluster, on_machines
 from tests.thorough import THOROUGH
 
@@ -95,6 +100,27 @@ def shop(rule, world):
             if not machine.store.is_cut:
                 world.invoices.append((order, current_call().once_key))
 
+        @orders.subscribe(each="machine")
+        async def cache(order: int) -> None:
+            if not machine.store.is_cut:
+                world.cached.append((order, machine.disk, time.time()))
+
+        if machine is not None:
+            world.born.setdefault(machine.disk, time.time())
+
+        class Cashier(Member):
+            needs_approval = ("Vote",)
+
+            async def vote(self, question, options):
+                return "yes"
+
+        till = app.pool("till", governance="democratic")
+        till.add(app.add("cashier", Cashier))
+
+        @app.task(durable=True)
+        async def pay(order: int) -> str | None:
+            return await till.vote(order, ["yes"], timeout=LONG_SEC)
+
         @app.task(durable=True)
         async def decide(question: str, timeout: int) -> dict:
             ballot = await board.ballot(question, ["yes", "no"], timeout=timeout)
@@ -108,8 +134,9 @@ def shop(rule, world):
         @app.task(durable=True)
         async def place(order: int) -> None:
             await orders.publish(order)
+            world.published[order] = time.time()  # after a death, the step may have sent it again
 
-        return SimpleNamespace(decide=decide, sell=sell, place=place)
+        return SimpleNamespace(decide=decide, sell=sell, place=place, pay=pay)
 
     return define
 
@@ -118,7 +145,8 @@ async def disturb(cluster, random, world):
     up = [machine for machine in cluster.machines if machine.is_up]
     action = random.choice(["start", "start", "return", "stop", "kill", "replace", "rotate"])
     if action == "rotate":
-        cluster.members.rotate(random.choice(NAMES))
+        cluster.members.rotate(random.choice([*NAMES, "cashier", "cache"]))
+        world.rotations.append(time.time())
     elif action == "return" and (free := sorted({each.disk for each in cluster.machines} - {each.disk for each in up})):
         await cluster.start(disk=random.choice(free))
     elif action in ("stop", "kill", "replace") and up:
@@ -129,27 +157,44 @@ async def disturb(cluster, random, world):
     world.disturbances += action != "start"
 
 
+def answer_requests(approvals, until):
+    """Approve the payment of even orders and deny that of odd ones, up to the order `until`."""
+    for request in approvals.waiting():
+        if (order := int(request.about.rpartition(" ")[2])) <= until:
+            (approvals.deny if order % 2 else approvals.approve)(request.id, by="kim")
+
+
 async def run_world(cluster, seed):
-    random, world = Random(seed), SimpleNamespace(asked=Counter(), invoices=[], disturbances=0)
+    random, approvals = Random(seed), Approvals(cluster.store)
+    world = SimpleNamespace(
+        asked=Counter(), invoices=[], cached=[], born={}, published={}, rotations=[], disturbances=0
+    )
     rule = [*GOVERNANCE][seed % len(GOVERNANCE)]
     cluster.define = shop(rule, world)
     await cluster.start()
-    ballots, auctions, orders = {}, {}, {}
+    ballots, auctions, orders, payments = {}, {}, {}, []
     async with cluster.client() as client:
         for step in range(12):
             await disturb(cluster, random, world)
+            answer_requests(approvals, until=step - 2)
+            payments.append(client.pay.submit(step))
             timeout, before = random.choice([5, LONG_SEC, LONG_SEC]), world.disturbances
+            before -= sum(time.time() - at < 1.5 for at in world.rotations)  # a process notices one within a second
             ballots[f"q{seed}.{step}"] = client.decide.submit(f"q{seed}.{step}", timeout), timeout, before
             auctions[f"i{seed}.{step}"] = client.sell.submit(f"i{seed}.{step}", timeout), timeout, before
             orders[step] = client.place.submit(step)
             await asyncio.sleep(random.choice([0.001, 0.5, 4, 25]))
         await cluster.start()
-        await asyncio.sleep(90)
+        await asyncio.sleep(60)
+        answer_requests(approvals, until=len(orders))
+        await asyncio.sleep(30)
         for about, times in world.asked.items():  # only a stop, a death or a rotation makes a name think again
             assert times <= 1 + world.disturbances - (ballots | auctions)[about[1]][2], "twins"
         assert not cluster.store.list("pool-call:"), "ghosts"
+        assert len(approvals.all()) == len(orders), "asked again"
         results = {about: await handle for about, (handle, _, _) in (ballots | auctions).items()}
         await asyncio.gather(*orders.values())
+        assert await asyncio.gather(*payments) == [None if order % 2 else "yes" for order in orders]
 
     for question, (_, timeout, _) in ballots.items():
         result, (votes, option) = results[question], expected_vote(rule, question)
@@ -163,6 +208,10 @@ async def run_world(cluster, seed):
         assert timeout < LONG_SEC or not result["missing"], "ghosts"
     assert sorted(order for order, _ in {*world.invoices}) == [*orders]
     assert len(world.invoices) <= len(orders) + world.disturbances
+    assert {order for order, _, _ in world.cached} == {*orders}
+    for order, disk, _ in world.cached:
+        first_handled = min(at for other, _, at in world.cached if other == order)
+        assert world.born[disk] <= max(first_handled, world.published[order]), "handled again"
 
 
 @pytest.fixture
@@ -189,10 +238,29 @@ def plant_ghosts(monkeypatch):
     )
 
 
+def plant_old_events(monkeypatch):
+    """Let an heir ignore what the other keys of its name have handled."""
+    monkeypatch.setattr(Inheritance, "move", lambda it, topics, _, move=Inheritance.move: move(it, topics, ()))
+
+
+def plant_requests(monkeypatch):
+    """Let each key that takes a call forget its request."""
+    taken = _answering.Answering._taken
+    monkeypatch.setattr(_answering.Answering, "_taken", lambda *given: evolve(taken(*given), approval=None))
+
+
 @pytest.mark.soak
-@pytest.mark.parametrize(("plant", "fault"), [(plant_twins, "twins"), (plant_ghosts, "ghosts")])
+@pytest.mark.parametrize(
+    ("plant", "fault"),
+    [
+        (plant_twins, "twins"),
+        (plant_ghosts, "ghosts"),
+        (plant_old_events, "handled again"),
+        (plant_requests, "asked again"),
+    ],
+)
 def test_the_property_catches_planted_faults(tmp_path, monkeypatch, caplog, plant, fault):
     caplog.set_level(logging.CRITICAL)
     plant(monkeypatch)
     with pytest.raises(AssertionError, match=fault):
-        on_machines(run_world)(cluster=Cluster(tmp_path), seed=0)
+        on_machines(run_world)(cluster=Cluster(tmp_path), seed=3)
