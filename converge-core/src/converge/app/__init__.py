@@ -19,7 +19,7 @@ if __name__ == "__main__":
 from converge.app._agents import AgentFunction
 from converge.app._app import App
 from converge.app._client import NotOpen
-from converge.app._durable.journal import Journal, current_journal, receive, sleep
+from converge.app._durable.journal import Journal, changed, current_journal, receive, restart, sleep
 from converge.app._durable.steps import Step
 from converge.app._endings import GiveUp, Retry
 from converge.app._finding import FoundAgent
@@ -59,9 +59,11 @@ __all__ = [
     "TaskFunction",
     "Worker",
     "answer_validator",
+    "changed",
     "current_journal",
     "emit",
     "receive",
+    "restart",
     "sleep",
     "update_budget",
 ]

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack
 from weakref import WeakValueDictionary
 
 from converge.app._attempt import current_replay
+from converge.app._durable.defaults import earlier_forms
+from converge.app._durable.identity import Request
 from converge.app._durable.journal import current_journal
 from converge.app._endings import details_of, reason_of
 from converge.app._handle import AnswerFailed, Handle, LookedUp
@@ -86,7 +88,8 @@ class AgentFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         self._client.check_can_await(f"{self.name}.ask")
         inputs = self.typed.to_inputs(args, kwargs)
         if (replay := current_replay.get()) is not None:
-            call = replay.identify("step", self.name, plain_inputs(inputs), self._key)
+            earlier = partial(earlier_forms, self.typed, inputs)
+            call = replay.identify(Request("step", self.name, plain_inputs(inputs), self._key, earlier))
             return self._restored(partial(current_journal()._step, call, partial(self._ask, inputs), None, self._error))
         if self._key is not None:
             raise TypeError(f"{self.name}: a question has a key only in a task with durable=True")

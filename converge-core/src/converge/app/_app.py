@@ -39,6 +39,8 @@ if TYPE_CHECKING:
     from converge.core.identity import Identity
     from converge.core.store import Store
 
+    _Undoable = Step[..., Any] | TaskFunction[..., Any, Any]
+
 __all__ = ["App"]
 
 P = ParamSpec("P")
@@ -207,16 +209,47 @@ class App(Program):
     @overload
     def step(self, function: Callable[P, R], /) -> Step[P, R]: ...
     @overload
-    def step(self, function: None = None, /, *, approval: bool = False) -> _StepDecorator: ...
+    def step(
+        self,
+        function: None = None,
+        /,
+        *,
+        approval: bool = False,
+        retries: int = 0,
+        backoff: float | timedelta = 1.0,
+        timeout: float | timedelta | None = None,
+        undoes: _Undoable | tuple[_Undoable, ...] | None = None,
+    ) -> _StepDecorator: ...
 
-    def step(self, function: Any = None, /, *, approval: bool = False) -> Any:
+    def step(
+        self,
+        function: Any = None,
+        /,
+        *,
+        approval: bool = False,
+        retries: int = 0,
+        backoff: float | timedelta = 1.0,
+        timeout: float | timedelta | None = None,
+        undoes: _Undoable | tuple[_Undoable, ...] | None = None,
+    ) -> Any:
         """Decorate a function that runs inside a durable task, and does not run again once it has finished.
 
-        With `approval`, a person has to allow each call. Raises `ValueError` if the app has a step of this name.
+        With `approval`, a person has to allow each call. A call that raises, or takes longer than `timeout`, is tried
+        again up to `retries` times under the same `once_key`, after `backoff` seconds that double each time. If it
+        `undoes` another step or a subtask when its task fails, a retry of the task runs that one again; `()` says that
+        it undoes nothing. Raises `ValueError` if the app has a step of this name.
         """
 
         def decorate(function: Callable[..., Any]) -> Step[Any, Any]:
-            made = Step[Any, Any](function, approval=approval, hooks=self._hooks)
+            made = Step[Any, Any](
+                function,
+                approval=approval,
+                hooks=self._hooks,
+                retries=retries,
+                backoff=backoff,
+                timeout=timeout,
+                undoes=undoes,
+            )
             if made.name in self._steps and not is_redefinition(self._steps[made.name], made):
                 raise ValueError(f"this app already has a step {made.name!r}; choose another name")
             self._steps[made.name] = made

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 
     from converge.app._results import Results
+    from converge.app._typed_function import TypedFunction
     from converge.coordination.task_manager import Move, MoveResult, TaskManager
     from converge.core.agent import Agent
     from converge.core.plain import Plain
@@ -153,12 +154,12 @@ class Client:
 
     # -- writing
 
-    def start(self, task: Task, convert: Callable[[Plain], _R]) -> Handle[_R]:
+    def start(self, task: Task, convert: Callable[[Plain], _R], typed: TypedFunction | None = None) -> Handle[_R]:
         """Submit `task`, through the journal if a durable task calls this, and return its handle."""
         if (replay := current_replay.get()) is not None:
             from converge.app._durable.subtasks import Subtask  # as above
 
-            return Subtask(replay, self, task, convert)
+            return Subtask(replay, self, task, convert, typed)
         self.submit(task)
         return Handle(self, task, convert)
 

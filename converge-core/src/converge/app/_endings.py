@@ -6,9 +6,10 @@ from typing import SupportsFloat, TypeVar
 from converge.app._handle import AnswerFailed, StepFailed, TaskFailed, type_name
 from converge.core._user_code import describe, traceback_of
 from converge.core.errors import CallFailed, ToolFailed
+from converge.core.plain import Plain
 from converge.core.text import shorten_ids
 
-__all__ = ["GiveUp", "Parked", "Retry", "details_of", "reason_of", "types_of", "with_types"]
+__all__ = ["GiveUp", "Parked", "Restart", "Retry", "details_of", "reason_of", "types_of", "with_types"]
 
 _LONGEST_PARK_SEC = 365 * 86_400.0
 _E = TypeVar("_E", bound=Exception)
@@ -40,6 +41,14 @@ class Parked(Retry):
     def __init__(self, after: float, waits_for: str) -> None:
         super().__init__(min(after, _LONGEST_PARK_SEC))
         self.waits_for = waits_for
+
+
+class Restart(BaseException):
+    """Passes through a durable body that has called `restart`, as a `return` would."""
+
+    def __init__(self, inputs: dict[str, Plain]) -> None:
+        super().__init__("it is caught by the task; await restart(…) in the task's function, or in what that awaits")
+        self.inputs = inputs
 
 
 def reason_of(error: Exception) -> str:

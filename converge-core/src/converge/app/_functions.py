@@ -186,7 +186,7 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         invalid or cannot be stored, and `NotOpen` if no worker could ever run the task.
         """
         task = self._task(self.typed.to_inputs(args, kwargs))
-        return self._client.start(with_options(task, self._options), self.typed.from_result)
+        return self._client.start(with_options(task, self._options), self.typed.from_result, self.typed)
 
     # `self` is a Callable because mypy does not infer the item types from a TaskFunction.
     @overload
@@ -253,7 +253,7 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         rows, convert = enumerate(self.typed.to_many_inputs(args, kwargs)), self.typed.from_result
         tasks = [with_options(self._task(inputs), self._options, row) for row, inputs in rows]
         if current_replay.get() is not None:
-            return Batch(self._client.start(task, convert) for task in tasks)
+            return Batch(self._client.start(task, convert, self.typed) for task in tasks)
         self._client.submit_many(tasks)
         return Batch(Handle(self._client, task, convert) for task in tasks)
 
@@ -349,6 +349,12 @@ class FunctionWorker(Worker):
 
     def _kind_for(self, task: Task) -> str | None:
         return None if self._task_name in task.required_capabilities else self._journal_kind  # its name routes it
+
+    def _own_code(self) -> Callable[..., object]:
+        return self._function.function
+
+    def _inputs_for(self, args: tuple[object, ...], kwargs: dict[str, object]) -> dict[str, Plain]:
+        return self._function.to_inputs(args, kwargs)
 
     def _process_share(self, context: AgentContext) -> ProcessShare | None:
         if not self._shares_processes:

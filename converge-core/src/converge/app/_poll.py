@@ -12,7 +12,7 @@ from uuid import UUID, uuid4
 
 from attrs import evolve
 
-from converge.app._durable.replay import Wait
+from converge.app._durable.body import Wait
 from converge.app._writes import outlast_outage
 from converge.coordination._calls import ABSTAINED, FAILED, VOTE, Call
 from converge.coordination._polls import is_void, withdraw

@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from functools import partial
 from itertools import islice
 from numbers import Integral
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from converge.app._attempt import Attempt, current_attempt
 from converge.app._endings import GiveUp, Parked, Retry, details_of, reason_of, types_of
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     )
     from contextlib import AbstractContextManager
 
+    from converge.app._durable.source import Project
     from converge.coordination._calls import Call
     from converge.core.capability import Capability
     from converge.core.identity import Identity
@@ -149,6 +150,8 @@ class Worker(BackgroundAgent):
     Its pools then ask it by such tasks, and make the decision from the result. Read at startup.
     """
 
+    _project: Project | None = None
+
     if TYPE_CHECKING:  # so that a subclass can say `capabilities = ["review"]`
         capabilities: Iterable[Capability | str]  # type: ignore[assignment]  # wider than what an agent returns
 
@@ -165,6 +168,10 @@ class Worker(BackgroundAgent):
         if context is not None:
             _check_concurrency(self)
             self._journal_kind = _kind_of(self) if self.durable else None
+        if context is not None and self.durable:
+            from converge.app._durable.source import project_of  # most workers never need it
+
+            self._project = project_of(self._own_code())
         super().bind(context)
         takes_offers = self._has_standard_turns()
         self._task_slots = None
@@ -290,16 +297,27 @@ class Worker(BackgroundAgent):
 
     def _work_on(self, attempt: Attempt) -> Awaitable[object]:
         if self.durable:
-            from converge.app._durable.replay import Replay  # most workers never need it
+            from converge.app._durable.running import Run  # as above
+            from converge.app._durable.source import project_of
 
-            slots = self._task_slots
-            replay = Replay(attempt, lambda: slots is not None and slots.is_draining, self._kind_for(attempt.task))
+            slots, project = self._task_slots, self._project or project_of(self._own_code())
+            run = Run(attempt, project, lambda: slots is not None and slots.is_draining, self._kind_for(attempt.task))
             if slots is not None:
-                slots.only_waits[asyncio.current_task()] = replay.only_waits
-            return call_user_code(replay.run, lambda: call_user_code(self.work, attempt.task))
+                slots.only_waits[asyncio.current_task()] = run.only_waits
+            return call_user_code(run.run, self.work)
         if inspect.iscoroutinefunction(self.work):
             return call_user_code(self.work, attempt.task)
         return call_in_thread(f"converge-work-{self.name}", self.work, attempt.task)
+
+    def _own_code(self) -> Callable[..., object]:
+        """Return the function that its project is found by."""
+        return self.work
+
+    def _inputs_for(self, args: tuple[object, ...], kwargs: dict[str, object]) -> dict[str, Plain]:
+        """Return the inputs that its task has after `restart` with these arguments."""
+        if args:
+            raise TypeError(f"restart() in {type(self).__name__} takes only keywords, which are the inputs of its task")
+        return cast("dict[str, Plain]", kwargs)
 
     def _kind_for(self, task: Task) -> str | None:
         """Return the kind to keep `task` for once it has a journal, or None if it needs none."""

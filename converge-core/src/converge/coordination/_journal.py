@@ -1,13 +1,18 @@
-"""The stored journal of a durable task: pages `journal:<task>:0`, `:1`, … that are only ever appended.
+"""The stored journal of a durable task: pages `journal:<task>:0`, `:1`, … that are appended, until a restart.
 
 A page is `{"by": [task id, attempt], "calls": [[slot, fields], …]}`. Its fields are merged into those that the slot
 has; `again` reopens a call. An attempt that resumes appends an empty page first. That takes the number which the
 attempt before it would write next, so a replaced worker cannot record anything, on any store with compare-and-set.
+
+A page may also have `marks` of the same form: facts that are not calls, and what the source looked like. A page with
+`restart` ends all that came before it. Page 0 is then replaced by `{"from": number, …}`, and the rest are deleted.
 """
 
 from __future__ import annotations
 
 import os
+import re
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from converge.coordination.errors import ClaimLost
@@ -21,101 +26,225 @@ if TYPE_CHECKING:
 
     from converge.core.store import Store
 
-__all__ = ["IF_CANCELLED", "Entry", "JournalLog", "read_calls"]
+__all__ = [
+    "IF_CANCELLED",
+    "MARK",
+    "WARNING",
+    "Entry",
+    "JournalLog",
+    "accept_changes",
+    "last_restart",
+    "read_calls",
+    "received",
+    "retry_warning",
+]
 
 Entry: TypeAlias = dict[str, Any]
-"""What is known of one call. `order` is the place of its outcome among the others, and is not stored."""
+"""What is known of one call. `place` and `seen` order two facts: the body made it, and saw or caused its end."""
 
 IF_CANCELLED = "if cancelled"
 """As `again`: the subtask is retried if it was cancelled, but not if it has failed."""
 
+MARK = "#"
+"""The slot of a mark begins with it."""
+
+WARNING = MARK + "warning"
+
 _MAX_PAGES_READ = 1_024
+_OUTCOME = ("ended_at", "error", "types", "state", "final", "cancelled", "seen", "due", "tries")
+_COPY = re.compile(r".*?(?:~([1-9][0-9]*))?(~cleanup(?:~([1-9][0-9]*))?)?", re.DOTALL)
 
 
 class JournalLog:
-    """The calls in one journal, by slot, in the order in which they began. Only `read`, `fence` and `append` block."""
+    """The calls in one journal, by slot, in the order in which they began. Only `merge` does not block."""
 
     def __init__(self, store: Store, journal_id: str) -> None:
         self._store, self._prefix = versioned(store), owned(JOURNAL, journal_id)
         self.calls: dict[str, Entry] = {}
+        self.marks: dict[str, Entry] = {}
+        self.restarted: Entry = {}
+        """The latest restart: its `round`, the new `inputs`, when it was (`at`), and the `events` received by then."""
         self.size = 0
         """The bytes of all pages."""
         self.writer: tuple[str, int] | None = None
         """The task and attempt of the last page that was read."""
         self.salt = os.urandom(8).hex()
-        """In page 0. Ids derived from it differ from those of a forgotten task that had the same id."""
-        self._pages = 0
-        self._outcomes = 0
+        """In page 0, and new at a restart. Ids derived from it differ from those of a forgotten task of the same id."""
+        self.pages = 0
+        """The number of the next page."""
+        self._top = 0
+        self._fences: list[int] = []
 
     def read(self) -> None:
         """Read the pages that are new. Raises `ForeignRecord` for one that is invalid or missing."""
         count = 16
         while True:
-            keys = [f"{self._prefix}{number}" for number in range(self._pages, self._pages + count)]
+            keys = [f"{self._prefix}{number}" for number in range(self.pages, self.pages + count)]
             found: dict[str, Any] = self._store.get_many(keys)
             for key in keys:
                 if not found:
                     return
                 page, _ = found.pop(key, None) or self._store.get_versioned(key) or (None, 0)  # it may be just written
-                self._read_page(key, page)
-            count = min(4 * count, _MAX_PAGES_READ)
+                if not self._read_page(page):
+                    self._skip_dropped(key, page if not self.pages else self._store.get(f"{self._prefix}0"))
+                    break
+            else:
+                count = min(4 * count, _MAX_PAGES_READ)
 
-    def _read_page(self, key: str, page: Any) -> None:  # noqa: ANN401  # as stored
+    def _read_page(self, page: Any) -> bool:  # noqa: ANN401  # as stored
         match page:
             case {"by": [str(task_id), int(attempt)], "calls": list(calls)}:
-                self.merge(calls)
+                if "restart" in page:
+                    self._begin_anew(page["restart"])
+                if page.get("keep"):
+                    self._fences.append(self.pages)
+                self.merge([*calls, *page.get("marks", ())])
                 self.salt = page.get("salt", self.salt)
                 self.writer = task_id, attempt
                 self.size += len(repack(page))
-                self._pages += 1
+                self.pages += 1
+                return True
+        return False
+
+    def _skip_dropped(self, key: str, first_page: object) -> None:
+        match first_page:
+            case {"from": int(number)} if number > self.pages:
+                self.pages = number
             case _:
                 raise ForeignRecord(key, "this page of a journal is missing or invalid")
 
-    def fence(self, task_id: str, attempt: int) -> None:
-        """Read all pages, and shut out earlier attempts. Raises `ClaimLost` if a later one has written."""
+    def _begin_anew(self, restarted: Entry) -> None:
+        self.calls.clear()
+        self.marks.clear()
+        self.restarted, self._fences = restarted, [*restarted["fences"]]
+        self.size = self._top = 0
+
+    def fence(self, task_id: str, attempt: int, *, is_alone: bool = False) -> None:
+        """Read all pages, and shut out earlier attempts. Raises `ClaimLost` if a later one has written.
+
+        Unless this attempt `is_alone`, its page outlasts restarts: the worker before it may wake up at any time.
+        """
         while True:
             self.read()
             last_id, last_attempt = self.writer or (task_id, 0)
-            if (len(last_id), last_id, last_attempt) > (len(task_id), task_id, attempt):  # `a~10` follows `a~9`
+            if (_rank(last_id), last_attempt) > (_rank(task_id), attempt):
                 raise ClaimLost(f"attempt {attempt} of task {task_id} has been replaced", task_id)
             # A copy tries again what was cut short when the task before it ended.
             open_calls = [slot for slot, entry in self.calls.items() if not entry.keys() & {"ended_at", "cancelled"}]
-            calls = [(slot, {"again": True}) for slot in open_calls] if last_id != task_id else []
-            if self.append(task_id, attempt, calls):
+            is_copy = last_id != task_id and not _rank(task_id)[1]
+            calls = [(slot, {"again": True}) for slot in open_calls] if is_copy else []
+            if self.append(task_id, attempt, calls, **({} if is_alone else {"keep": True})):
+                self._fences += [] if is_alone else [self.pages - 1]
                 self.merge(calls)
                 return
 
-    def append(self, task_id: str, attempt: int, calls: Iterable[tuple[str, Entry]]) -> bool:
+    def append(self, task_id: str, attempt: int, calls: Iterable[tuple[str, Entry]], **more: object) -> bool:
         """Store the next page, or return False if another attempt has. Safe to repeat after an error."""
-        key = f"{self._prefix}{self._pages}"
-        page: Any = {"by": [task_id, attempt], "calls": [[*call] for call in calls]}
-        if not self._pages:
-            page["salt"] = self.salt
+        key = f"{self._prefix}{self.pages}"
+        page: Any = {"by": [task_id, attempt], "calls": [], **({} if self.pages else {"salt": self.salt}), **more}
+        for slot, fields in calls:
+            page.setdefault("marks" if slot.startswith(MARK) else "calls", []).append([slot, fields])
         try:
             self._store.compare_and_set(key, page, 0)
         except VersionConflict:
             if not same(self._store.get(key), page):
                 return False
         self.size += len(repack(page))
-        self._pages += 1
+        self.pages += 1
         return True
 
+    def restart(self, task_id: str, attempt: int, restarted: Entry, salt: str) -> bool:
+        """Like `append`, for the page that ends all before it. Call `drop_old_pages` next."""
+        restarted = {**restarted, "fences": self._fences[-100:]}
+        if is_stored := self.append(task_id, attempt, (), restart=restarted, salt=salt):
+            self._begin_anew(restarted)
+        return is_stored
+
+    def drop_old_pages(self) -> None:
+        """Delete what came before the restart that was just stored. Safe to repeat."""
+        start, key = self.pages - 1, f"{self._prefix}0"
+        first: Any = self._store.get_versioned(key)
+        if start and first is not None and first[0].get("from", 0) < start:
+            summary = {"from": start, "at": self.restarted["at"], "events": self.restarted["events"]}
+            try:
+                self._store.compare_and_set(key, summary, first[1])
+            except VersionConflict:  # a later restart
+                return
+        numbers = {int(each.removeprefix(self._prefix)): each for each in self._store.list(self._prefix)}
+        kept = {0, *self._fences}
+        self._store.delete_many([each for number, each in numbers.items() if number < start and number not in kept])
+
     def merge(self, calls: Iterable[tuple[str, Entry]]) -> None:
-        """Add the fields of a page to `calls`."""
+        """Add the fields of a page to `calls` and `marks`."""
         for slot, fields in calls:
-            entry = self.calls.setdefault(slot, {})
+            entries = self.marks if slot.startswith(MARK) else self.calls
+            entry = entries.setdefault(slot, {})
             if fields.get("again"):
-                for name in ("ended_at", "error", "state", "final", "order", "cancelled"):
+                for name in _OUTCOME:
                     entry.pop(name, None)
             elif "ended_at" in fields:
                 entry.pop("cancelled", None)
-                entry["order"] = self._outcomes
-                self._outcomes += 1
+                entry.pop("seen", None)
             entry.update(fields)
+            # The facts of release 5c3c734 have no places. They are in the order of the pages.
+            if "kind" in fields and "place" not in entry and entries is self.calls:
+                entry["place"] = [self._top + 1]
+            if "ended_at" in fields and "due" not in fields:
+                entry["seen"] = [self._top + 2]
+            self._top = max(self._top, *((entry.get(name) or [0])[0] for name in ("place", "seen")))
+
+    def received(self, *, only_seen: bool = False) -> dict[str, int]:
+        """Return how many events of each name the task has taken, or with `only_seen`, its body has got."""
+        counts: dict[str, int] = {**self.restarted.get("events", {})}
+        for entry in self.calls.values():
+            if entry.get("index") is not None and (entry.get("seen") or not only_seen):
+                counts[entry["name"]] = max(counts.get(entry["name"], 0), entry["index"] + 1)
+        return counts
 
 
 def read_calls(store: Store, journal_id: str) -> dict[str, Entry]:
     """Return the calls in a journal by slot, in the order in which they began."""
+    return _read(store, journal_id).calls
+
+
+def received(store: Store, journal_id: str) -> dict[str, int]:
+    """Return how many events of each name a task has taken, before and since its restarts."""
+    return _read(store, journal_id).received()
+
+
+def last_restart(store: Store, journal_id: str) -> Entry | None:
+    """Return when a task has last restarted (`at`), and how many `events` of each name it had received by then."""
+    page: Any = store.get(f"{owned(JOURNAL, journal_id)}0")
+    if not isinstance(page, dict):
+        return None
+    return page if "from" in page else page.get("restart")
+
+
+def retry_warning(store: Store, journal_id: str) -> str | None:
+    """Return why a retry of the task may build on something that it has undone, if it may."""
+    with suppress(ForeignRecord):  # the retry reports it
+        return _read(store, journal_id).marks.get(WARNING, {}).get("text")
+    return None
+
+
+def accept_changes(store: Store, journal_id: str, copy_id: str) -> None:
+    """Let the retry `copy_id` make other calls than those that are recorded."""
+    log = JournalLog(store, journal_id)
+    with suppress(ClaimLost):  # the copy has begun, so this is a repeat
+        while True:
+            log.fence(copy_id, 0)
+            if log.append(copy_id, 0, [(slot, {"guarded": False, "loose": True}) for slot in log.calls]):
+                return
+
+
+def _read(store: Store, journal_id: str) -> JournalLog:
     log = JournalLog(store, journal_id)
     log.read()
-    return log.calls
+    return log
+
+
+def _rank(task_id: str) -> tuple[int, bool, int]:
+    """Order the tasks that share a journal: `a`, `a~cleanup`, `a~cleanup~2`, `a~2`, …, `a~10`."""
+    match = _COPY.fullmatch(task_id)
+    assert match is not None  # all parts are optional
+    return int(match[1] or 1), bool(match[2]), int(match[3] or 1)

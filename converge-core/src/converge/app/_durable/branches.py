@@ -1,71 +1,94 @@
-"""Telling whether a durable body does anything but wait for its journal.
-
-Parking cancels the body, so it must not happen while a branch is in a request, a thread or a timeout. Python 3.11 has
-no public way to ask what a task waits for, so this module alone reads asyncio's private attributes. Whatever it does
-not recognise counts as work, which only keeps the task on its worker.
-"""
+"""The branches of a durable body: the asyncio tasks that it starts, with names that a replay gives them again."""
 
 from __future__ import annotations
 
 import asyncio
-import gc
 import inspect
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from converge.app._attempt import current_replay
+from converge.app._durable.syntax import checksum
 
 if TYPE_CHECKING:
-    from collections.abc import Container
-    from types import FrameType
+    from collections.abc import Awaitable, Callable, Coroutine
+    from types import CoroutineType
 
-__all__ = ["branches_of", "is_idle"]
+    from converge.app._durable.source import Stack
 
-_JOINS = frozenset(
-    {"_wait", "TaskGroup.__aexit__", "TaskGroup._aexit", "Queue.get", "Queue.put"}
-    | {"Event.wait", "Condition.wait", "Lock.acquire", "Semaphore.acquire"}
-)
-_GENERATOR_STEPS = frozenset({"async_generator_asend", "async_generator_athrow"})
+__all__ = ["Branch", "follow_branches", "holding_end", "is_call"]
 
 
-def branches_of(replay: object) -> dict[asyncio.Task[Any], asyncio.Future[Any]]:
-    """Return the suspended asyncio tasks that the body of `replay` has started, with what each waits for."""
-    found = {}
-    for task in asyncio.all_tasks():
-        waiter: Any = getattr(task, "_fut_waiter", None)
-        for callback, context in getattr(waiter, "_callbacks", None) or ():
-            if context.get(current_replay) is replay and getattr(callback, "__self__", None) is task:
-                found[task] = waiter
-    return found
+class Branch:
+    """One asyncio task of a body. `stack` is where it was started, after `born` calls of the body had failed."""
+
+    def __init__(self, parent: Branch | None = None, function: str = "", stack: Stack = (), born: int = 0) -> None:
+        self.parent, self.stack, self.born = parent, stack, born
+        self.name: str = (
+            "" if parent is None else f"{parent.name}/{checksum(function) >> 12:x}.{parent.count(function)}"
+        )
+        self.kind: tuple[object, ...] = () if parent is None else (*parent.kind, (function, born))
+        """Equal for the branches of one fan-out."""
+        self.is_cleanup = False
+        self.has_made_calls = False
+        self.error: BaseException | None = None
+        """What it has ended with."""
+        self._counts: Counter[object] = Counter()
+
+    def count(self, what: object) -> int:
+        """Return how often `what` has happened in this branch, this time included."""
+        self._counts[what] += 1
+        return self._counts[what]
+
+    def is_in_line_with(self, name: str) -> bool:
+        """Return whether the branch `name` is this one, an ancestor or a descendant."""
+        return f"{name}/".startswith(f"{self.name}/") or self.name.startswith(f"{name}/")
+
+    def line(self) -> list[Branch]:
+        """Return this branch and its ancestors."""
+        return [self] if self.parent is None else [self, *self.parent.line()]
 
 
-def is_idle(replay: object, waiting: Container[asyncio.Task[Any]]) -> bool:
-    """Return whether the body has no timer, and each branch is `waiting` for the journal or for other branches."""
-    loop = asyncio.get_running_loop()
-    for handle in (*getattr(loop, "_ready", ()), *getattr(loop, "_scheduled", ())):
-        if not handle.cancelled() and handle._context.get(current_replay) is replay:
-            return False
-    branches = branches_of(replay)
-    return all(task in waiting or _is_join(waiter, branches) or _is_in_join(task) for task, waiter in branches.items())
+class _Factory:
+    """A task factory that lets a replay start the asyncio tasks of its body."""
+
+    def __init__(self, inner: Any) -> None:  # noqa: ANN401  # the factory before it
+        self._inner = inner
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> asyncio.Task[Any]:  # noqa: ANN401  # as asyncio gives them
+        def start(coro: Coroutine[Any, Any, Any]) -> Any:  # noqa: ANN401  # a task
+            return self._inner(loop, coro, **options) if self._inner else asyncio.Task(coro, loop=loop, **options)
+
+        context = options.get("context")
+        replay = current_replay.get() if context is None else context.get(current_replay)
+        is_branch = replay is not None and not replay.is_ending and inspect.iscoroutine(coro)
+        task: asyncio.Task[Any] = replay.start_branch(coro, start) if replay is not None and is_branch else start(coro)
+        return task
 
 
-def _is_join(waiter: asyncio.Future[Any], branches: Container[object]) -> bool:
-    gathered = getattr(waiter, "_children", None)
-    if gathered is None:
-        return waiter in branches
-    return all(each.done() or _is_join(each, branches) for each in gathered)
+def follow_branches(loop: asyncio.AbstractEventLoop) -> None:
+    """Have `loop` report the asyncio tasks that durable bodies start."""
+    if not isinstance(inner := loop.get_task_factory(), _Factory):
+        loop.set_task_factory(_Factory(inner))
 
 
-def _is_in_join(task: asyncio.Task[Any]) -> bool:
-    frame = _innermost_frame(task.get_coro())
-    if frame is None or frame.f_code.co_qualname not in _JOINS:
-        return False
-    return str(frame.f_globals.get("__name__")).startswith(("asyncio.", "anyio."))
+def is_call(coro: CoroutineType[Any, Any, Any]) -> bool:
+    """Return whether a branch does nothing but await a step, a subtask or a wait."""
+    module = "" if coro.cr_frame is None else coro.cr_frame.f_globals.get("__name__", "")
+    return bool(module.startswith("converge.")) or coro.__name__ == "_wrap_awaitable"
 
 
-def _innermost_frame(awaited: Any) -> FrameType | None:  # noqa: ANN401  # any awaitable
-    if type(awaited).__name__ in _GENERATOR_STEPS:  # no attribute leads to its generator
-        awaited = gc.get_referents(awaited)[0]
-    if inspect.isasyncgen(awaited):
-        return _innermost_frame(awaited.ag_await) or awaited.ag_frame
-    frame: FrameType | None = getattr(awaited, "cr_frame", None)
-    return frame and (_innermost_frame(getattr(awaited, "cr_await", None)) or frame)
+def holding_end(coro: CoroutineType[Any, Any, Any], turn: Callable[[], Awaitable[object]]) -> Coroutine[Any, Any, Any]:
+    """Return a coroutine like `coro` that awaits `turn` before it returns or fails."""
+
+    async def held() -> object:
+        try:
+            result = await coro
+        except Exception:
+            await turn()
+            raise
+        await turn()
+        return result
+
+    held.__name__, held.__qualname__ = coro.__name__, coro.__qualname__
+    return held()

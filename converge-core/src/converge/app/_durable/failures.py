@@ -2,74 +2,202 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from typing import TYPE_CHECKING
+import asyncio
+from typing import TYPE_CHECKING, NamedTuple
 
-from converge.coordination._journal import IF_CANCELLED
+from converge.app._durable.undos import Begun, undone_by
+from converge.coordination._journal import IF_CANCELLED, MARK, WARNING
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Container, Mapping
 
+    from converge.app._durable.branches import Branch
     from converge.coordination._journal import Entry
 
-__all__ = ["Failures"]
+__all__ = ["Failures", "causes_of", "end_of"]
+
+_LOOSE: Entry = {"guarded": False, "loose": True}  # the retry may make it later, with other arguments, or never
+_NO_FACTS: Entry = {"place": None, "seen": None}
+
+
+class _Raised(NamedTuple):
+    error: BaseException | None  # None for a timeout
+    slot: str
+    branch: Branch
+    calls: int  # how many had begun
+    number: int
 
 
 class Failures:
     """Follows the errors that calls raise in one attempt.
 
-    A failure that escapes from the body is tried again, and so are the other failures of that function, unless their
-    branch has gone on to another call. What the body has handled replays, so that it takes the same path.
+    A failure that escapes from the body is tried again, and so are the other failures of that function, unless the body
+    has acted on them. What the body has acted on replays, so that it takes the same path.
     """
 
-    def __init__(self) -> None:
-        self._begun: list[tuple[str, BaseException | None]] = []  # each call, and the error being handled then
-        self._raised: list[tuple[BaseException, str, int]] = []  # with its slot, and how many calls had begun
-        self._pending: defaultdict[object, list[str]] = defaultdict(list)  # by branch
-        self._handled: set[str] = set()
+    def __init__(self, entries: Mapping[str, Entry]) -> None:
+        self._entries = entries
+        self._begun: list[Begun] = []
+        self._raised: list[_Raised] = []
 
-    def note_call(self, slot: str, branch: object, handling: BaseException | None) -> None:
-        """Record that `branch` begins a call."""
-        self._begun.append((slot, handling))
-        self._handled.update(self._pending.pop(branch, ()))
+    @property
+    def count(self) -> int:
+        """How many calls have failed or were cancelled, and how many timeouts have fired."""
+        return len(self._raised)
 
-    def note_error(self, slot: str, branch: object, error: BaseException) -> None:
-        """Record that a call has raised `error` in `branch`."""
-        self._raised.append((error, slot, len(self._begun)))
-        self._pending[branch].append(slot)
+    def note_call(self, begun: Begun) -> None:
+        """Record that the body begins a call."""
+        self._begun.append(begun)
+
+    def note_error(self, slot: str, branch: Branch, error: BaseException | None) -> None:
+        """Record that a call has raised `error` in `branch`, or that a timeout has fired there."""
+        self._raised.append(_Raised(error, slot, branch, len(self._begun), len(self._raised)))
 
     def escaped(self, error: BaseException) -> list[str]:
         """Return the slots of the calls that have caused `error`."""
-        causes = _causes(error)
-        return [slot for raised, slot, _ in self._raised if id(raised) in causes]
+        causes = self._causes(error)
+        return [each.slot for each in self._raised if id(each.error) in causes]
 
-    def reopened(self, error: BaseException, calls: Mapping[str, Entry]) -> dict[str, Entry]:
+    def after_error(self, error: BaseException) -> dict[str, Entry]:
         """Return what to record for the next attempt, by slot."""
-        escaped, causes = {*self.escaped(error)}, _causes(error)
-        names = {calls[slot]["name"] for slot in escaped}
-        first = min((place for _, slot, place in self._raised if slot in escaped), default=len(self._begun))
-        # The next attempt need not make the calls that reacted to the failure.
-        changes: dict[str, Entry] = {
-            slot: {"guarded": False}
-            for place, (slot, handling) in enumerate(self._begun)
-            if slot in calls and (place >= first or id(handling) in causes)
+        entries, causes = self._entries, self._causes(error)
+        escaped = [each for each in self._raised if id(each.error) in causes]
+        first = min((each.calls for each in escaped), default=len(self._begun))
+        reactions = {
+            at
+            for at, each in enumerate(self._begun)
+            if id(each.handling) in causes or (at >= first and isinstance(each.handling, asyncio.CancelledError))
         }
-        for slot, entry in calls.items():
-            is_unhandled = slot not in self._handled
-            if "error" in entry and (slot in escaped or (entry["name"] in names and is_unhandled)):
-                changes[slot] = {"again": True, "guarded": False, "until": None}
-            elif "ended_at" not in entry and (slot in escaped or is_unhandled):
-                changes.setdefault(slot, {})["again"] = True if entry["name"] in names else IF_CANCELLED
+        closed = self._acted_on(causes, reactions)
+        names = {entries[each.slot]["name"] for each in escaped}
+        changes: dict[str, Entry] = {}
+        for slot, entry in entries.items():
+            if "error" in entry and slot not in closed and entry["name"] in names and not entry.get("undone"):
+                changes[slot] = {"again": True, "until": None, **_LOOSE}
+            elif "ended_at" not in entry and slot not in closed:
+                changes[slot] = {"again": True if entry["name"] in names else IF_CANCELLED}
+        forgotten = [
+            each for each in self._raised if each.slot in changes or (not each.error and each.slot not in closed)
+        ]
+        for each in forgotten:
+            marks = [end_of(branch) for branch in each.branch.line()[:-1]] + ([] if each.error else [each.slot])
+            changes |= {slot: {"seen": None} for slot in marks}
+        since: dict[Branch, int] = {}
+        for each in escaped:
+            for branch in each.branch.line():
+                since[branch] = min(since.get(branch, each.calls), each.calls)
+        later = {at for at, each in enumerate(self._begun) if at >= since.get(each.call.branch, at + 1)}
+        loose_from = min((each.calls for each in forgotten), default=len(self._begun))
+        return self._without(reactions, later, loose_from, changes)
+
+    def after_retry(self, error: BaseException) -> dict[str, Entry]:
+        """Like `after_error`, for a `Retry` of the body. The failures of its calls stay, and what has followed them."""
+        failed = {id(each.error) for each in self._raised}
+        passing = {id(each) for each in causes_of(error) if not failed & {*map(id, causes_of(each))}}
+        reactions = {at for at, each in enumerate(self._begun) if id(each.handling) in passing}
+        return self._without(reactions, (), len(self._begun), {})
+
+    def after_cleanup(self, is_cleanup: Container[str]) -> dict[str, Entry]:
+        """Like `after_error`, for a retry of a task that was cancelled. The calls `is_cleanup` have followed that."""
+        changes: dict[str, Entry] = {
+            slot: {"again": True} for slot, each in self._entries.items() if "ended_at" not in each
+        }
+        reactions = {at for at, each in enumerate(self._begun) if each.call.slot in is_cleanup}
+        return self._without(reactions, (), len(self._begun), changes)
+
+    def _without(
+        self, reactions: Collection[int], later: Collection[int], loose_from: int, changes: dict[str, Entry]
+    ) -> dict[str, Entry]:
+        """Add to `changes` that a retry need not make the `reactions` and `later` calls, and does what they undid."""
+        begun, entries = self._begun, self._entries
+        after = [at for at in sorted({*reactions, *later}) if begun[at].call.slot in entries]
+        undone, unsure = undone_by(after, begun, entries)
+        for at in {*after, *range(min([loose_from, *undone]), len(begun))}:
+            if (slot := begun[at].call.slot) in entries:
+                changes[slot] = changes.get(slot, {}) | _LOOSE
+                if at in reactions or at in undone:
+                    changes[slot] |= _NO_FACTS | ({"undone": True} if at in undone else {})
+        if unsure:
+            names = ", ".join(unsure)
+            text = (
+                f"it resumes although {names} ran when it failed or was cancelled, and may have undone an earlier "
+                "step. If so, mark the undo, as in @app.step(undoes=charge), so that a retry runs that step again; if "
+                "not, write @app.step(undoes=())"
+            )
+            changes[WARNING] = {"text": text}
         return changes
 
+    def _causes(self, error: BaseException) -> set[int]:
+        """Return the ids of `error` and its causes. An error that was dealt with is not the cause of a failed call."""
+        of_calls = {id(each.error) for each in self._raised}
+        dealt_with = {
+            id(cause)
+            for each in self._begun
+            if each.handling is not None and each.call.has_effect and each.call.slot in self._entries
+            if each.call.undoes or "error" not in self._entries[each.call.slot]
+            for cause in causes_of(each.handling)
+        }
+        found: set[int] = set()
+        waiting = [error]
+        while waiting:
+            if id(each := waiting.pop()) not in found:
+                found.add(id(each))
+                waiting += [one for one in _next_causes(each) if id(each) not in of_calls or id(one) not in dealt_with]
+        return found
 
-def _causes(error: BaseException) -> set[int]:
-    found: set[int] = set()
-    waiting: list[BaseException | None] = [error]
+    def _acted_on(self, causes: Container[int], reactions: Container[int]) -> set[str]:
+        """Return the failures and timeouts that have not escaped, and may have been known to a later effect."""
+        last_call: dict[Branch, int] = {}
+        last_effect: dict[Branch, int] = {}
+        last_by_kind: dict[tuple[tuple[object, ...], str], int] = {}
+        youngest: dict[Branch | None, int] = {}  # after how many failures it last started a branch that had an effect
+        for at, (call, *_) in enumerate(self._begun):
+            if at not in reactions:
+                last_call[call.branch] = at
+            if at not in reactions and call.has_effect:
+                last_effect[call.branch] = last_by_kind[call.branch.kind, call.name] = at
+        for each in {each for branch in last_effect for each in branch.line()}:
+            youngest[each.parent] = max(youngest.get(each.parent, 0), each.born)
+
+        def is_acted_on(raised: _Raised) -> bool:
+            error, slot, branch, calls, number = raised
+            is_escaping = branch.parent is None or id(branch.error) in causes
+            line = [branch] if error is None and is_escaping else branch.line()
+            if any(last_effect.get(each, -1) >= calls or youngest.get(each, 0) > number for each in line):
+                return True
+            if error is None and is_escaping:
+                return False
+            # Any other branch may have been told. Only the rest of its fan-out has just gone on with its own work.
+            name = None if error is None or branch.error is error else self._entries[slot]["name"]
+            return (error is not None and last_call.get(branch, -1) >= calls) or any(
+                at >= calls and not (_is_peer(kind, branch.kind) and name in (None, called))
+                for (kind, called), at in last_by_kind.items()
+            )
+
+        escaped = {each.slot for each in self._raised if id(each.error) in causes}
+        return {each.slot for each in self._raised if each.slot not in escaped and is_acted_on(each)}
+
+
+def end_of(branch: Branch) -> str:
+    """Return the slot of the mark for the end of a branch."""
+    return f"{MARK}end:{branch.name}"
+
+
+def causes_of(error: BaseException | None) -> list[BaseException]:
+    """Return `error` and all that have led to it."""
+    found: dict[int, BaseException] = {}
+    waiting = [] if error is None else [error]
     while waiting:
-        if (each := waiting.pop()) is not None and id(each) not in found:
-            found.add(id(each))
-            waiting += [each.__cause__, each.__context__]
-            if isinstance(each, BaseExceptionGroup):
-                waiting += each.exceptions
-    return found
+        if id(each := waiting.pop()) not in found:
+            found[id(each)] = each
+            waiting += _next_causes(each)
+    return [*found.values()]
+
+
+def _next_causes(error: BaseException) -> list[BaseException]:
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    return [each for each in (error.__cause__, error.__context__, *members) if each is not None]
+
+
+def _is_peer(kind: tuple[object, ...], other: tuple[object, ...]) -> bool:
+    return bool(shorter := min(len(kind), len(other))) and kind[:shorter] == other[:shorter]

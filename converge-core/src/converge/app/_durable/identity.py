@@ -1,21 +1,25 @@
-"""Which recorded call a call is: by name, arguments and occurrence, never by position. No I/O."""
+"""Which recorded call a call is: by name and arguments; among equal calls by statement, then by occurrence. No I/O."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict, deque
 from typing import TYPE_CHECKING, NamedTuple
 
+from converge.app._durable.sites import Edit
 from converge.app._endings import GiveUp
 from converge.core._lineage import digest
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
+    from converge.app._durable.branches import Branch
+    from converge.app._durable.facts import Facts
+    from converge.app._durable.sites import Site, Sites
     from converge.coordination._journal import Entry
     from converge.core.plain import Plain
 
-__all__ = ["MAX_CALLS", "Call", "Calls", "divergence"]
+__all__ = ["MAX_CALLS", "Call", "Calls", "Request", "divergence"]
 
 MAX_CALLS = 100_000
 _HOW_TO_TELL_APART = {
@@ -23,6 +27,25 @@ _HOW_TO_TELL_APART = {
     "task": 'give each a key that no other task uses: {name}.options(key=f"{{current_call().once_key}}:…")',
     "approval": "give each a key",
 }
+_SAME_TEXT = (Edit.SAME, Edit.TWIN_ADDED, Edit.TWIN_REMOVED)
+
+
+class Request(NamedTuple):
+    """What a body asks for. `earlier` yields the `arguments` as they may have been before a deploy."""
+
+    kind: str
+    name: str
+    arguments: Plain = None
+    key: str | None = None
+    earlier: Callable[[], Iterable[Plain]] = tuple
+    undoes: tuple[str, ...] | None = None
+    """The names of the functions whose effects it takes back; None if nobody has said."""
+    named: Mapping[str, Plain] | None = None
+    """The arguments by name, if an undo may have to find this call by them."""
+
+    def parts(self) -> dict[str, str]:
+        """Return a digest of each of the `named` arguments."""
+        return {name: digest(value) for name, value in (self.named or {}).items()}
 
 
 class Call(NamedTuple):
@@ -32,22 +55,51 @@ class Call(NamedTuple):
     kind: str
     name: str
     is_guarded: bool
+    branch: Branch
+    site: Site | None
+    """None if a library makes it."""
+    undoes: tuple[str, ...] | None = None
+    earlier_arguments: Plain = None
+    """The arguments with which it was recorded, if a deploy has added to them."""
+
+    @property
+    def has_effect(self) -> bool:
+        """Whether it is more than a wait."""
+        return self.kind in ("step", "task", "restart")
+
+
+_BySite = dict[object, dict[str, None]]  # slots in the order of the journal, by the id of their site
 
 
 class Calls:
     """Identifies the calls of one attempt, and knows which of the `recorded` ones it has not reached yet."""
 
-    def __init__(self, recorded: Mapping[str, Entry]) -> None:
-        self._counts: Counter[str] = Counter()
+    def __init__(self, recorded: Mapping[str, Entry], sites: Sites, facts: Facts) -> None:
+        self._recorded, self._sites, self._facts = {**recorded}, sites, facts
+        self._counts: Counter[str] = Counter()  # the highest occurrence of each digest
         self._total = 0
         self._branches: dict[str, object] = {}
-        self._unreached = {slot: entry["name"] for slot, entry in recorded.items() if entry.get("guarded")}
-        self._unreached_by_name = Counter(self._unreached.values())
-        self._reached = {name: asyncio.Event() for name in self._unreached_by_name}
+        self._equal: defaultdict[str, _BySite] = defaultdict(dict)  # the unreached calls, by digest
+        self._guarded: defaultdict[str, _BySite] = defaultdict(dict)  # and by name
+        self._gaps: defaultdict[str, deque[int]] = defaultdict(deque)  # occurrences that were made, but never began
+        for slot in sorted(recorded, key=_occurrence):
+            entry, what = recorded[slot], slot.rpartition(":")[0]
+            if _occurrence(slot) > self._counts[what] + 1:
+                self._gaps[what].extend(range(self._counts[what] + 1, _occurrence(slot)))
+            self._counts[what] = _occurrence(slot)
+            if not entry.get("undone"):
+                self._equal[what].setdefault(entry.get("site"), {})[slot] = None
+            if entry.get("guarded"):
+                self._guarded[entry["name"]].setdefault(entry.get("site"), {})[slot] = None
+        self._unreached = Counter(entry["name"] for entry in recorded.values() if not entry.get("undone"))
+        self._lent: defaultdict[str, list[Entry]] = defaultdict(list)  # records that went to another statement
+        self.reached = asyncio.Event()
+        """Set and cleared when a guarded call is reached or passed."""
 
-    def identify(self, kind: str, name: str, arguments: Plain, key: str | None, branch: object) -> Call:
+    def identify(self, request: Request, branch: Branch, site: Site | None) -> Call:
         """Return the call that `branch` makes now. Raises `GiveUp` if a replay could mistake it for another."""
-        what = digest(kind, name, key, arguments if key is None else None)
+        kind, name, arguments, key, _, undoes, _ = request
+        what, earlier = digest(kind, name, key, arguments if key is None else None), None
         is_one_task = kind == "task" and key is not None
         if self._branches.setdefault(what, branch) is not branch and not is_one_task:
             how = _HOW_TO_TELL_APART.get(kind, "give each a name of its own").format(name=name)
@@ -58,22 +110,103 @@ class Calls:
             )
         self._total += 1
         if self._total > MAX_CALLS:
-            raise GiveUp(f"a durable task can make {MAX_CALLS:,} calls; split its work among durable subtasks")
-        slot = self.next_slot(what)
-        if (recorded := self._unreached.pop(slot, None)) is not None:
-            self._unreached_by_name[recorded] -= 1
-            if not self._unreached_by_name[recorded]:
-                self._reached.pop(recorded).set()
-        return Call(slot, kind, name, is_guarded=key is None and kind in ("step", "task"))
+            raise GiveUp(
+                f"a durable task can make {MAX_CALLS:,} calls; use `await restart(…)`, or split its work among durable "
+                "subtasks"
+            )
+        slot = self._match(what, name, site)
+        if key is None and self._unreached[name] and (slot is None or not self._facts.is_next_in_branch(slot)):
+            found = self._match_earlier(request, site)
+            if found is not None and (slot is None or self._facts.is_next_in_branch(found[0])):
+                slot, earlier = found
+        if slot is None:
+            slot = self.next_slot(what)
+        elif slot in self._recorded:
+            self._take(slot, site)
+        return Call(slot, kind, name, key is None and kind in ("step", "task"), branch, site, undoes, earlier)
 
     def next_slot(self, what: str) -> str:
         """Return the slot for the next occurrence of a digest."""
         self._counts[what] += 1
         return f"{what}:{self._counts[what]}"
 
-    def barrier(self, call: Call) -> asyncio.Event | None:
-        """Return what a new call must wait for: until then it may be a recorded one whose arguments have changed."""
-        return self._reached.get(call.name) if call.is_guarded else None
+    def is_barred(self, call: Call) -> bool:
+        """Return whether a new call may be a recorded one whose arguments have changed."""
+        groups = self._guarded.get(call.name, {}).values() if call.is_guarded else ()
+        return not all(self._are_others(slots, call.site) for slots in groups)
+
+    def notify(self) -> None:
+        """Wake the calls that are barred."""
+        self.reached.set()
+        self.reached.clear()
+
+    def _are_others(self, slots: Mapping[str, None], site: Site | None) -> bool:
+        entry = self._recorded[next(iter(slots))]
+        if (edit := self._sites.edit(site, entry)) is Edit.OTHER and not self._sites.is_same_code(site, entry):
+            return slots.keys() <= self._facts.passed
+        return edit in (Edit.ADDED, Edit.REMOVED)
+
+    def _match(self, what: str, name: str, site: Site | None) -> str | None:
+        """Return the slot of the recorded call that a call with this digest is, or None if it is new."""
+        passed, own, others = self._facts.passed, list[str](), list[tuple[str, Edit]]()
+        for slots in self._equal.get(what, {}).values():
+            first = next(iter(slots))
+            edit = self._sites.edit(site, self._recorded[first])
+            if edit is Edit.TWIN_REMOVED:
+                own += next(([each] for each in slots if each not in passed), [])
+            elif edit is Edit.SAME or (edit is Edit.TWIN_ADDED and self._is_due(first)):
+                own.append(first)
+            elif edit in (Edit.EDITED, Edit.OTHER):
+                others.append((first, edit))
+        if (gaps := self._gaps.get(what)) and all(gaps[0] < _occurrence(each) for each in (*own, *dict(others))):
+            return f"{what}:{gaps.popleft()}"
+        if own:
+            return min(own, key=_occurrence)
+        lent = (each for each in self._lent.get(what, ()) if self._sites.edit(site, each) in _SAME_TEXT)
+        if self._facts.head is not None and any(lent):
+            raise _ambiguous(name)
+        if not others:
+            return None
+        slot, edit = min(others, key=lambda each: (each[0] in passed, _occurrence(each[0])))
+        if edit is Edit.OTHER and slot in passed:  # it has moved here, or it is left out and this is another call
+            raise _ambiguous(name)
+        return slot
+
+    def _is_due(self, slot: str) -> bool:
+        return slot in self._facts.passed or self._facts.is_next_in_branch(slot)
+
+    def _match_earlier(self, request: Request, site: Site | None) -> tuple[str, Plain] | None:
+        recorded = [self._recorded[next(iter(slots))] for slots in self._guarded[request.name].values()]
+        is_all_known = self._unreached[request.name] == sum(map(len, self._guarded[request.name].values()))
+        if not is_all_known or not all(self._sites.is_same_code(site, entry) for entry in recorded):
+            for arguments in request.earlier():
+                what = digest(request.kind, request.name, None, arguments)
+                if what in self._equal and (slot := self._match(what, request.name, site)) is not None:
+                    return slot, arguments
+        return None
+
+    def _take(self, slot: str, site: Site | None) -> None:
+        entry, what = self._recorded[slot], slot.rpartition(":")[0]
+        self._unreached[entry["name"]] -= 1
+        for by_site in (self._equal[what], self._guarded[entry["name"]]):
+            if slot in (slots := by_site.get(entry.get("site"), {})):
+                del slots[slot]
+                if not slots:
+                    del by_site[entry.get("site")]
+        if site is not None and "site" in entry and self._sites.edit(site, entry) not in _SAME_TEXT:
+            self._lent[what].append(entry)
+        self.notify()
+
+
+def _occurrence(slot: str) -> int:
+    return int(slot.rpartition(":")[2])
+
+
+def _ambiguous(name: str) -> GiveUp:
+    return GiveUp(
+        f"{name} is called with the same arguments in another place than before, so the results of two calls could be "
+        f"swapped. Restore the call, or give the new one a key: {name}.options(key=…). Then use `converge retry`"
+    )
 
 
 def divergence(name: str) -> GiveUp:

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
 
 from attrs import evolve
 
 from converge.app._attempt import current_replay
+from converge.app._durable.body import Wait
 from converge.app._durable.decisions import execute
-from converge.app._endings import GiveUp, Retry, details_of, reason_of
+from converge.app._durable.identity import Request
+from converge.app._durable.tries import Tries
+from converge.app._endings import GiveUp, Restart, Retry, details_of, reason_of, types_of
 from converge.app._handle import StepFailed
 from converge.app._options import seconds_of
+from converge.app._worker import Worker, current_agent
 from converge.core._typed_values import ValueType
-from converge.core._user_code import call_user_code
 from converge.core.agent import Outcome
 from converge.core.decisions import InvokeTool, SendMessage, SubmitTask
 from converge.core.plain import Plain, check, check_text, pack, unpack_own
@@ -29,15 +33,17 @@ if TYPE_CHECKING:
 
     from converge.app._durable.identity import Call
     from converge.app._durable.replay import Replay
+    from converge.app._durable.sites import Site
     from converge.app._durable.waits import Events
     from converge.coordination._journal import Entry
     from converge.core.decisions import Decision
 
-__all__ = ["Journal", "current_journal", "receive", "recorded", "sleep"]
+__all__ = ["Journal", "changed", "current_journal", "receive", "recorded", "restart", "sleep"]
 
 MAX_RESULT_BYTES = 8 * 2**20
 DEPTH_IN_PAGE = 4
 _MAX_ERROR_LENGTH = 10_000
+_ONE_TRY = Tries()
 _T = TypeVar("_T")
 _log = logging.getLogger(__name__)
 
@@ -64,24 +70,21 @@ class Journal:
         """Await `body()` and store its result, or return the stored one. Only a digest of `arguments` is kept.
 
         With `approval`, or if `[approvals]` names `InvokeTool:<name>`, a person is asked first. Awaiting the step
-        raises `TaskFailed` if `body` raised or was not approved, in each attempt alike. `Retry` passes through.
+        raises `TaskFailed` if `body` raised or was not approved, in each attempt alike. `Retry` ends the attempt
+        as parking does, unless the caller has an `except` that names it.
         """
         check_text(name, "the name of a step")
         check(arguments)
-        return self._identified(name, arguments, body, key, approval)()
+        return self._identified(Request("step", name, arguments, key), body, approval)()
 
     def _identified(
-        self,
-        name: str,
-        arguments: dict[str, Plain],
-        body: Callable[[], Awaitable[Plain]],
-        key: str | None,
-        approval: bool,
+        self, request: Request, body: Callable[[], Awaitable[Plain]], approval: bool, tries: Tries = _ONE_TRY
     ) -> Callable[[], Coroutine[Any, Any, Plain]]:
-        call, decision = self._replay.identify("step", name, arguments, key), InvokeTool(name, arguments)
-        gate = self._replay.attempt.context._gate
+        call = self._replay.identify(request)
+        arguments: Any = request.arguments if call.earlier_arguments is None else call.earlier_arguments
+        decision, gate = InvokeTool(request.name, arguments), self._replay.attempt.context._gate
         needs_approval = approval or (gate is not None and gate.needs(InvokeTool.__name__, decision))
-        return partial(self._step, call, body, decision if needs_approval else None, self._error_of)
+        return partial(self._step, call, body, decision if needs_approval else None, self._error_of, tries)
 
     def approve(self, decision: Decision, *, key: str | None = None) -> Coroutine[Any, Any, Plain]:
         """Ask a person once, wait without a worker, and return their name. Raises `TaskFailed` unless they approve."""
@@ -89,7 +92,7 @@ class Journal:
         from converge.policy.approval import ApprovalPolicy
 
         replay, gate = self._replay, self._replay.attempt.context._gate
-        call = replay.identify("approval", _name_of(decision), [key, _content_of(decision)])
+        call = replay.identify(Request("approval", _name_of(decision), [key, _content_of(decision)]))
         policy = ApprovalPolicy(()) if gate is None else gate.policy
         return replay.result(call, partial(wait_for_approval, replay, call, decision, policy), self._error_of)
 
@@ -113,7 +116,8 @@ class Journal:
         check_text(key, "the key of a decision")
         if body is not None and not isinstance(decision, InvokeTool):
             raise TypeError(f"a body stands in for a tool, so it needs an InvokeTool, not {type(decision).__name__}")
-        return self._execute(self._replay.identify("step", _name_of(decision), None, key), decision, body, approval)
+        call = self._replay.identify(Request("step", _name_of(decision), None, key))
+        return self._execute(call, decision, body, approval)
 
     async def load_session(self) -> Plain:
         """Return what the earlier tasks of this task's session have saved; None for the first, or without a session."""
@@ -153,6 +157,7 @@ class Journal:
         body: Callable[[], Awaitable[Plain]],
         to_approve: Decision | None,
         error_of: Callable[[Entry], Exception],
+        tries: Tries = _ONE_TRY,
     ) -> Plain:
         replay = self._replay
         entry = replay.entries.get(call.slot, {})
@@ -162,34 +167,53 @@ class Journal:
             await replay.admit(call)
             replay.record(call, asks=True)
             await self.approve(to_approve, key=call.slot)
-        return await replay.result(call, partial(self._perform, call, body), error_of)
+        return await replay.result(call, partial(self._perform, call, body, tries), error_of)
 
-    async def _perform(self, call: Call, body: Callable[[], Awaitable[Plain]]) -> Entry:
+    async def _perform(self, call: Call, body: Callable[[], Awaitable[Plain]], tries: Tries) -> Entry:
+        replay = self._replay
+        while True:
+            await replay.admit(call)
+            entry = replay.entries.get(call.slot, {})
+            if (failures := entry.get("tries", 0)) and (left := entry["until"] - time.time()) > 0:
+                await replay.wait(Wait(f"try {failures + 1} of {call.name}", entry["until"]), asyncio.sleep(left))
+                await replay.admit(call)
+            try:
+                return {"result": await self._try(call, body, tries)}
+            except Retry as retry:
+                if call.site is None or _is_caught(retry, call.site):
+                    raise
+                await replay.end_attempt(retry)
+            except Exception as error:
+                if replay.is_ending:  # it may be the step's answer to a deploy
+                    raise asyncio.CancelledError from error
+                is_final, pause = isinstance(error, GiveUp), tries.pause_after(error, failures + 1)
+                reason = f"{call.name} failed: {error if is_final else reason_of(error)}"[:_MAX_ERROR_LENGTH]
+                reason = reason.encode(errors="backslashreplace").decode()
+                again = "" if pause is None else f"; try {failures + 2} of {tries.retries + 1} in {pause:.3g} s"
+                log_with_details(
+                    _log, logging.WARNING, f"task {replay.attempt.task.id}: {reason}{again}", details_of(error)
+                )
+                if pause is None:
+                    return {"error": reason, "final": is_final, "state": type(error).__name__, "types": types_of(error)}
+            replay.record(call, tries=failures + 1, until=time.time() + pause)
+            await replay.writer.flush()
+
+    async def _try(self, call: Call, body: Callable[[], Awaitable[Plain]], tries: Tries) -> Plain:
         replay, outer = self._replay, current_call()
-        await replay.admit(call)
         own_key = f"{outer.idempotency_key}:{call.slot}"
         own = evolve(outer, tool=call.name, idempotency_key=own_key, once_key=replay.once_key(call))
         with replay.working(), calling(own):
             if call.slot not in replay.entries:  # first, so that a replay with other arguments is noticed
                 replay.record(call)
             # Right after a write, this one overlaps with the step: that halves its cost (benchmarks/durable.py).
-            if not replay.writer.has_just_written:
+            # Not after a race or a condition: if the record were lost, the replay could take the other path as well.
+            if replay.may_race or (call.site is not None and call.site.is_chosen) or not replay.writer.has_just_written:
+                replay.writer.push()
                 await replay.writer.flush()
-            try:
-                return {"result": _storable(await call_user_code(body))}
-            except Retry:
-                raise
-            except Exception as error:
-                if replay.is_ending:  # it may be the step's answer to a deploy
-                    raise asyncio.CancelledError from error
-                is_final = isinstance(error, GiveUp)
-                reason = f"{call.name} failed: {error if is_final else reason_of(error)}"[:_MAX_ERROR_LENGTH]
-                reason = reason.encode(errors="backslashreplace").decode()
-                log_with_details(_log, logging.WARNING, f"task {outer.task_id}: {reason}", details_of(error))
-                return {"error": reason, "final": is_final, "state": type(error).__name__}
+            return cast("Plain", _storable(await tries.once(body)))
 
     def _error_of(self, entry: Entry) -> Exception:
-        return StepFailed(self._replay.writer.id, TaskState.FAILED, entry["error"])
+        return StepFailed(self._replay.writer.id, TaskState.FAILED, entry["error"], entry.get("types", ()))
 
     @cached_property
     def _events(self) -> Events:
@@ -231,7 +255,7 @@ def sleep(name: str, duration: float | timedelta) -> Coroutine[Any, Any, object]
 
     check_text(name, "the name of a sleep")
     seconds, journal = seconds_of(duration, f"the duration of {name!r}"), current_journal()
-    call = journal._replay.identify("sleep", name, None)
+    call = journal._replay.identify(Request("sleep", name))
     return journal._replay.result(call, partial(wait_for_time, journal._replay, call, seconds), journal._error_of)
 
 
@@ -252,7 +276,42 @@ def receive(name: str, kind: object = object, *, timeout: float | timedelta | No
         check_event_name(name)
     check_text(name, "the name of an event")
     seconds, journal = None if timeout is None else seconds_of(timeout, f"the timeout of {name!r}"), current_journal()
-    return journal._receive(journal._replay.identify("event", name, None), ValueType(kind), seconds)
+    return journal._receive(journal._replay.identify(Request("event", name)), ValueType(kind), seconds)
+
+
+def changed(name: str) -> bool:
+    """In a durable task, return False where code from before the change `name` has already passed, and else True.
+
+    Write `if changed("service fee"): await charge_fee()` for new code that must not apply to the past. Each answer is
+    recorded. Keep the call for as long as tasks from before it may be replayed.
+    """
+    check_text(name, "the name of a change")
+    return current_journal()._replay.is_changed(name)
+
+
+def restart(*args: object, **kwargs: object) -> Coroutine[Any, Any, NoReturn]:
+    """Leave a durable function as `return` does, and run it again with these arguments and an empty journal.
+
+    The task keeps its id, handles, stream and the events that it has not received, and gets new `once_key`s and all its
+    retries. In a `Worker`, the keywords are the new inputs. Raises `TypeError` at once for an invalid argument.
+    """
+    replay, agent = current_journal()._replay, current_agent.get()
+    assert isinstance(agent, Worker)  # only a worker has a journal
+    if "session" in replay.attempt.task.constraints:
+        raise GiveUp("a task of a session cannot restart, as the next task would wait for it; submit another task")
+    inputs = _storable(agent._inputs_for(args, kwargs), "the arguments of its restart")
+    return _restart(replay, replay.identify(Request("restart", "restart")), inputs)
+
+
+async def _restart(replay: Replay, call: Call, inputs: dict[str, Plain]) -> NoReturn:
+    await replay.admit(call)
+    raise Restart(inputs)
+
+
+def _is_caught(error: Retry, site: Site) -> bool:
+    """Return whether a function that has led to a step has an `except` for this very kind of error."""
+    names = {each.__name__ for each in type(error).__mro__ if issubclass(each, Retry)}
+    return any(names & frame.function.caught for frame in site.stack)
 
 
 def _name_of(decision: Decision) -> str:

@@ -1,329 +1,436 @@
-"""One attempt at a durable body: it replays and records the calls, and parks the task when all branches wait."""
+"""The calls of one attempt at a durable body: which they are, when they may take effect, and what they return."""
 
 from __future__ import annotations
 
 import asyncio
-import math
 import sys
 import time
-from contextlib import contextmanager, suppress
-from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from converge.app._attempt import Attempt, current_replay, outside_replay
 from converge.app._background import running_loop
-from converge.app._durable.branches import branches_of, is_idle
-from converge.app._durable.failures import Failures
-from converge.app._durable.identity import Call, Calls, divergence
-from converge.app._durable.order import ResultOrder
-from converge.app._durable.writer import JournalWriter
-from converge.app._endings import GiveUp, Parked, Retry, reason_of
+from converge.app._durable.body import Body, Wait, this_task
+from converge.app._durable.branches import Branch, holding_end, is_call
+from converge.app._durable.cleanup import Cleanup, handles_cancel
+from converge.app._durable.detours import Detours
+from converge.app._durable.facts import MADE, SEEN, Facts
+from converge.app._durable.failures import Failures, end_of
+from converge.app._durable.held import Held
+from converge.app._durable.identity import Call, Calls, Request
+from converge.app._durable.idleness import error_of
+from converge.app._durable.order import CANCEL, Order
+from converge.app._durable.sites import Site, Sites, site_of
+from converge.app._durable.timers import Timeout, Timer, Timers
+from converge.app._durable.undos import Begun
+from converge.app._endings import GiveUp, Retry
+from converge.coordination._journal import MARK
 from converge.core._lineage import digest, once_key_of
-from converge.core._user_code import call_user_code
 from converge.core.plain import Plain, copied
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterator
+    from types import CoroutineType
 
+    from converge.app._durable.source import Project, Stack
+    from converge.app._durable.writer import JournalWriter
     from converge.coordination._journal import Entry
 
-__all__ = ["Replay", "Wait"]
+__all__ = ["Replay"]
 
 MAX_JOURNAL_BYTES = 256 * 2**20
-_CHECK_SEC, _MAX_CHECK_SEC = 0.02, 1.0  # between looks at a body that waits
-_SHORT_SLEEP_SEC = 1.0
-_SUBTASK_LINGER_SEC = 2.0
-_LINGER_PER_CALL_SEC = 0.001  # about ten times what replaying it costs
-_IDLE_DIVERGED_SEC, _BUSY_DIVERGED_SEC = 3.0, 60.0
-_DRAIN_SEC = 30.0  # for the steps that still run when the body has ended
-_CLEANUP_SEC = 5.0
 _T = TypeVar("_T")
 
 
-class Wait(NamedTuple):
-    """Why a branch waits, in words, and until which Unix time. The end of `subtask` wakes it."""
-
-    text: str
-    until: float = math.inf
-    subtask: str | None = None
-
-
 class Replay:
-    """Runs a body against the journal of `attempt`. Use it once, on the event loop of the worker.
+    """Answers the calls of a body from the journal that `writer` has opened, and records the new ones.
 
-    Once its worker `is_draining`, it begins no more calls. Before it records one, it keeps the task for `kind`.
+    Once its worker `is_draining`, it begins no more calls.
     """
 
-    def __init__(self, attempt: Attempt, is_draining: Callable[[], bool] = bool, kind: str | None = None) -> None:
-        self.attempt, self._is_draining = attempt, is_draining
-        self.writer = JournalWriter(attempt, self.fail, kind)
-        self.entries = self.writer.log.calls
+    main: asyncio.Future[object]
+    """The body itself, once it has been started."""
+
+    def __init__(
+        self, attempt: Attempt, writer: JournalWriter, project: Project, is_draining: Callable[[], bool]
+    ) -> None:
+        self.attempt, self.writer, self.project, self.is_draining = attempt, writer, project, is_draining
+        self.entries, self._marks = writer.log.calls, writer.log.marks
         self.journal: object = None
         """The public face of this replay, once it is asked for."""
-        self._failures = Failures()
-        self._loop = asyncio.get_running_loop()
-        self._owner = _branch()
-        self._suspended: dict[asyncio.Task[Any], Wait | Call | None] = {}  # a Call is at its barrier
-        self._abandoned: list[asyncio.Event] = []  # for calls that the body cancelled last time
-        self._working: set[asyncio.Task[Any]] = set()
-        self._new_calls: set[str] = set()  # begun in this attempt, and not ended
-        self._changed = asyncio.Event()
-        self._active_at = self._loop.time()
-        self._error: Exception | None = None
-        self._is_ending = False
-
-    async def run(self, body: Callable[[], Awaitable[_T]]) -> _T:
-        """Return the result of `body`. Raises `Parked` if it has to wait, and `GiveUp` if it cannot be replayed."""
-        await self.writer.open()
-        self._calls = Calls(self.entries)
-        self._order = ResultOrder((each["order"] for each in self.entries.values() if "order" in each), self._is_idle)
-        context = copy_context()
-        context.run(current_replay.set, self)
-        main = asyncio.Task(call_user_code(body), context=context)
-        self._main: asyncio.Future[object] = main
-        main.add_done_callback(lambda _: self._changed.set())
-        try:
-            await self._watch()
-            if isinstance(error := main.exception(), Exception) and not isinstance(error, Retry):
-                self._prepare_retry(error)
-            return cast("_T", main.result())
-        finally:
-            await self._close()
-
-    # -- calls
+        cancelled = attempt.task.constraints.get("cleans_up")
+        self.cleanup = None if cancelled is None else Cleanup(str(cancelled))
+        self.facts, self.sites, held = Facts({**self.entries, **self._marks}), Sites(self._marks), Held()
+        self._calls = Calls(self.entries, self.sites, self.facts)
+        self.failures = Failures(self.entries)
+        self.body = Body(self, Timers(lambda timer: self.order.time_out(timer)), project.owns)
+        self._detours = Detours(self.entries, self.facts, self._calls, self.sites, self.body, held)
+        self._detours.only_new = self.cleanup is not None
+        is_same_code = partial(self.sites.is_of, project.version)
+        self.order = Order(self.facts, self.body, held, self._detours, is_same_code, self._fire, self.fail)
+        self._loop, self._owner = asyncio.get_running_loop(), this_task()
+        self._places: dict[str, Entry] = {}  # of the calls that are not recorded yet
+        self._last_end: tuple[Branch | None, list[int]] | None = None  # in this instant: whose child, and its place
+        self.abandoned: list[asyncio.Event] = []
+        """For calls that the body cancelled last time."""
+        self.new_calls: set[str] = set()
+        """Begun in this attempt, and not ended."""
+        self.active_at = self._loop.time()
+        self.error: Exception | None = None
+        self.put_back: Retry | None = None
+        """What ends the attempt once no step runs."""
+        self.may_race = False
+        """Whether the path of the body may depend on what has ended first."""
+        self.is_closing = False
 
     @property
     def is_ending(self) -> bool:
         """Whether the attempt is being wound up, so that a cancellation is no decision of the body."""
-        return self._is_ending or self._owner.cancelling() > 0
+        return self.is_closing or self._owner.cancelling() > 0
 
-    def identify(self, kind: str, name: str, arguments: Plain, key: str | None = None) -> Call:
+    def fail(self, error: Exception) -> Exception:
+        """End the attempt with `error`, even if the body catches it, and return it."""
+        self.error, self.is_closing = self.error or error, True
+        self.body.changed.set()
+        return error
+
+    def close(self) -> None:
+        """Break the cycles, so that a parked task is freed at once, instead of by the next full garbage collection."""
+        self.body.owner = self.journal = None
+        self.body.branches.clear()
+        self.main, self.failures = self._loop.create_future(), Failures({})
+
+    # -- calls
+
+    def identify(self, request: Request) -> Call:
         """Return the call that the present branch makes."""
-        self._check_caller()
-        branch = asyncio.current_task()
+        self._check_caller(is_new_call=True)
         if self.writer.log.size > MAX_JOURNAL_BYTES:
             limit = f"the journal of a task can hold {MAX_JOURNAL_BYTES // 2**20} MiB"
             raise self.fail(GiveUp(f"{limit}; store large results elsewhere, and return their keys"))
+        branch = self.body.branch()
         try:
-            call = self._calls.identify(kind, name, arguments, key, branch)
+            call = self._calls.identify(request, branch, self._site(branch))
         except GiveUp as error:
             raise self.fail(error) from None
-        self._failures.note_call(call.slot, branch, sys.exception())
-        self._active_at = self._loop.time()
+        self.failures.note_call(Begun(call, sys.exception(), request.parts()))
+        if self.cleanup is not None:
+            self.cleanup.note_call(call)
+        entry = self.entries.get(call.slot)
+        if self.facts.is_ahead(call.slot, MADE):
+            assert entry is not None  # it has a fact
+            if entry.get("branch", branch.name) != branch.name and not branch.has_made_calls:
+                self.body.rename(branch, entry["branch"])
+            self.facts.recur(call.slot, MADE, branch.name)
+            self.order.wake()
+        elif entry is None:
+            self._places[call.slot] = self._fact(MADE) | {"branch": branch.name}
+        elif not entry.get(MADE) or self.facts.has_moved(call.slot, MADE):
+            self.writer.note(call.slot, self._fact(MADE) | {"branch": branch.name})
+        branch.has_made_calls, self.active_at = True, self._loop.time()
         return call
 
     def effect_id(self, kind: str, value: Plain) -> str:
         """Return an id for an effect without a result, which its receiver applies once."""
-        self._check_caller()
-        return digest(self.writer.id, self._calls.next_slot(digest(kind, value)))
+        self._check_caller(is_new_call=True)
+        if self.may_race:
+            self.writer.push()
+        return digest(self.writer.id, self._calls.next_slot(digest(kind, value)), *self._round())
 
-    def once_key(self, call: Call) -> str:
-        """Return the key for paying once in `call`."""
-        return digest(once_key_of(self.attempt.task.id, self.attempt.task.constraints), call.slot)
+    def once_key(self, call: Call | None = None) -> str:
+        """Return the key for paying once in `call`, or in the body itself."""
+        key = once_key_of(self.attempt.task.id, self.attempt.task.constraints)
+        key = digest(key, *self._round()) if self._round() else key
+        return key if call is None else digest(key, call.slot)
+
+    def is_changed(self, name: str) -> bool:
+        """Return whether no earlier attempt has gone past the present point of this branch without asking."""
+        self._check_caller()
+        branch = self.body.branch()
+        slot = f"{MARK}changed:{digest(name)[:12]}:{branch.name}:{branch.count(('changed', name))}"
+        if slot not in self._marks:
+            ahead = self.facts.branches_with_calls_to_make()
+            self.writer.note(slot, {"is": not any(self._may_follow(branch, each) for each in ahead)})
+        return bool(self._marks[slot]["is"])
 
     async def admit(self, call: Call) -> None:
         """Wait until a call without an outcome may take effect."""
-        if (place := self._order.after_replay) is not None:
-            await self._turn(place)
+        body, added = self.body, self._detours.added
+        if self.facts.head is not None and call.slot not in self.new_calls and call.slot not in added:
+            await self.suspend(self.order.gate(call))
+        if (cleanup := self.cleanup) is not None and not cleanup.allows(call) and call.slot not in added:
+            await self.suspend(cleanup.has_cancelled.wait())
+            if call.kind == "restart" or not cleanup.is_reacting(body.branch()):
+                raise asyncio.CancelledError
         entry = self.entries.get(call.slot)
-        if entry is None and (barrier := self._calls.barrier(call)) is not None:
-            await self.suspend(barrier.wait(), call)
-        elif entry is not None and entry.get("cancelled"):  # probably it will be again, as by a timeout
-            self._abandoned.append(is_wanted := asyncio.Event())
-            await self.suspend(is_wanted.wait())
+        while entry is None and self._calls.is_barred(call):
+            await self.suspend(self._calls.reached.wait(), call)
+        if entry is None and (refusal := self._detours.refusal_after_undo(call)) is not None:
+            self.fail(refusal)
+        if entry is not None and entry.get("cancelled"):
+            if "branch" not in entry or not entry.get(SEEN):  # probably it will be again, as by a timeout
+                self.abandoned.append(is_wanted := asyncio.Event())
+                body.changed.set()
+                await self.suspend(is_wanted.wait())
             self.record(call, again=True)
-        if self._is_draining():
-            await self.suspend(self._loop.create_future())  # until the stop cancels it
+        if self.is_draining() or self.put_back is not None:
+            await self.suspend(self._loop.create_future())  # until the end of the attempt cancels it
         self._check_caller()
 
     def record(self, call: Call, **fields: Plain) -> None:
         """Add to the entry of `call`, in the background."""
         if call.slot not in self.entries:
             fields |= {"kind": call.kind, "name": call.name, "at": time.time(), "guarded": call.is_guarded}
-            self._new_calls.add(call.slot)
+            fields |= self._places.pop(call.slot)
+            if call.site is not None:
+                fields["site"] = call.site.id
+                for slot, mark in self.sites.describe(call.site):
+                    self.writer.note(slot, mark)
+            if call.undoes:
+                fields["undoes"] = True
+            if call.slot in self._detours.added:
+                fields["added"] = True
+            self.new_calls.add(call.slot)
         if "ended_at" in fields or "cancelled" in fields:
-            self._new_calls.discard(call.slot)
+            self.new_calls.discard(call.slot)
         self.writer.add(call.slot, fields)
 
     def has_ended(self, call: Call) -> bool:
         """Return whether the outcome of `call` is recorded."""
         return "ended_at" in self.entries.get(call.slot, ())
 
+    def has_failed(self, slot: str) -> bool:
+        """Return whether the recorded outcome in `slot` is an error."""
+        return "error" in self.entries[slot]
+
     async def result(
-        self, call: Call, perform: Callable[[], Awaitable[Entry]], error_of: Callable[[Entry], Exception]
+        self,
+        call: Call,
+        perform: Callable[[], Awaitable[Entry]],
+        error_of: Callable[[Entry], Exception],
+        fetch: Callable[[Entry], Awaitable[None]] | None = None,
     ) -> Plain:
-        """Return the result of `call`, or raise its error. If neither is recorded, `perform` returns one of them."""
+        """Return the result of `call`, or raise its error. If neither is recorded, `perform` returns one of them.
+
+        `fetch` completes the entry before its turn, as nothing may be awaited between that and the body.
+        """
         self._check_caller()
         try:
-            if not self.has_ended(call):
-                outcome = await perform()
-                if not self.has_ended(call):
-                    self.record(call, ended_at=time.time(), **outcome)
-            entry = {**self.entries[call.slot]}
-            await self.writer.flush()
-            await self._turn(entry["order"])
+            entry = await self._outcome(call, perform, fetch)
+            if self.may_race or not await self._has_turn_alone(call):
+                await self.suspend(self.order.turn(call.slot, self.entries[call.slot]))
         except asyncio.CancelledError as cancelled:
             if not self.is_ending and call.slot in self.entries and not self.has_ended(call):
+                self._note_seen(call.slot, self.entries)
                 self.record(call, cancelled=True)
-                self._failures.note_error(call.slot, _branch(), cancelled)
+                self.failures.note_error(call.slot, self.body.branch(), cancelled)
             raise
         self._check_caller()
-        self._active_at = self._loop.time()
+        self._note_seen(call.slot, self.entries)
+        self.active_at = self._loop.time()
         if "error" in entry:
-            self._failures.note_error(call.slot, _branch(), error := error_of(entry))
+            self.failures.note_error(call.slot, self.body.branch(), error := error_of(entry))
             raise error
         return copied(entry.get("result"))
 
+    async def end_attempt(self, retry: Retry) -> NoReturn:
+        """Put the task back once its other steps have ended. As for parking, its `finally` blocks start no steps."""
+        self.put_back, self.active_at = self.put_back or retry, self._loop.time()
+        self.body.changed.set()
+        await self.suspend(self._loop.create_future())
+        raise asyncio.CancelledError
+
     async def wait(self, wait: Wait, until: Coroutine[Any, Any, _T]) -> _T:
         """Await `until`, and let the task be parked meanwhile."""
-        self._active_at = self._loop.time()
+        self.active_at = self._loop.time()
         return await self.suspend(asyncio.create_task(until, context=outside_replay()), wait)
+
+    async def wait_or_look(self, call: Call, wait: Wait, until: Coroutine[Any, Any, _T]) -> _T | None:
+        """Like `wait`, but return None when the caller has to read if `call` has ended, as another wait has."""
+        self.active_at, task, readers = self._loop.time(), this_task(), self.body.readers[call.kind]
+        reader = readers[task] = asyncio.create_task(until, context=outside_replay())
+        try:
+            await self.suspend(asyncio.wait([reader]), wait)
+        finally:
+            del readers[task]
+            reader.cancel()
+        return None if reader.cancelled() else reader.result()
 
     async def suspend(self, until: Awaitable[_T], why: Wait | Call | None = None) -> _T:
         """Await something that only the journal can bring about."""
-        self._suspended[branch := _branch()] = why
-        if why is not None or self._abandoned:
-            self._changed.set()
+        self.order.wake()
+        return await self.body.suspend(until, why)
+
+    @contextmanager
+    def looking(self, call: Call, key: object) -> Iterator[None]:
+        """Enclose a wait for `call`. Unless the task `key` is suspended, no wait that may be later ends meanwhile."""
+        self.body.looking[key] = 0.0 if call.kind == "event" else self.entries.get(call.slot, {}).get("at", time.time())
         try:
-            return await until
+            yield
         finally:
-            del self._suspended[branch]
+            del self.body.looking[key]
+            self.order.wake()
 
     @contextmanager
     def working(self) -> Iterator[None]:
         """Enclose the effect of a call. Calls made within it are not recorded."""
-        self._working.add(branch := _branch())
+        self.body.working.add(task := this_task())
         token = current_replay.set(None)
         try:
             yield
         finally:
-            self._working.discard(branch)
+            self.body.working.discard(task)
             with suppress(ValueError):  # the event loop has ended
                 current_replay.reset(token)
 
     def start(self, job: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
         """Run the beginning of a call beside the body. The attempt does not end before it."""
         task = asyncio.Task(job, context=outside_replay())
-        self._working.add(task)
+        self.body.working.add(task)
         task.add_done_callback(self._job_ended)
         return task
 
-    def fail(self, error: Exception) -> Exception:
-        """End the attempt with `error`, even if the body catches it, and return it."""
-        self._error, self._is_ending = self._error or error, True
-        self._changed.set()
-        return error
+    async def _outcome(
+        self, call: Call, perform: Callable[[], Awaitable[Entry]], fetch: Callable[[Entry], Awaitable[None]] | None
+    ) -> Entry:
+        body, task = self.body, this_task()
+        body.awaiting[task] = call
+        try:
+            with nullcontext() if call.kind == "step" else self.looking(call, task):
+                if not self.has_ended(call):
+                    outcome = await perform()
+                    if not self.has_ended(call):
+                        self.record(call, **{"ended_at": (now := time.time()), "due": now, **outcome})
+                entry = {**self.entries[call.slot]}
+                if task in body.looking:
+                    body.looking[task] = entry.get("due", 0.0)
+                await self.writer.flush()
+                if fetch is not None:
+                    await fetch(entry)
+                return entry
+        finally:
+            del body.awaiting[task]
+
+    async def _has_turn_alone(self, call: Call) -> bool:
+        await asyncio.sleep(0)  # a long replay leaves room for other tasks
+        return self.order.try_turn(call.slot)
+
+    def _note_seen(self, slot: str, entries: dict[str, Entry], **more: Plain) -> None:
+        if self.facts.is_ahead(slot, SEEN):
+            self.facts.recur(slot, SEEN)
+            self.order.wake()
+        elif not entries.get(slot, {}).get(SEEN) or self.facts.has_moved(slot, SEEN):
+            self.writer.note(slot, self._fact(SEEN) | more)
+
+    def _fact(self, what: str) -> Entry:
+        age = self.order.age
+        return {what: self.facts.new_place(), **({"age" if what == MADE else "seen_age": age} if age else {})}
+
+    def _round(self) -> list[Plain]:
+        return [self.writer.log.restarted["round"]] if self.writer.log.restarted else []
+
+    def _may_follow(self, branch: Branch, name: str) -> bool:
+        """Return whether the calls of the branch `name` may have waited for `branch` to get here."""
+        is_running = any(each.name == name for each in self.body.branches.values())
+        return branch.is_in_line_with(name) and (not is_running or any(each.name == name for each in branch.line()))
+
+    def _site(self, branch: Branch) -> Site | None:
+        stack, is_own = self._stack()
+        return site_of(self.project.version, (*branch.stack, *stack)) if is_own else None
+
+    def _stack(self) -> tuple[Stack, bool]:
+        stack, is_own = self.project.stack()
+        if self.cleanup is None and any(frame.function.may_clean_up for frame in stack):
+            self.writer.expect_cleanup()
+        return stack, is_own
 
     def _job_ended(self, job: asyncio.Task[Any]) -> None:
-        self._working.discard(job)
+        self.body.working.discard(job)
         if not job.cancelled() and isinstance(error := job.exception(), Exception):
             self.fail(error)
-        if not self._working:
-            self._changed.set()
+        if not self.body.working:
+            self.body.changed.set()
 
-    def _check_caller(self) -> None:
+    def _check_caller(self, *, is_new_call: bool = False) -> None:
         if running_loop() is not self._loop:
             raise RuntimeError("a durable task makes its calls on its event loop; run this thread inside an @app.step")
-        is_left_behind = self._main.done() and current_replay.get() is self
+        is_left_behind = self.main.done() and current_replay.get() is self
         if self.is_ending or is_left_behind:  # a `finally` that runs because of a deploy must start nothing
+            if is_new_call and not self.main.done() and self.cleanup is None and handles_cancel():
+                self.writer.expect_cleanup()
             raise asyncio.CancelledError
 
-    async def _turn(self, place: float) -> None:
-        if _branch() is self._main and self._order.try_turn(place):
-            await asyncio.sleep(0)  # a long replay leaves room for other tasks
+    # -- what the event loop reports
+
+    def start_branch(
+        self, coro: CoroutineType[Any, Any, Any], start: Callable[[Coroutine[Any, Any, Any]], asyncio.Task[Any]]
+    ) -> asyncio.Task[Any]:
+        """Start an asyncio task of the body. If the project has started it, and it is no call, its end is a fact."""
+        parent = self.body.branch() if asyncio.current_task() else self.body.root
+        stack, is_own = self._stack()
+        branch = Branch(parent, coro.__qualname__, (*parent.stack, *stack), self.failures.count)
+        branch.is_cleanup = (
+            self.cleanup is not None and self.cleanup.has_cancelled.is_set() and self.cleanup.is_reacting(parent)
+        )
+        has_end = is_own and not is_call(coro)
+        self.may_race = True
+        is_held = has_end and self.facts.head is not None
+        task = start(holding_end(coro, partial(self._turn_to_end, branch)) if is_held else coro)
+        self.body.add(task, branch)
+        task.add_done_callback(partial(self._branch_ended, coro, branch, has_end), context=outside_replay())
+        return task
+
+    def start_timer(self, seconds: float, run: Callable[[], object], timeouts_of: str | None) -> Timer:
+        """Start a timer of the body. It is a timeout if it comes from the module `timeouts_of`."""
+        stack, is_own = self._stack()
+        timeout = None
+        if timeouts_of is not None and is_own:
+            branch, statement = self.body.branch(), stack[-1].statement
+            slot = f"{MARK}timeout:{branch.name}:{statement:x}:{branch.count(statement)}"
+            timeout = Timeout(slot, branch, statement, not timeouts_of.startswith("anyio."))
+        return Timer(self.body.timers, seconds, run, timeout)
+
+    def cancel_body(self) -> bool:
+        """In a cleanup, cancel the body and return True, unless it has to finish a call first."""
+        assert self.cleanup is not None  # nothing else asks
+        if any(map(self.cleanup.allows, self.body.awaiting.values())) and not self.facts.is_ahead(CANCEL, SEEN):
+            return False
+        self._note_seen(CANCEL, self._marks, kind="cancel", branch="")
+        self.main.cancel()
+        self.cleanup.has_cancelled.set()
+        return True
+
+    async def _turn_to_end(self, branch: Branch) -> None:
+        if not self.is_ending:
+            await self.suspend(self.order.turn_to_end(end_of(branch), branch, self._marks.get(end_of(branch), {})))
+
+    def _branch_ended(
+        self, coro: Coroutine[Any, Any, Any], branch: Branch, has_end: bool, task: asyncio.Task[Any]
+    ) -> None:
+        coro.close()  # it has not begun if it was cancelled at once, inside another coroutine
+        self.body.branches.pop(task, None)
+        branch.error = error_of(task)
+        if not has_end or task.cancelled() or self.is_ending:
+            return
+        slot = end_of(branch)
+        if self.facts.is_ahead(slot, SEEN) or (
+            self._marks.get(slot, {}).get(SEEN) and not self.facts.has_moved(slot, SEEN)
+        ):
+            return
+        fact = self._fact(SEEN)
+        if self._last_end is not None and self._last_end[0] is branch.parent:  # `asyncio.wait` returns both
+            fact[SEEN] = self._last_end[1]
         else:
-            await self.suspend(self._order.turn(place))
+            self._loop.call_soon(setattr, self, "_last_end", None)
+        self._last_end = branch.parent, fact[SEEN]
+        self.writer.note(slot, fact | {"kind": "end", "branch": branch.name})
 
-    # -- the attempt
-
-    def only_waits(self) -> bool:
-        """Return whether all branches of the body wait for the journal."""
-        return bool(self._suspended) and not self._main.done() and not self._order.is_busy and self._is_idle()
-
-    def _is_idle(self) -> bool:
-        return self._working <= self._suspended.keys() and is_idle(self, self._suspended)
-
-    async def _watch(self) -> None:
-        """Return when the body has ended. Raises what ends the attempt before."""
-        while self._error is None:
-            if self._main.done() and (not self._working or self._is_drained()):
-                return
-            self._changed.clear()
-            quiet_sec = self._loop.time() - self._active_at
-            pause = min(max(quiet_sec / 4, _CHECK_SEC), _MAX_CHECK_SEC)
-            if not self._suspended and not self._main.done():
-                await self._changed.wait()
-                continue
-            timer = self._loop.call_later(pause, self._changed.set)  # asyncio.timeout would look like a stop
-            await self._changed.wait()
-            timer.cancel()
-            quiet_sec = self._loop.time() - self._active_at
-            is_settled = not self._order.is_busy and self._working <= self._suspended.keys()
-            if not self._is_ending and is_settled and quiet_sec >= _CHECK_SEC:
-                await self._look(quiet_sec)
-        raise self._error
-
-    def _is_drained(self) -> bool:
-        is_late = self._loop.time() - self._active_at > _DRAIN_SEC
-        return is_late and (self._main.cancelled() or self._main.exception() is not None)
-
-    async def _look(self, quiet_sec: float) -> None:
-        """Decide about a body in which no step runs."""
-        if self._is_draining():  # a call that was held back must not be parked with the waits beside it
-            return
-        blocked = [each for each in self._suspended.values() if isinstance(each, Call)]
-        waits = [each for each in self._suspended.values() if isinstance(each, Wait)]
-        if self._abandoned:
-            if self._is_idle() or self._main.done():
-                while self._abandoned:
-                    self._abandoned.pop().set()
-        elif blocked:
-            may_get_further = waits and self._new_calls and not self._main.done()  # changed code may have added a wait
-            if not may_get_further and quiet_sec > (_IDLE_DIVERGED_SEC if self._is_idle() else _BUSY_DIVERGED_SEC):
-                raise divergence(blocked[0].name)
-        elif waits and not self._main.done():
-            await self._park(waits, quiet_sec)
-
-    async def _park(self, waits: list[Wait], quiet_sec: float) -> None:
-        """Raise `Parked`, unless the body is busy or may go on so soon that a replay would cost more."""
-        subtasks = [(each.subtask, self.attempt.task.id) for each in waits if each.subtask is not None]
-        linger = _LINGER_PER_CALL_SEC * len(self.entries) + (_SUBTASK_LINGER_SEC if subtasks else 0.0)
-        left = min(each.until for each in waits) - time.time()
-        if quiet_sec < linger or left < _SHORT_SLEEP_SEC + linger or not self._is_idle():
-            return
-        self._is_ending = True
-        if subtasks:
-            await self.writer.on_store(self.writer.tasks._dependents.add, "wake", subtasks)
-        more = f" and {len(waits) - 1} more" if len(waits) > 1 else ""
-        raise Parked(left, waits[0].text + more)
-
-    def _prepare_retry(self, error: Exception) -> None:
-        is_final = any(self.entries[slot].get("final") for slot in self._failures.escaped(error))
-        for slot, fields in self._failures.reopened(error, self.entries).items():
-            self.writer.add(slot, fields)
-        if is_final and not isinstance(error, GiveUp):
-            raise GiveUp(reason_of(error))
-
-    async def _close(self) -> None:
-        self._is_ending = True
-        try:
-            if self._main.cancel():  # first, so that it winds up its own branches
-                await asyncio.wait([self._main], timeout=_CLEANUP_SEC)
-            if self._main.done():  # or asyncio reports its error as lost, and keeps a cancellation in a cycle
-                with suppress(asyncio.CancelledError):
-                    self._main.exception()
-        finally:
-            if left := [*self._suspended, *self._working]:
-                for branch in (*left, *branches_of(self)):
-                    if not branch.cancelling():
-                        branch.cancel()
-            await self.writer.close(_CLEANUP_SEC if self._owner.cancelling() else None)
-            # Without these cycles a parked task is freed at once, instead of by the next full garbage collection.
-            self._main, self._order, self.journal = self._loop.create_future(), ResultOrder((), bool), None
-            self._calls, self._failures = Calls({}), Failures()
-
-
-def _branch() -> asyncio.Task[Any]:
-    task = asyncio.current_task()
-    assert task is not None  # called from coroutines only
-    return task
+    def _fire(self, timer: Timer) -> None:
+        timeouts = self.body.timers.timeouts()
+        if (timeout := timeouts.pop(timer, None)) is not None and not self.is_ending:
+            others: Plain = [each.statement for each in timeouts.values() if each.branch is timeout.branch]
+            self.may_race = True
+            self.failures.note_error(timeout.slot, timeout.branch, None)
+            self._note_seen(timeout.slot, self._marks, kind="timeout", branch=timeout.branch.name, others=others)
+        timer.fire()

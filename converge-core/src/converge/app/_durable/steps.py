@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import functools
 import logging
@@ -10,8 +11,12 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, cast
 from attrs import evolve
 
 from converge.app._attempt import current_attempt, current_replay
+from converge.app._durable.defaults import earlier_forms
+from converge.app._durable.identity import Request
 from converge.app._durable.journal import current_journal
-from converge.app._endings import GiveUp
+from converge.app._durable.tries import Tries
+from converge.app._endings import GiveUp, reason_of
+from converge.app._functions import TaskFunction
 from converge.app._typed_function import TypedFunction
 from converge.core._exact_form import plain_inputs
 from converge.core._user_code import call_in_thread
@@ -21,6 +26,7 @@ from converge.core.tools import calling, current_call
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
+    from datetime import timedelta
 
     from converge.app._hooks import TaskHooks
     from converge.core.plain import Plain
@@ -38,14 +44,32 @@ class Step(Generic[P, R_co]):
     Outside a durable task, and inside another step, it runs without being recorded.
     """
 
-    def __init__(self, function: Callable[P, Any], *, approval: bool, hooks: TaskHooks | None = None) -> None:
+    def __init__(
+        self,
+        function: Callable[P, Any],
+        *,
+        approval: bool,
+        hooks: TaskHooks | None = None,
+        retries: int = 0,
+        backoff: float | timedelta = 1.0,
+        timeout: float | timedelta | None = None,
+        undoes: object = None,
+    ) -> None:
         typed = TypedFunction(function)
         functools.update_wrapper(self, typed.function)
         self.name = typed.function.__name__
         self._typed, self._approval = typed, approval
         self._hooks = hooks
+        self._tries = Tries.of(self.name, retries, backoff, timeout)
+        self._undoes = None if undoes is None else self._names_of(undoes if isinstance(undoes, tuple) else (undoes,))
         self._key: str | None = None
         self._warned: set[str] = set()
+
+    def _names_of(self, undone: tuple[object, ...]) -> tuple[str, ...]:
+        functions = [each for each in undone if isinstance(each, Step | TaskFunction)]
+        if len(functions) < len(undone):
+            raise TypeError(f"{self.name}: undoes takes a step, a task function or a tuple of them, not {undone!r}")
+        return tuple(each.name for each in functions)
 
     def options(self, *, key: str) -> Self:
         """Return this step with a key, which identifies its calls within the task in place of their arguments."""
@@ -59,10 +83,11 @@ class Step(Generic[P, R_co]):
         inputs = self._typed.to_inputs(args, kwargs)
         if current_replay.get() is None:
             return self._restored(functools.partial(self._run_unrecorded, inputs))
+        plain = plain_inputs(inputs)
+        earlier = functools.partial(earlier_forms, self._typed, inputs)
+        request = Request("step", self.name, plain, self._key, earlier, self._undoes, plain)
         run = functools.partial(self._run, inputs)
-        return self._restored(
-            current_journal()._identified(self.name, plain_inputs(inputs), run, self._key, self._approval)
-        )
+        return self._restored(current_journal()._identified(request, run, self._approval, self._tries))
 
     async def _restored(self, stored: Callable[[], Awaitable[Plain]]) -> R_co:
         result = await stored()
@@ -93,14 +118,27 @@ class Step(Generic[P, R_co]):
         except RuntimeError:
             outer = None
         if outer is None:
-            return await self._run(inputs)
+            return await self._run_tries(inputs)
         if outer.tool not in self._warned:
             self._warned.add(outer.tool)
             _log.warning("the step %s is not recorded, because %s is not a durable task", self.name, outer.tool)
         with calling(
             evolve(outer, tool=self.name, once_key=outer._next_key(self.name, self._key or plain_inputs(inputs)))
         ):
+            return await self._run_tries(inputs)
+
+    async def _run_tries(self, inputs: dict[str, Plain]) -> Plain:
+        if self._tries == Tries():
             return await self._run(inputs)
+        failures = 0
+        while True:
+            try:
+                return cast("Plain", await self._tries.once(functools.partial(self._run, inputs)))
+            except Exception as error:
+                if (pause := self._tries.pause_after(error, failures := failures + 1)) is None:
+                    raise
+                _log.warning("%s failed: %s; again in %.3g s", self.name, reason_of(error), pause)
+            await asyncio.sleep(pause)
 
     def __repr__(self) -> str:
         return f"<Step {self.name}>"

@@ -3,25 +3,35 @@
 from __future__ import annotations
 
 import asyncio
+import time
+from contextlib import nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, Self, TypeVar
 from uuid import UUID
 
+from attrs import evolve
+
 from converge.app._attempt import outside_replay
+from converge.app._durable.body import Wait
+from converge.app._durable.defaults import earlier_forms
+from converge.app._durable.identity import Request
 from converge.app._durable.journal import DEPTH_IN_PAGE
-from converge.app._durable.replay import Replay, Wait
 from converge.app._endings import GiveUp
 from converge.app._handle import Handle, TaskFailed
 from converge.app._options import request_of
 from converge.app._protection import is_cleaning_up, is_shielded
 from converge.coordination._journal import IF_CANCELLED
+from converge.core._exact_form import plain_inputs
 from converge.core._lineage import Parent, digest, parent_of
 from converge.core.plain import Plain, check, repack
 from converge.core.task import Task, TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from converge.app._client import Client
+    from converge.app._durable.replay import Replay
+    from converge.app._typed_function import TypedFunction
     from converge.coordination._journal import Entry
 
 __all__ = ["Subtask"]
@@ -33,11 +43,17 @@ _MAX_COPIED_BYTES = 16_384  # a larger result is read from its task, which reten
 class Subtask(Handle[R_co]):
     """The handle of a task that a durable body submits. It is recorded before the task is stored."""
 
-    def __init__(self, replay: Replay, client: Client, task: Task, convert: Callable[[Plain], R_co]) -> None:
+    def __init__(
+        self, replay: Replay, client: Client, task: Task, convert: Callable[[Plain], R_co], typed: TypedFunction | None
+    ) -> None:
         super().__init__(client, task, convert)
         self._replay = replay
         name, key = task.required_capabilities[0], task.idempotency_key
-        call = self._call = replay.identify("task", name, request_of(task), key)
+        request = Request(
+            "task", name, request_of(task), key, partial(_earlier, task, typed), None, plain_inputs(task.inputs)
+        )
+        call = self._call = replay.identify(request)
+        self._is_resumed = call.slot in replay.entries
         if key is None:
             task.id = str(UUID(digest(replay.writer.log.salt, call.slot)))
             task.constraints["once_key"] = replay.once_key(call)
@@ -45,6 +61,7 @@ class Subtask(Handle[R_co]):
         if is_cleaning_up() or is_shielded():
             task.constraints["protected"] = True
         self._is_protected = "protected" in task.constraints
+        self._may_differ = key is not None or call.earlier_arguments is not None  # from the task that is stored
         self._first_id = task.id
         self._start = None if replay.has_ended(call) else replay.start(self._attach())
 
@@ -56,8 +73,9 @@ class Subtask(Handle[R_co]):
     async def stored(self) -> Self:
         """Wait until the task is in the store, and return this handle."""
         if self._start is not None and not self._start.done():
-            await self._replay.suspend(asyncio.wait([self._start]))
-        if self._replay.is_ending:
+            with self._replay.looking(self._call, object()) if self._is_resumed else nullcontext():
+                await self._replay.suspend(asyncio.wait([self._start]))
+        if self._replay.is_ending or (self._start is not None and self._start.cancelled()):
             raise asyncio.CancelledError
         return self
 
@@ -74,15 +92,19 @@ class Subtask(Handle[R_co]):
 
     async def _attach(self) -> None:
         replay, writer = self._replay, self._replay.writer
-        entry = replay.entries.get(self._call.slot)
+        entry, constraints = replay.entries.get(self._call.slot), self._task.constraints
         if entry is None:
             await replay.admit(self._call)
             replay.record(self._call, task=self._task.id)
             await writer.flush()
-        elif entry.get("again") or entry["task"] != self._task.id or self._task.idempotency_key is not None:
+        elif replay.cleanup is not None and not replay.cleanup.allows(self._call):
+            return
+        elif entry.get("again") or entry["task"] != self._task.id or self._may_differ:
             found = await writer.on_store(self._find, entry["task"], entry.get("again"))
             if found is not None:
                 self._task = found
+                if found.idempotency_key is not None and not (self._is_protected or "detached" in constraints):
+                    await writer.on_store(writer.tasks._dependents.want, replay.attempt.task.id, found.id)
             if entry.get("again"):
                 replay.record(self._call, task=self._task.id, again=False)
             if found is not None or entry.get("stored"):
@@ -103,21 +125,21 @@ class Subtask(Handle[R_co]):
         return tasks.get_task(task_id)
 
     async def _wait(self) -> R_co:
-        replay, writer = self._replay, self._replay.writer
         try:
-            result = await replay.result(self._call, self._outcome, self._error_of)
+            result = await self._replay.result(self._call, self._outcome, self._error_of, self._fetch)
         except asyncio.CancelledError:
             if not self._is_shared:
                 self.cancel()
             raise
-        entry = replay.entries[self._call.slot]
         self._task.state = TaskState.COMPLETED
-        if "result" not in entry:
-            ended = (await writer.on_store(writer.tasks._ended_tasks, [entry["task"]])).get(entry["task"])
-            if ended is None:
-                raise replay.fail(GiveUp(f"its subtask {entry['task']} was deleted; use `converge retry --fresh`"))
-            result = ended._stored_result()
         return self._convert(result)
+
+    async def _fetch(self, entry: Entry) -> None:
+        replay, writer = self._replay, self._replay.writer
+        if "result" not in entry and "error" not in entry:
+            if (ended := await writer.ended_task(entry["task"])) is None:
+                raise replay.fail(GiveUp(f"its subtask {entry['task']} was deleted; use `converge retry --fresh`"))
+            entry["result"] = ended[0]._stored_result()
 
     async def _outcome(self) -> Entry:
         replay, is_protected = self._replay, is_shielded()
@@ -130,13 +152,26 @@ class Subtask(Handle[R_co]):
             await replay.writer.on_store(dependents.protect, parent, self._task.id)
         elif self._is_protected and not self._is_shared:  # an awaited task in `except` is a fallback, and no cleanup
             await replay.writer.on_store(dependents.add, "abandon", [(parent.id, self._task.id)])
-        ended = await replay.wait(Wait(self._call.name, subtask=self._task.id), self._client.wait(self._task, None))
+        ended, due = await self._end()
         if ended.state is TaskState.CANCELLED:  # perhaps with its parent, which must not record that as a result
             ended_parent = await replay.writer.on_store(replay.writer.tasks._ended_tasks, [parent.id])
             if ended_parent:
                 await asyncio.Future()  # until its worker notices
+        return {"due": due} | self._outcome_of(ended)
+
+    async def _end(self) -> tuple[Task, float]:
+        """Return the task when it has ended, and the Unix time of that."""
+        replay, wait, may_have_ended = self._replay, Wait(self._call.name, subtask=self._task.id), self._is_resumed
+        while not may_have_ended or (found := await replay.writer.ended_task(self._task.id)) is None:
+            if (ended := await replay.wait_or_look(self._call, wait, self._client.wait(self._task, None))) is not None:
+                return ended, time.time()
+            may_have_ended = True
+        return found
+
+    def _outcome_of(self, ended: Task) -> Entry:
         if ended.state is not TaskState.COMPLETED:
-            return {"error": ended.error or f"the task was {ended.state.value}", "state": ended.state.value}
+            error = ended.error or f"the task was {ended.state.value}"
+            return {"error": error, "state": ended.state.value, "types": ended._error_types}
         result = ended._stored_result()
         try:
             check(result, depth=DEPTH_IN_PAGE)
@@ -147,4 +182,9 @@ class Subtask(Handle[R_co]):
 
     def _error_of(self, entry: Entry) -> Exception:
         self._task.state = TaskState(entry["state"])
-        return TaskFailed(entry["task"], self._task.state, entry["error"])
+        return TaskFailed(entry["task"], self._task.state, entry["error"], entry.get("types", ()))
+
+
+def _earlier(task: Task, typed: TypedFunction | None) -> Iterator[Plain]:
+    for inputs in () if typed is None else earlier_forms(typed, task.inputs):
+        yield request_of(evolve(task, inputs=inputs))

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-from converge.app._durable.replay import Replay, Wait
+from converge.app._durable.body import Wait
 from converge.coordination._events import read_event
 from converge.coordination.approvals import Approvals, ApprovalState
 from converge.core._lineage import digest
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from converge.app._durable.identity import Call
+    from converge.app._durable.replay import Replay
     from converge.coordination._journal import Entry
     from converge.core._typed_values import ValueType
     from converge.core.decisions import Decision
@@ -40,7 +41,7 @@ async def wait_for_time(replay: Replay, call: Call, seconds: float) -> Entry:
     if (left := until - time.time()) > 0:
         when = datetime.fromtimestamp(min(until, _LAST_DATE), UTC)
         await replay.wait(Wait(f"the end of {call.name!r} at {when:%Y-%m-%d %H:%M:%S} UTC", until), asyncio.sleep(left))
-    return {"result": None}
+    return {"result": None, "due": until}
 
 
 class Events:
@@ -48,10 +49,7 @@ class Events:
 
     def __init__(self, replay: Replay) -> None:
         self._replay = replay
-        self._next: Counter[str] = Counter()
-        for entry in replay.entries.values():
-            if entry.get("index") is not None:
-                self._next[entry["name"]] = max(self._next[entry["name"]], entry["index"] + 1)
+        self._next = Counter(replay.writer.log.received())
 
     async def take(self, call: Call, kind: ValueType, timeout: float | None) -> Entry:
         """Wait for the next event that is of this `kind`. One that was sent in time counts, however late it is read."""
@@ -68,10 +66,10 @@ class Events:
             if index != self._next[name]:  # another branch has taken it
                 continue
             if found is None and not is_late:
-                await replay.wait(Wait(f"the event {name!r}{skipped}", until), _poll(has_news))
+                await replay.wait_or_look(call, Wait(f"the event {name!r}{skipped}", until), _poll(has_news))
                 continue
             if found is None or found[1] > until:
-                return {"error": f"timed out after {timeout} s: no event {name!r} was sent{skipped}"}
+                return {"error": f"timed out after {timeout} s: no event {name!r} was sent{skipped}", "due": until}
             self._next[name] += 1
             value = kind.with_digits(found[0], found[2])
             try:
@@ -80,7 +78,7 @@ class Events:
                 skipped = f" (one was skipped: {error})"
                 _log.warning("task %s skips an event %r; send it again: %s", replay.attempt.task.id, name, error)
             else:
-                return {"result": value, "index": index}
+                return {"result": value, "index": index, "due": found[1]}
 
     def put_back(self, call: Call) -> None:
         """Leave the event of a call to the next one, because the body cancelled it just as the event came."""
@@ -111,10 +109,11 @@ async def wait_for_approval(replay: Replay, call: Call, decision: Decision, poli
         return {"error": f"{call.name} needs approval and cannot wait for it: {error}", "final": True}
     while (record := await writer.on_store(approvals._take_answer, approval_id)).is_open:
         until = min(record.expires_at, time.time() + _APPROVAL_CHECK_SEC)
-        await replay.wait(Wait(f"approval of {call.name}", until), _poll(is_answered))
+        await replay.wait_or_look(call, Wait(f"approval of {call.name}", until), _poll(is_answered))
+    due = record.decided_at or min(record.expires_at, time.time())
     if record.standing is ApprovalState.DONE:
-        return {"result": record.decided_by}
-    return {"error": f"{call.name} was not approved: {why_refused(record)}", "final": True}
+        return {"result": record.decided_by, "due": due}
+    return {"error": f"{call.name} was not approved: {why_refused(record)}", "final": True, "due": due}
 
 
 async def _begin(replay: Replay, call: Call, seconds: float | None) -> float:

@@ -1,0 +1,138 @@
+"""What a replay does when its body gets no further, and the next recorded fact has not recurred. No I/O.
+
+Changed code may add, remove and reorder calls. Unchanged code may leave a call out, but never put another in its place.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from converge.app._durable.facts import MADE, SEEN
+from converge.app._durable.identity import divergence
+from converge.app._endings import GiveUp
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from converge.app._durable.body import Body
+    from converge.app._durable.facts import Fact, Facts
+    from converge.app._durable.held import Held
+    from converge.app._durable.identity import Call, Calls
+    from converge.app._durable.sites import Sites
+    from converge.coordination._journal import Entry
+
+__all__ = ["Detours"]
+
+_WHAT_TO_DO = (
+    "Compute what decides this (time, flags, queries) in a step, or put new code behind changed(…). "
+    "If the new call is wanted, use `converge retry --changed`"
+)
+
+
+class Detours:
+    """Chooses the most harmless way on. In a cleanup, `only_new` lets in no call but those that a deploy has added."""
+
+    def __init__(
+        self, entries: Mapping[str, Entry], facts: Facts, calls: Calls, sites: Sites, body: Body, held: Held
+    ) -> None:
+        self._entries, self._facts, self._calls, self._sites = entries, facts, calls, sites
+        self._body, self._held = body, held
+        self.only_new = False
+        self.added: set[str] = set()
+        """The calls that this attempt has let in before recorded facts."""
+
+    def skip(self) -> bool:
+        """Go past the head, and return True."""
+        self._facts.skip()
+        self._calls.notify()
+        return True
+
+    def skip_overtaken(self, head: Fact) -> bool:
+        """Go past the head if the body has shown that it will not recur now."""
+        if head.what == SEEN:
+            return head.slot in self._facts.passed and self.skip()
+        return self._facts.is_overtaken() and self.refusal(head) is None and self.skip()
+
+    def refusal(self, head: Fact) -> GiveUp | None:
+        """Return the error for a new effect that takes the place of the recorded call `head`, if there is one."""
+        sites, entry = self._sites, head.entry
+        for call in self._in_place_of(head):
+            is_other_path = sites.is_same_code(call.site, entry) and not sites.is_left_out(call.site, entry)
+            if call.has_effect and not self.only_new and (is_other_path or sites.excludes(call.site, entry)):
+                if self._calls.is_barred(call):
+                    return divergence(call.name)
+                return GiveUp(
+                    f"the replay calls {call.name} where the task had called {entry['name']}, although that code has "
+                    f"not changed. {_WHAT_TO_DO}"
+                )
+        return None
+
+    def refusal_after_undo(self, call: Call) -> GiveUp | None:
+        """Return the error for a new effect on a path that has left out an undo."""
+        for fact in self._facts.left_out() if call.has_effect else ():
+            if fact.entry.get("undoes") and not fact.entry.get("loose"):
+                return GiveUp(
+                    f"the replay leaves out {fact.entry['name']}, so {call.name} would build on what that has undone. "
+                    f"{_WHAT_TO_DO}"
+                )
+        return None
+
+    def take_added(self, head: Fact) -> bool:
+        """Skip a call that is gone, or let something go on that a deploy has added."""
+        held, facts = self._held, self._facts
+        if any(self._sites.is_left_out(call.site, head.entry) for call in self._in_place_of(head)):
+            return self.skip()
+        added = {call.slot for call in held.calls() if self._is_added(call, head)}
+        self.added |= added
+        return (
+            held.open(lambda call: call.slot in added)
+            or held.give(lambda fresh: fresh.slot in self.added or bool(self._entries.get(fresh.slot, {}).get("added")))
+            or held.end(lambda branch: not facts.has_calls(branch.name), 1)
+        )
+
+    def awaits_added(self, head: Fact) -> bool:
+        """Return whether the head may be held up by an added call that has not ended."""
+        branch = head.entry.get("branch")
+        return any(
+            call.slot in self.added
+            and (call.has_effect if branch is None else self._body.branches[task].is_in_line_with(branch))
+            and not self._entries.get(call.slot, {}).get("cancelled")
+            for task, call in self._body.awaiting.items()
+            if task in self._body.branches
+        )
+
+    def resume(self, head: Fact) -> bool:
+        """Let anything go on that can do no harm, out of order."""
+        held = self._held
+        calls = [call for call in held.calls() if not self._facts.is_ahead(call.slot, SEEN)]  # those will be cancelled
+        allowed = {call.slot for call in calls if call.slot in self._entries or self._may_run(call, head)}
+        if not self.only_new:
+            self.added |= allowed
+        return held.open(lambda call: call.slot in allowed) or held.give(bool) or held.end(bool, 1)
+
+    def _is_added(self, call: Call, head: Fact) -> bool:
+        if call.slot in self._entries:
+            is_open = not self._facts.is_ahead(call.slot, SEEN)
+            return is_open and bool(self._entries[call.slot].get("added")) and not self.only_new
+        is_in_the_way = "branch" not in head.entry or call.branch.is_in_line_with(head.entry["branch"])
+        is_new = self._sites.is_new(call.site)
+        return self._may_run(call, head) and (is_new or (is_in_the_way and not self.only_new))
+
+    def _may_run(self, call: Call, head: Fact) -> bool:
+        """Return whether a new call may take effect before the head. If the code is the same, it has its time later."""
+        recorded = head.entry if head.slot in self._entries else self._facts.next_call()
+        is_same = call.has_effect and recorded is not None and self._sites.is_same_code(call.site, recorded)
+        return not is_same and not self._calls.is_barred(call)
+
+    def _in_place_of(self, head: Fact) -> list[Call]:
+        """Return the new calls at the gate that stand where the body had made `head`."""
+        new = [call for call in self._held.calls() if call.slot not in self._entries] if head.what == MADE else []
+        if not new or (name := head.entry.get("branch")) is None:
+            return []
+        is_running = any(each.name == name for each in self._body.branches.values())
+        return [
+            call
+            for call in new
+            if call.branch.name == name
+            or sum((not is_running, not self._facts.has_calls(call.branch.name), call.branch.is_in_line_with(name))) > 1
+        ]

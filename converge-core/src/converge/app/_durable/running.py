@@ -1,0 +1,258 @@
+"""One attempt at a durable body, from opening its journal to its end: a result, an error, parking or a restart."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from contextlib import nullcontext, suppress
+from contextvars import copy_context
+from typing import TYPE_CHECKING
+
+from attrs import evolve
+
+from converge.app._attempt import Attempt, current_replay
+from converge.app._durable.body import Wait, this_task
+from converge.app._durable.branches import follow_branches
+from converge.app._durable.identity import Call, divergence
+from converge.app._durable.idleness import branches_of
+from converge.app._durable.order import CANCEL
+from converge.app._durable.replay import Replay
+from converge.app._durable.timers import follow_timers
+from converge.app._durable.writer import JournalWriter
+from converge.app._endings import GiveUp, Parked, Restart, Retry, reason_of, types_of, with_types
+from converge.coordination._journal import WARNING
+from converge.core._digits import DIGITS
+from converge.core._user_code import call_user_code
+from converge.core.errors import CallFailed
+from converge.core.tools import calling, current_call
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from converge.app._durable.cleanup import Cleanup
+    from converge.app._durable.source import Project
+    from converge.coordination._journal import Entry
+    from converge.core.task import Task
+
+__all__ = ["Run"]
+
+_CHECK_SEC, _MAX_CHECK_SEC = 0.02, 1.0  # between looks at a body that waits
+_SHORT_SLEEP_SEC = 1.0
+_SUBTASK_LINGER_SEC = 2.0
+_LINGER_PER_CALL_SEC = 0.001  # about ten times what replaying it costs
+_IDLE_DIVERGED_SEC, _BUSY_DIVERGED_SEC = 3.0, 60.0
+_DRAIN_SEC = 30.0  # for the steps that still run when the body has ended
+_CLEANUP_SEC = 5.0
+_log = logging.getLogger(__name__)
+
+
+class Run:
+    """Runs a body against the journal of `attempt`. Use it once, on the event loop of the worker.
+
+    Once its worker `is_draining`, it begins no more calls. Before it records one, it keeps the task for `kind`.
+    """
+
+    _replay: Replay
+
+    def __init__(self, attempt: Attempt, project: Project, is_draining: Callable[[], bool], kind: str | None) -> None:
+        self._attempt, self._project, self._is_draining = attempt, project, is_draining
+        self._writer = JournalWriter(attempt, kind)
+        self._loop = asyncio.get_running_loop()
+        self._has_begun = False
+
+    async def run(self, work: Callable[[Task], object]) -> object:
+        """Return the result of `work`. Raises `Parked` if it has to wait, and `GiveUp` if it cannot be replayed."""
+        writer = self._writer
+        await writer.open()
+        replay = self._replay = Replay(self._attempt, writer, self._project, self._is_draining)
+        writer.on_error, self._has_begun = replay.fail, True
+        if replay.cleanup is not None and replay.cleanup.done_mark in writer.log.marks:
+            return None
+        self._start(work)
+        try:
+            await self._watch()
+            if replay.cleanup is not None:
+                self._end_cleanup(replay.cleanup)
+                return None
+            if (restart := _restart_in(replay.main.exception())) is None:
+                return self._end()
+        finally:
+            await self._close()
+        await writer.restart(restart.inputs)
+        raise Parked(0.0, "its restart")
+
+    def only_waits(self) -> bool:
+        """Return whether all branches of the body wait for the journal."""
+        if not self._has_begun or (replay := self._replay).is_closing or not replay.body.suspended:
+            return False
+        return not replay.main.done() and not replay.order.is_busy and replay.body.is_idle()
+
+    def _start(self, work: Callable[[Task], object]) -> None:
+        replay, task, log = self._replay, self._attempt.task, self._writer.log
+        if (warning := log.marks.get(WARNING, {}).get("text")) and replay.cleanup is None:
+            _log.warning("task %s: %s", task.id, warning)
+            self._writer.note(WARNING, {"text": None})
+        if log.restarted:
+            rules = {name: value for name, value in task.constraints.items() if name != DIGITS}
+            task = evolve(task, inputs=log.restarted["inputs"], constraints=rules)
+        follow_branches(self._loop)
+        follow_timers(self._loop)
+        with calling(evolve(current_call(), once_key=replay.once_key())) if log.restarted else nullcontext():
+            context = copy_context()
+        context.run(current_replay.set, replay)
+        body = call_user_code(work, task) if replay.cleanup is None else self._clean_up(work, task)
+        replay.main = main = asyncio.Task(body, context=context)
+        replay.body.add(main, replay.body.root)
+        main.add_done_callback(lambda _, changed=replay.body.changed: changed.set())  # type: ignore[misc]
+        if replay.cleanup is not None:
+            replay.order.cancel_at_end(replay.cancel_body)
+
+    async def _clean_up(self, work: Callable[[Task], object], task: Task) -> None:
+        """Run the body, and then cancel the branches that it has left, as they may have their own cleanup."""
+        replay = self._replay
+        assert replay.cleanup is not None  # it is a cleanup
+        try:
+            with suppress(asyncio.CancelledError):
+                await call_user_code(work, task)
+        finally:
+            if not replay.is_ending and (left := replay.body.branches.keys() - {this_task()}):
+                replay.cleanup.has_cancelled.set()
+                await asyncio.sleep(0)  # those that are shielded go on
+                for each in left - replay.body.awaiting.keys():
+                    if not each.cancelling():
+                        each.cancel()
+                await asyncio.wait(left)
+
+    # -- while the body runs
+
+    async def _watch(self) -> None:
+        """Return when the body has ended. Raises what ends the attempt before."""
+        replay, body = self._replay, self._replay.body
+        while replay.error is None:
+            quiet_sec = self._loop.time() - replay.active_at
+            if replay.put_back is not None and (not body.is_working or quiet_sec > _DRAIN_SEC):
+                raise replay.put_back
+            if replay.main.done() and (not body.working or (quiet_sec > _DRAIN_SEC and not _has_result(replay.main))):
+                return
+            body.changed.clear()
+            if not body.suspended and not replay.main.done():
+                await body.changed.wait()
+                continue
+            pause = min(max(quiet_sec / 4, _CHECK_SEC), _MAX_CHECK_SEC)
+            timer = self._loop.call_later(pause, body.changed.set)  # asyncio.timeout would look like a stop
+            await body.changed.wait()
+            timer.cancel()
+            quiet_sec = self._loop.time() - replay.active_at
+            is_settled = not replay.order.is_busy and not body.is_working and replay.put_back is None
+            if not replay.is_closing and is_settled and quiet_sec >= _CHECK_SEC:
+                await self._look(quiet_sec)
+        raise replay.error
+
+    async def _look(self, quiet_sec: float) -> None:
+        """Decide about a body in which no step runs."""
+        replay, body = self._replay, self._replay.body
+        if self._is_draining():  # a call that was held back must not be parked with the waits beside it
+            return
+        blocked = [each for each in body.suspended.values() if isinstance(each, Call)]
+        waits = [each for each in body.suspended.values() if isinstance(each, Wait)]
+        if replay.abandoned:
+            if body.is_idle() or replay.main.done():
+                while replay.abandoned:
+                    replay.abandoned.pop().set()
+        elif blocked:
+            may_get_further = waits and replay.new_calls and not replay.main.done()  # a deploy may have added a wait
+            if not may_get_further and quiet_sec > (_IDLE_DIVERGED_SEC if body.is_idle() else _BUSY_DIVERGED_SEC):
+                raise divergence(blocked[0].name)
+        elif waits and not replay.main.done():
+            await self._park(waits, quiet_sec)
+
+    async def _park(self, waits: list[Wait], quiet_sec: float) -> None:
+        """Raise `Parked`, unless the body is busy or may go on so soon that a replay would cost more."""
+        replay, writer = self._replay, self._writer
+        subtasks = [(each.subtask, self._attempt.task.id) for each in waits if each.subtask is not None]
+        linger = _LINGER_PER_CALL_SEC * len(replay.entries) + (_SUBTASK_LINGER_SEC if subtasks else 0.0)
+        left = min(each.until for each in waits) - time.time()
+        if quiet_sec < linger or left < _SHORT_SLEEP_SEC + linger or not replay.body.is_idle():
+            return
+        replay.is_closing = True
+        if subtasks:
+            await writer.on_store(writer.tasks._dependents.add, "wake", subtasks)
+        more = f" and {len(waits) - 1} more" if len(waits) > 1 else ""
+        raise Parked(left, waits[0].text + more)
+
+    # -- when it has ended
+
+    def _end(self) -> object:
+        """Return the result of the body, or prepare the journal for a retry, and raise its error."""
+        replay, failures = self._replay, self._replay.failures
+        if not isinstance(error := replay.main.exception(), Exception):
+            return replay.main.result()
+        is_final = any(replay.entries[slot].get("final") for slot in failures.escaped(error))
+        try:
+            self._record(failures.after_retry(error) if isinstance(error, Retry) else failures.after_error(error))
+        except GiveUp as doubt:
+            raise with_types(GiveUp(f"{reason_of(error)}; {doubt}"), types_of(error)) from None
+        if is_final and not isinstance(error, GiveUp | Retry):
+            raise with_types(GiveUp(reason_of(error)), types_of(error))
+        raise error
+
+    def _end_cleanup(self, cleanup: Cleanup) -> None:
+        replay = self._replay
+        error = None if replay.main.cancelled() else replay.main.exception()
+        failed = [] if error is None else [slot for slot in replay.failures.escaped(error) if cleanup.is_owed(slot)]
+        if error is not None and _restart_in(error) is None and (failed or CANCEL in self._writer.log.marks):
+            self._record({slot: {"again": True} for slot in failed if replay.has_failed(slot)})
+            raise error
+        changes: dict[str, Entry] = {}
+        with suppress(GiveUp):  # a retry is refused when it leaves out the undo
+            changes = replay.failures.after_cleanup(cleanup.reactions)
+        self._record(changes | {CANCEL: {"seen": None}, cleanup.done_mark: {}})
+
+    def _record(self, changes: Mapping[str, Entry]) -> None:
+        for slot, fields in changes.items():
+            self._writer.add(slot, fields)
+
+    def _warn_of_omissions(self) -> None:
+        replay = self._replay
+        for _, slot, _, entry in replay.facts.left_out():
+            is_effect = entry["kind"] in ("step", "task") and not entry.get("omitted")
+            if is_effect and replay.sites.is_of(self._project.version, entry):
+                self._writer.note(slot, {"omitted": True})
+                text = "task %s has left out %s in a replay, although its code is the same; compute conditions in steps"
+                _log.warning(text, self._attempt.task.id, entry["name"])
+
+    async def _close(self) -> None:
+        replay, body, main = self._replay, self._replay.body, self._replay.main
+        replay.is_closing, is_over = True, main.done() and _has_result(main) and replay.error is None
+        try:
+            self._warn_of_omissions()
+            replay.order.close()
+            body.timers.close()
+            if main.cancel():  # first, so that it winds up its own branches
+                await asyncio.wait([main], timeout=_CLEANUP_SEC)
+            if main.done():  # or asyncio reports its error as lost, and keeps a cancellation in a cycle
+                with suppress(asyncio.CancelledError):
+                    main.exception()
+        finally:
+            if left := [*body.suspended, *body.working]:
+                for branch in (*left, *branches_of(replay)):
+                    if not branch.cancelling():
+                        branch.cancel()
+            if not is_over:
+                self._writer.push()
+            await self._writer.close(_CLEANUP_SEC if this_task().cancelling() else None)
+            replay.close()
+
+
+def _has_result(main: asyncio.Future[object]) -> bool:
+    return not main.cancelled() and main.exception() is None
+
+
+def _restart_in(error: BaseException | None) -> Restart | None:
+    if isinstance(error, CallFailed):
+        return _restart_in(error.__cause__)
+    if isinstance(error, BaseExceptionGroup):
+        found = [*map(_restart_in, error.exceptions)]
+        return found[0] if all(found) else None
+    return error if isinstance(error, Restart) else None

@@ -1,0 +1,191 @@
+"""Comparing the place in the source where a call is made with that of a recorded call. No I/O.
+
+The journal describes each site and each version of a function once, as marks:
+
+    #site:<id>      {"project": version, "stack": [[function id, statement, line, column], …]}
+    #function:<id>  {"name": …, "version": …, "statements": […]}
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from enum import Enum, auto
+from functools import lru_cache
+from typing import TYPE_CHECKING, NamedTuple
+
+from converge.app._durable.syntax import Position, checksum
+from converge.coordination._journal import MARK
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from converge.app._durable.source import Frame, Stack
+    from converge.coordination._journal import Entry
+
+__all__ = ["Edit", "Site", "Sites", "site_of"]
+
+_SITE, _FUNCTION = MARK + "site:", MARK + "function:"
+_MAX_DEPTH = 16
+
+
+class Site(NamedTuple):
+    """Where the project makes a call."""
+
+    id: str
+    project: str
+    stack: Stack
+    is_chosen: bool
+    """Whether a condition leads to it."""
+    is_in_finally: bool
+
+
+class Edit(Enum):
+    """How the statement of a call relates to that of a recorded one."""
+
+    SAME = auto()
+    TWIN_ADDED = auto()  # the function has more statements with this very text than it had
+    TWIN_REMOVED = auto()
+    EDITED = auto()  # or nothing is known
+    ADDED = auto()  # it is new, and the recorded one is still there
+    REMOVED = auto()  # it was there, and the recorded one is gone
+    OTHER = auto()  # both were there, and still are
+
+
+class _Then(NamedTuple):
+    """A frame of a recorded call."""
+
+    name: str
+    layout: int
+    statements: list[int]
+    statement: int
+    position: Position
+
+
+@lru_cache(4_096)
+def site_of(project: str, stack: Stack) -> Site:
+    """Return the site with this stack."""
+    is_chosen = any(arm >= 0 for each in stack for arm in each.function.choices_at(each.position).values())
+    is_in_finally = any(each.function.is_in_finally(each.position) for each in stack)
+    stack = stack if len(stack) <= _MAX_DEPTH else (*stack[: _MAX_DEPTH - 1], stack[-1])
+    return Site(f"{checksum(repr([project, *map(_stored, stack)])):x}", project, stack, is_chosen, is_in_finally)
+
+
+class Sites:
+    """The sites in the `marks` of a journal, as far as earlier attempts have recorded them."""
+
+    def __init__(self, marks: Mapping[str, Entry]) -> None:
+        self._marks = marks
+        self._edits: dict[tuple[str, str], Edit] = {}
+        self._versions: defaultdict[str, list[Entry]] = defaultdict(list)  # of each function, by name
+        for slot, mark in marks.items():
+            if slot.startswith(_FUNCTION):
+                self._versions[mark["name"]].append(mark)
+
+    def describe(self, site: Site) -> Iterator[tuple[str, Entry]]:
+        """Yield the marks that the journal lacks for `site`."""
+        if _SITE + site.id not in self._marks:
+            for function, _, _ in site.stack:
+                if (slot := f"{_FUNCTION}{function.layout}") not in self._marks:
+                    yield slot, {"name": function.name, "version": function.version, "statements": function.statements}
+            yield _SITE + site.id, {"project": site.project, "stack": [*map(_stored, site.stack)]}
+
+    def is_same_code(self, site: Site | None, recorded: Entry) -> bool:
+        """Return whether no deploy lies between a recorded call and one at `site`."""
+        return site is not None and self.is_of(site.project, recorded) and not self._has_changed(site.stack)
+
+    def is_of(self, project: str, recorded: Entry) -> bool:
+        """Return whether this version of the project has made a recorded call, and must make it again."""
+        return (
+            not recorded.get("loose")
+            and self._marks.get(f"{_SITE}{recorded.get('site')}", {}).get("project") == project
+        )
+
+    def is_new(self, site: Site | None) -> bool:
+        """Return whether a deploy is known to have added a statement that leads to `site`."""
+        return site is not None and any(
+            frame.statement not in version["statements"]
+            for frame in site.stack
+            for version in self._versions.get(frame.function.name, ())[-1:]
+        )
+
+    def edit(self, site: Site | None, recorded: Entry) -> Edit:
+        """Compare the statements of two calls, in the outermost function in which they differ."""
+        if site is None or "site" not in recorded:
+            return Edit.EDITED
+        if (pair := (site.id, recorded["site"])) not in self._edits:
+            self._edits[pair] = self._edit(site.stack, self._stack_of(recorded))
+        return self._edits[pair]
+
+    def _edit(self, stack: Stack, old: list[_Then]) -> Edit:
+        twins = 0
+        for depth, (now, then) in enumerate(zip(stack, old, strict=False)):
+            if now.function.name != then.name:
+                return Edit.EDITED
+            if now.function.layout == then.layout and now.position != then.position:
+                return Edit.OTHER
+            gained = now.function.statements.count(now.statement) - then.statements.count(now.statement)
+            if now.statement == then.statement:
+                twins = twins or gained
+                continue
+            is_kept = now.function.statements.count(then.statement) >= then.statements.count(then.statement)
+            if is_kept and gained <= 0:
+                return Edit.OTHER
+            if is_kept:  # but the recorded call may have moved out of a function that it calls
+                rest = [each.statement for each in old[depth + 1 :]]
+                return Edit.ADDED if rest in ([], [each.statement for each in stack[depth + 1 :]]) else Edit.EDITED
+            return Edit.REMOVED if gained <= 0 and not self._has_changed(stack[depth + 1 :]) else Edit.EDITED
+        if len(stack) != len(old):
+            return Edit.EDITED
+        return Edit.SAME if not twins else Edit.TWIN_ADDED if twins > 0 else Edit.TWIN_REMOVED
+
+    def excludes(self, site: Site | None, recorded: Entry) -> bool:
+        """Return whether the two calls are in different arms of a choice that no deploy has changed."""
+        if (parting := self._parting(site, recorded)) is None:
+            return False
+        (function, position, _), *_ = parting[0]
+        now = function.choices_at(position)
+        return any(now.get(choice, arm) != arm for choice, arm in function.choices_at(parting[1]).items())
+
+    def is_left_out(self, site: Site | None, recorded: Entry) -> bool:
+        """Return whether a branch that makes a call at `site` is sure to have gone past the recorded one."""
+        if site is None or recorded.get("loose"):
+            return False
+        if (parting := self._parting(site, recorded)) is not None:  # a condition has skipped it, if any path leads here
+            (function, position, _), *inner = parting[0]
+            now, then = function.choices_at(position).items(), function.choices_at(parting[1]).items()
+            is_sure = not any(each.function.choices_at(each.position) for each in inner)
+            is_skipped = now < then or (now == then and all(arm >= 0 for _, arm in now))  # a loop comes back to it
+            return is_sure and is_skipped and position > parting[1]
+        old = self._stack_of(recorded)
+        for now_frame, then_frame, callee in zip(site.stack, old, [*old[1:], None], strict=False):
+            function = now_frame.function
+            if function.name == then_frame.name and then_frame.statement not in function.statements:
+                is_named = (recorded["name"] if callee is None else callee.name) in function.text
+                return not is_named or self.edit(site, recorded) is Edit.REMOVED
+        return False
+
+    def _parting(self, site: Site | None, recorded: Entry) -> tuple[Stack, Position] | None:
+        """Return where two calls part in an unchanged function: the frames from there on, and the recorded position."""
+        if site is not None and not recorded.get("loose") and not self._has_changed(site.stack):
+            for depth, (now, then) in enumerate(zip(site.stack, self._stack_of(recorded), strict=False)):
+                if now.function.layout != then.layout:
+                    break
+                if now.position != then.position:
+                    return site.stack[depth:], then.position
+        return None
+
+    def _has_changed(self, stack: Stack) -> bool:
+        known = ((frame, self._versions.get(frame.function.name)) for frame in stack)
+        return any(all(each["version"] != frame.function.version for each in old) for frame, old in known if old)
+
+    def _stack_of(self, recorded: Entry) -> list[_Then]:
+        frames = self._marks.get(f"{_SITE}{recorded.get('site')}", {}).get("stack", ())
+        return [
+            _Then(function["name"], layout, function["statements"], statement, (line, column))
+            for layout, statement, line, column in frames
+            for function in [self._marks[f"{_FUNCTION}{layout}"]]
+        ]
+
+
+def _stored(frame: Frame) -> list[int]:
+    return [frame.function.layout, frame.statement, *frame.position]

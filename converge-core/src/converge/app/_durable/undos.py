@@ -1,0 +1,87 @@
+"""Which call an undo has taken back. No I/O."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from converge.app._endings import GiveUp
+from converge.core._exact_form import plain_part
+from converge.core._lineage import digest
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from converge.app._durable.identity import Call
+    from converge.coordination._journal import Entry
+
+__all__ = ["Begun", "undone_by"]
+
+
+class Begun(NamedTuple):
+    """A call, the error that was being handled when the body made it, and a digest of each argument by name."""
+
+    call: Call
+    handling: BaseException | None
+    arguments: Mapping[str, str]
+
+
+def undone_by(after: Iterable[int], begun: Sequence[Begun], entries: Mapping[str, Entry]) -> tuple[set[int], list[str]]:
+    """Look for undos among the calls `after` a failure, given by their index in `begun`.
+
+    Returns those undos with the calls that they have taken back, and the names of the calls that may be undos too.
+    Raises `GiveUp` if it is not clear what an undo has taken back.
+    """
+    after = [*after]
+    done = [at for at, each in enumerate(begun) if each.call.has_effect and _is_done(entries.get(each.call.slot))]
+    undos = {at for at in done if begun[at].call.undoes}
+    undone = undos.intersection(after)
+    for name in {name for at in undone for name in begun[at].call.undoes or ()}:
+        own = sorted(at for at in undos if name in (begun[at].call.undoes or ()))
+        left = [at for at in done if begun[at].call.name == name and at < own[-1]]
+        is_all = len(left) <= len(own) and undone.issuperset(own)
+        undone |= {*left} if is_all else set()
+        for undo in () if is_all else own:  # also earlier ones, as what they took back is not there to undo again
+            if (at := _target(begun[undo], {at: begun[at] for at in left if at < undo}, entries)) is not None:
+                left.remove(at)
+                undone |= {at} if undo in undone else set()
+    for call in (begun[at].call for at in undone):
+        if call.kind == "task" and not call.is_guarded:
+            raise _no_retry(f"{call.name} was undone, and its key keeps it from running again")
+    unsure = (
+        call.name
+        for at in after
+        for call in [begun[at].call]
+        if call.site is not None and call.has_effect and call.undoes != () and at not in undone
+        if done and done[0] < at and (call.undoes or "error" not in entries[call.slot])
+    )
+    return undone, [*dict.fromkeys(unsure)]
+
+
+def _is_done(entry: Entry | None) -> bool:
+    return entry is not None and "ended_at" in entry and "error" not in entry
+
+
+def _target(undo: Begun, calls: dict[int, Begun], entries: Mapping[str, Entry]) -> int | None:
+    """Return the call whose result `undo` was given, or else the one that agrees with it in its arguments."""
+    given = {*undo.arguments.values()}
+
+    def likeness(each: Begun) -> tuple[bool, bool, int]:
+        result, shared = entries[each.call.slot].get("result"), each.arguments.keys() & undo.arguments.keys()
+        is_given = result is not None and digest(plain_part(result)) in given
+        agrees = all(each.arguments[name] == undo.arguments[name] for name in shared)
+        return is_given, agrees, len(given.intersection(each.arguments.values()))
+
+    scores = {at: likeness(each) for at, each in calls.items()}
+    top = max(scores.values(), default=None)
+    best = [at for at, score in scores.items() if score == top]
+    if len({calls[at].call.slot.rpartition(":")[0] for at in best}) > 1:
+        name = calls[best[0]].call.name
+        raise _no_retry(
+            f"it is not clear which call of {name} was undone by {undo.call.name}; give that the result of {name}, or "
+            "an argument of the same name"
+        )
+    return max(best, default=None)
+
+
+def _no_retry(why: str) -> GiveUp:
+    return GiveUp(f"{why}. Only `converge retry --fresh` can retry this task")
