@@ -45,7 +45,7 @@ class Body:
         """Those that want the outcome of a call which is not stored yet."""
         self.looking: dict[Any, float] = {}
         """Those in a wait, with the earliest Unix time at which it may have ended."""
-        self.readers: defaultdict[str, dict[asyncio.Task[Any], asyncio.Future[Any]]] = defaultdict(dict)
+        self.readers: defaultdict[str, dict[asyncio.Task[Any], asyncio.Task[Any]]] = defaultdict(dict)
         """By kind of call, what the waits await that learn of their end late. Cancelling that has one read again."""
         self.changed = asyncio.Event()
 
@@ -88,7 +88,8 @@ class Body:
         return any(at < due and not self._rests(task) for task, at in self.looking.items())
 
     def _rests(self, task: asyncio.Task[Any]) -> bool:
-        return task in self.suspended and not any(task in each and each[task].done() for each in self.readers.values())
+        readers = (each[task] for each in self.readers.values() if task in each)
+        return task in self.suspended and not any(each.done() or each.cancelling() for each in readers)
 
     def waits_or_sleeps(self) -> bool:
         """Return whether nothing but the journal and its timers can get the body further."""

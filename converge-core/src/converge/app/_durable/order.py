@@ -59,6 +59,7 @@ class Order:
         self._opened_at = time.time()
         self._read_at: dict[str, float] = {}  # by kind: each wait that had ended by then has been read since
         self._late: list[Timer] = []  # timeouts that became due while the replay held the body back
+        self._woken: dict[Branch, Fact] = {}  # the head for which a sleep was last ended
         self._overdue = 0.0
         self._has_omitted = self._is_resting = self._is_closed = False
         self._cancel: Callable[[], bool] | None = None
@@ -118,7 +119,7 @@ class Order:
         if (head := self._facts.head) is None:
             turn = self._loop.create_future()
             turn.add_done_callback(lambda _: self._fire(timer), context=outside_replay())
-            self._held.add_fresh(time.time(), timer.timeout.slot, "timeout", turn)
+            self._held.add_fresh(time.time(), timer.timeout.slot, "step" if timer.timeout.is_sleep else "timeout", turn)
         elif head.age is None:
             self._fire(timer)
         else:
@@ -183,8 +184,11 @@ class Order:
     def _move_on(self, waited: float) -> bool:
         """Let something go on, and return whether there was anything."""
         held = self._held
-        while self._late:
-            if (timer := self._late.pop()) in self._body.timers.pending:
+        late, self._late = self._late, []
+        for timer in late:
+            if timer.timeout is not None and timer.timeout.is_sleep:
+                self.time_out(timer)
+            elif timer in self._body.timers.pending:
                 timer.start()
         if held.open(bool) or held.end(bool) or (held.turns and finish(held.turns.popitem()[1])):
             return True
@@ -260,7 +264,8 @@ class Order:
         """Return whether the body gets no further by itself. Its timeouts are left to the order of facts."""
         head, timers = self._facts.head, self._body.timers
         is_ordered = head is not None and head.age is not None
-        return all(is_ordered and each.timeout for each in timers.pending) and self._body.waits_or_sleeps()
+        are_held = (each.timeout and (each.is_due or not each.timeout.is_sleep) for each in timers.pending)
+        return all(is_ordered and each for each in are_held) and self._body.waits_or_sleeps()
 
     def _skip_sleep(self, head: Fact) -> bool:
         """Move the timers of the body, or its replay would take as long as the task has."""
@@ -271,7 +276,7 @@ class Order:
         return skipped > _POLL_SEC
 
     def _timer_for(self, head: Fact) -> Timer | None:
-        timeouts = self._body.timers.timeouts() if head.entry.get("kind") == "timeout" else {}
+        timeouts = self._body.timers.timeouts() if head.entry.get("kind") in ("timeout", "pause") else {}
         return next((timer for timer, timeout in timeouts.items() if timeout.slot == head.slot), None)
 
     def _go_round(self, head: Fact, waited: float, is_same: bool) -> bool:
@@ -283,10 +288,14 @@ class Order:
             return False
         if detours.take_added(head):
             return True
+        if self._end_sleep(head, is_in_the_way=True):
+            return True
         if detours.awaits_added(head):
             self._is_resting = True
             return False
         if head.entry.get("kind") == "timeout" and self._rename_timeout(head):
+            return True
+        if head.what == MADE and self._end_sleep(head, is_in_the_way=False):
             return True
         if head.what == MADE and not facts.is_overtaken(by_any_branch=True):
             if detours.resume(head) or self._fire_late():
@@ -303,9 +312,21 @@ class Order:
         """Take the innermost timeout of its branch for the recorded one, whose statement a deploy may have edited."""
         for timer, timeout in reversed(self._body.timers.timeouts().items()):
             is_other = timeout.statement in head.entry["others"] or self._facts.is_ahead(timeout.slot, SEEN)
-            if timeout.branch.name == head.entry["branch"] and not is_other:
+            if timeout.branch.name == head.entry["branch"] and not is_other and not timeout.is_sleep:
                 timer.timeout = timeout._replace(slot=head.slot)
                 return True
+        return False
+
+    def _end_sleep(self, head: Fact, *, is_in_the_way: bool) -> bool:
+        """End an unrecorded `asyncio.sleep`: one that the branch of the head is in or comes from, or any, once each."""
+        name, running = head.entry.get("branch", ""), {each.name for each in self._body.branches.values()}
+        for timer, (slot, branch, _, is_sleep, _) in self._body.timers.timeouts().items():
+            if is_sleep and timer.is_due and not self._facts.is_ahead(slot, SEEN):
+                is_own = branch.name == name or (name not in running and name.startswith(f"{branch.name}/"))
+                if is_own if is_in_the_way else self._woken.get(branch) is not head:
+                    self._woken[branch] = head
+                    self._fire(timer)
+                    return True
         return False
 
     def _fire_late(self) -> bool:

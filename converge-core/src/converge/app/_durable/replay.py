@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 __all__ = ["Replay"]
 
 MAX_JOURNAL_BYTES = 256 * 2**20
+_MAX_ORDERED_SLEEPS = 1_000  # of one statement in one branch, so that a heartbeat does not fill the journal
 _T = TypeVar("_T")
 
 
@@ -381,14 +382,16 @@ class Replay:
         task.add_done_callback(partial(self._branch_ended, coro, branch, has_end), context=outside_replay())
         return task
 
-    def start_timer(self, seconds: float, run: Callable[[], object], timeouts_of: str | None) -> Timer:
-        """Start a timer of the body. It is a timeout if it comes from the module `timeouts_of`."""
+    def start_timer(self, seconds: float, run: Callable[[], object], setter: str | None) -> Timer:
+        """Start a timer of the body. `setter` is "sleep", or the module whose timeout it is."""
         stack, is_own = self._stack()
         timeout = None
-        if timeouts_of is not None and is_own:
-            branch, statement = self.body.branch(), stack[-1].statement
-            slot = f"{MARK}timeout:{branch.name}:{statement:x}:{branch.count(statement)}"
-            timeout = Timeout(slot, branch, statement, not timeouts_of.startswith("anyio."))
+        if setter is not None and is_own:
+            branch, statement, is_sleep = self.body.branch(), stack[-1].statement, setter == "sleep"
+            number = branch.count(statement)
+            if not is_sleep or (len(self.body.branches) > 1 and number <= _MAX_ORDERED_SLEEPS):
+                slot, is_checked = f"{MARK}timer:{branch.name}:{statement:x}:{number}", setter.startswith("anyio.")
+                timeout = Timeout(slot, branch, statement, is_sleep, can_fire_early=not (is_sleep or is_checked))
         return Timer(self.body.timers, seconds, run, timeout)
 
     def cancel_body(self) -> bool:
@@ -427,9 +430,12 @@ class Replay:
         self.writer.note(slot, fact | {"kind": "end", "branch": branch.name})
 
     def _fire(self, timer: Timer) -> None:
-        timeouts = self.body.timers.timeouts()
-        if (timeout := timeouts.pop(timer, None)) is not None and not self.is_ending:
-            others: Plain = [each.statement for each in timeouts.values() if each.branch is timeout.branch]
+        timeout = timer.timeout if timer in self.body.timers.pending and not self.is_ending else None
+        if timeout is not None and timeout.is_sleep:
+            self._note_seen(timeout.slot, self._marks, kind="pause", branch=timeout.branch.name)
+        elif timeout is not None:
+            around = (each for each in self.body.timers.timeouts().values() if each.branch is timeout.branch)
+            others: Plain = [each.statement for each in around if each is not timeout]
             self.may_race = True
             self.failures.note_error(timeout.slot, timeout.branch, None)
             self._note_seen(timeout.slot, self._marks, kind="timeout", branch=timeout.branch.name, others=others)

@@ -17,15 +17,16 @@ if TYPE_CHECKING:
 
 __all__ = ["Timeout", "Timer", "Timers", "follow_timers"]
 
-_SET_TIMEOUTS = ("asyncio.tasks", "asyncio.timeouts", "anyio.", "async_timeout")
+_SETTERS = ("sleep", "asyncio.tasks", "asyncio.timeouts", "anyio.", "async_timeout")
 
 
 class Timeout(NamedTuple):
-    """Which timeout of the body a timer is. One of anyio checks the time, so it cannot fire early."""
+    """Which timer of the body this is, if its firing is a fact: a timeout, or an `asyncio.sleep` beside other branches."""
 
     slot: str
     branch: Branch
     statement: int
+    is_sleep: bool
     can_fire_early: bool
 
 
@@ -134,6 +135,6 @@ def _set_timer(
     if replay is None or replay.is_ending:
         return inner(when, callback, *args, context=context)
     caller = sys._getframe(1)
-    module = "" if caller.f_code is asyncio.sleep.__code__ else str(caller.f_globals.get("__name__"))
+    setter = "sleep" if caller.f_code is asyncio.sleep.__code__ else str(caller.f_globals.get("__name__"))
     run = partial((context or copy_context()).run, callback, *args)
-    return replay.start_timer(when - zero(), run, module if module.startswith(_SET_TIMEOUTS) else None)
+    return replay.start_timer(when - zero(), run, setter if setter.startswith(_SETTERS) else None)
