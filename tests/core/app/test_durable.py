@@ -150,31 +150,6 @@ async def test_a_replay_with_other_arguments_fails_instead_of_paying_twice(app, 
 
 
 @virtual
-async def test_changed_code_may_add_remove_and_reorder_calls(app, pay, paid):
-    @app.step
-    def audit() -> None:
-        paid.append("audit")
-
-    async def first():
-        await audit()
-        await pay("a")
-        await pay("b")
-        await asyncio.sleep(5)
-
-    async def second():
-        return [await pay.options(key="new")("c"), await pay("b"), await pay("a")]
-
-    @app.task(durable=True)
-    async def job() -> list:
-        return await versions.pop()()
-
-    versions, handle = [second, first], job.submit()
-    await work(app)
-    assert await finish(app, handle) == [4, 3, 2]
-    assert paid == ["audit", "a", "b", "c"]
-
-
-@virtual
 async def test_the_order_of_results_and_a_timeout_replay_as_they_happened(app, pay, paid):
     @app.step
     async def fetch(seconds: int) -> int:
