@@ -16,8 +16,8 @@ from converge.core.tools import current_call
 
 LEAVES = ["step", "pause", "sleep", "twice", "model", "subtask", "large", "event", "caught", "tries", "escape", "saga"]
 BRANCHES = ["sequence", "gather", "group", "race", "timeout", "cleanup"]
-EDITS = ["add", "add_sleep", "remove", "reorder", "changed"]
-FEATURES = frozenset([*LEAVES, *BRANCHES, *EDITS, "defaults", "restart", "cancel", "deploy", "stop"]) - {"step"}
+EDITS = ["add", "add_sleep", "remove", "remove_twin", "reorder", "changed"]
+FEATURES = frozenset([*LEAVES, *BRANCHES, *EDITS, "defaults", "restart", "cancel", "deploy", "stop", "flag"]) - {"step"}
 OLD, NEW, BOTH = (0,), (1,), (0, 1)  # the versions of the source that have a line
 EVENT_SEC = 1.0  # how long a workflow waits for an event
 TRIES = 3
@@ -103,6 +103,10 @@ class Workflow:
         self.tries = []  # (label, fallback)
         self.deploys = "deploy" in features and random.random() < 0.5
         self.cancels = "cancel" in features and random.random() < 0.25
+        self.twins = []  # labels of two equal calls, of which a deploy removes the first
+        # A value that is read outside a step changes with each worker. Then a refusal is right too.
+        self.reads_flag = "flag" in features and not self.deploys and not self.cancels and random.random() < 0.15
+        features -= {"saga"} if self.reads_flag else set()  # after an undo, a retry may take any path
         self._random = random
         self._features = features
         self._edits = [edit for edit in EDITS if edit in features and self.deploys and random.random() < 0.4]
@@ -192,6 +196,8 @@ class Workflow:
     def _statement(self, place):
         if self._edits and self._random.random() < 0.4:
             getattr(self, f"_{self._random.choice(self._edits)}")(place)
+        if self.reads_flag and self._random.random() < 0.5:
+            self._choose(place, "world.worker % 2")
         kinds = ["step", *LEAVES, "event", "caught"]
         if place.depth == 2 or (place.depth == 1 and self._random.random() < 0.45):
             kinds = [*BRANCHES, "race", "race", "timeout"]
@@ -416,6 +422,13 @@ class Workflow:
         else:
             self._call(place, "legacy", OLD, may_be_unreported=True, seconds=self._random.choice([0.1, 1.0]))
 
+    def _remove_twin(self, place):
+        label = self._label(place, "buy", keys=2, may_be_unreported=True)
+        self._write(f'world.note("first " + await buy("{label}"))', OLD)
+        self._call(place, "reserve")
+        self._write(f'path["{label}"] = await buy("{label}")')
+        self.twins.append(label)
+
     def _reorder(self, place):
         first = self._call(place, "reserve", OLD, may_follow_cancel=True)
         self._call(place, self._random.choice(["reserve", "buy"]), may_follow_cancel=True)
@@ -581,6 +594,9 @@ def _check_gates(world):
 
 
 def _check_path(world, path):
+    for label in world.workflow.twins:
+        if world.find(f"first {path.get(label)}"):
+            yield f"wrong result: {label} got that of the call which was removed"
     reported = defaultdict(list)
     for entry, receipt in path.items():
         label = entry.split()[0]

@@ -45,6 +45,7 @@ CHOICES = {
 }
 UNRELATED = {
     "comment": lambda source: f"# a comment\n{source}",
+    "comment inside": lambda source: source.replace("= 0):\n", "= 0):\n    # a comment\n"),
     "function": lambda source: source.replace("app = ", "def unrelated():\n    pass\napp = "),
     "file": lambda source: source,
 }
@@ -74,7 +75,7 @@ async def test_unchanged_code_takes_no_other_path_until_an_operator_allows_it(sh
 
 @pytest.mark.parametrize(
     ("choice", "edit"),
-    sample(product([name for name in CHOICES if name not in ("try and except", "dict", "extra step")], UNRELATED), 8),
+    sample(product([name for name in CHOICES if name != "extra step"], UNRELATED), 8),
 )
 @virtual
 async def test_the_other_arm_is_still_refused_after_an_unrelated_deploy(shop, choice, edit):
@@ -170,6 +171,16 @@ EDITS = {
         "  a = []\n+ a += [await pay()]\n  a += [await pay()]\n  await ship()",
         "pay ship pay",
         {"a": [1, 3]},
+    ),
+    "identical statement added earlier": (
+        "  a = []\n+ a += [await pay()]\n  await ship()\n  a += [await pay()]",
+        "ship pay pay",
+        {"a": [3, 2]},
+    ),
+    "identical statement added in a loop": (
+        "  a = []\n  for each in 1, 2:\n+     a += [await pay()]\n      await ship(each)\n      a += [await pay()]",
+        "ship:1 pay ship:2 pay pay pay",
+        {"a": [5, 2, 6, 4]},
     ),
     "identical statement removed": (
         "  a = []\n- a += [await pay()]\n  await ship()\n  a += [await pay()]",

@@ -171,11 +171,12 @@ class Run:
 
     def _judge(self, tasks, unfinished):
         is_completed = self.task.state is TaskState.COMPLETED
-        if self.task.state is TaskState.FAILED:
+        is_stopped = self.workflow.reads_flag and "in a step" in (self.task.error or "")  # says what to change
+        if self.task.state is TaskState.FAILED and not is_stopped:
             yield f"refused: {self.task.error}"
         if unfinished:
             yield f"hang: {', '.join(sorted(unfinished))}"
-        if is_completed == (self.world.cancelled_at < math.inf):
+        if not is_stopped and is_completed == (self.world.cancelled_at < math.inf):
             yield f"wrong state: {self.task.state.name}"
         cleanup = tasks.get_task(f"{self.task.id}~cleanup")
         if cleanup is not None and cleanup.state is TaskState.FAILED:
@@ -257,6 +258,47 @@ def test_the_effects_are_those_of_the_reported_path(first, tmp_path):
     runs = (Run(seed, tmp_path) for seed in range(first, first + CHUNK))
     if wrong := [str(run) for run in runs if run.verdict != "right"]:
         pytest.fail("\n\n".join(wrong), pytrace=False)
+
+
+def at_once(order, slot, _entry):
+    order._facts.recur(slot, "seen")
+    return asyncio.sleep(0)
+
+
+def only_later(facts):
+    facts.appended = getattr(facts, "appended", len(facts._facts)) + 1
+    return [facts.appended + 1_000]
+
+
+def by_occurrence(calls, what, *_):
+    return min((slot for slots in calls._equal.get(what, {}).values() for slot in slots), default=None)
+
+
+RULES = {  # what switches each off
+    "results keep their order": ("order.Order.turn", at_once),
+    "timeouts are facts": ("timers._SETTERS", ("sleep",)),
+    "sleeps beside other branches are facts": ("replay._MAX_ORDERED_SLEEPS", 0),
+    "the ends of branches are facts": ("replay.is_call", lambda _: True),
+    "an added call gets a place between others": ("facts.Facts.new_place", only_later),
+    "an added wait holds the others back": ("detours.Detours.awaits_added", lambda *_: False),
+    "unchanged code replaces no call": ("detours.Detours.refusal", lambda *_: None),
+    "equal calls match by statement": ("identity.Calls._match", by_occurrence),
+    "fields may be added": ("identity.Calls._match_earlier", lambda *_: None),
+    "waits end by their timestamps": ("order.Order._is_earliest", lambda *_: True),
+    "a failure that was acted on stays": ("failures.Failures._acted_on", lambda *_: set()),
+    "a retry does again what was undone": ("failures.undone_by", lambda *_: (set(), [])),
+    "a chosen call is stored before its effect": ("journal._may_overlap", lambda *_: True),
+    "changed is false for the past": ("replay.Replay.is_changed", lambda *_: True),
+    "a cancel is cleaned up": ("writer.JournalWriter.expect_cleanup", lambda _: None),
+}
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("rule", RULES)
+def test_it_catches_each_rule_that_is_switched_off(rule, tmp_path, monkeypatch):
+    name, replacement = RULES[rule]
+    monkeypatch.setattr(f"converge.app._durable.{name}", replacement)
+    assert any(verdict(seed, tmp_path) != "right" for seed in range(SEEDS))
 
 
 def main():

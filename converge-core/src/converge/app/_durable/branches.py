@@ -31,6 +31,8 @@ class Branch:
         """Equal for the branches of one fan-out."""
         self.is_cleanup = False
         self.has_made_calls = False
+        self.unfired: str | None = None
+        """The slot of a timeout that it has left in time, since it last made a recorded call."""
         self.error: BaseException | None = None
         """What it has ended with."""
         self._counts: Counter[object] = Counter()

@@ -56,15 +56,19 @@ class Detours:
     def refusal(self, head: Fact) -> GiveUp | None:
         """Return the error for a new effect that takes the place of the recorded call `head`, if there is one."""
         sites, entry = self._sites, head.entry
-        for call in self._in_place_of(head):
-            is_other_path = sites.is_same_code(call.site, entry) and not sites.is_left_out(call.site, entry)
-            if call.has_effect and not self.only_new and (is_other_path or sites.excludes(call.site, entry)):
-                if self._calls.is_barred(call):
-                    return divergence(call.name)
-                return GiveUp(
-                    f"the replay calls {call.name} where the task had called {entry['name']}, although that code has "
-                    f"not changed. {_WHAT_TO_DO}"
+        for call in self._in_place_of(head) if not self.only_new and not entry.get("loose") else ():
+            if not call.has_effect or sites.is_left_out(call.site, entry):
+                continue
+            instead = f"the replay calls {call.name} where the task had called {entry['name']}"
+            if sites.is_same_code(call.site, entry) or sites.excludes(call.site, call.name, entry):
+                barred = self._calls.is_barred(call)
+                return (
+                    divergence(call.name)
+                    if barred
+                    else GiveUp(f"{instead}, although that code has not changed. {_WHAT_TO_DO}")
                 )
+            if self._facts.is_recorded(call.branch.unfired or "", SEEN) and not sites.is_new(call.site):
+                return GiveUp(f"{instead}, as a timeout that had fired no longer does. {_WHAT_TO_DO}")
         return None
 
     def refusal_after_undo(self, call: Call) -> GiveUp | None:

@@ -56,8 +56,8 @@ class Facts:
                 self._to_make[fact.entry.get("branch", "")].append(at)
         self._latest = [0]
         self._skipped: set[tuple[str, str]] = set()
-        self.passed: set[str] = set()
-        """The calls that the replay has gone past, although the body did not make them."""
+        self.passed: dict[str, int] = {}
+        """The calls that the replay has gone past although the body did not make them, numbered from 0."""
 
     @property
     def head(self) -> Fact | None:
@@ -92,6 +92,10 @@ class Facts:
         """Return whether this fact is recorded and still to come."""
         return (at := self._index.get((slot, what))) is not None and not self._is_over[at]
 
+    def is_recorded(self, slot: str, what: str) -> bool:
+        """Return whether an earlier attempt has recorded this fact."""
+        return (slot, what) in self._index
+
     def has_moved(self, slot: str, what: str) -> bool:
         """Return, once, whether a fact that happens now was skipped, and so needs a new place."""
         if was_skipped := (slot, what) in self._skipped:
@@ -115,7 +119,7 @@ class Facts:
         head = self._facts[self._next]
         self._skipped.add((head.slot, head.what))
         if head.what == MADE:
-            self.passed.add(head.slot)
+            self.passed[head.slot] = len(self.passed)
         self._end(self._next)
 
     def left_out(self) -> list[Fact]:

@@ -56,7 +56,7 @@ class Failures:
     def escaped(self, error: BaseException) -> list[str]:
         """Return the slots of the calls that have caused `error`."""
         causes = self._causes(error)
-        return [each.slot for each in self._raised if id(each.error) in causes]
+        return [each.slot for each in self._raised if id(each.error) in causes and each.slot in self._entries]
 
     def after_error(self, error: BaseException) -> dict[str, Entry]:
         """Return what to record for the next attempt, by slot."""
@@ -69,7 +69,7 @@ class Failures:
             if id(each.handling) in causes or (at >= first and isinstance(each.handling, asyncio.CancelledError))
         }
         closed = self._acted_on(causes, reactions)
-        names = {entries[each.slot]["name"] for each in escaped}
+        names = {entries[each.slot]["name"] for each in escaped if each.slot in entries}
         changes: dict[str, Entry] = {}
         for slot, entry in entries.items():
             if "error" in entry and slot not in closed and entry["name"] in names and not entry.get("undone"):
@@ -83,19 +83,21 @@ class Failures:
             marks = [end_of(branch) for branch in each.branch.line()[:-1]] + ([] if each.error else [each.slot])
             changes |= {slot: {"seen": None} for slot in marks}
         since: dict[Branch, int] = {}
-        for each in escaped:
+        for each in forgotten:
             for branch in each.branch.line():
                 since[branch] = min(since.get(branch, each.calls), each.calls)
         later = {at for at, each in enumerate(self._begun) if at >= since.get(each.call.branch, at + 1)}
-        loose_from = min((each.calls for each in forgotten), default=len(self._begun))
-        return self._without(reactions, later, loose_from, changes)
+        for call, *_ in self._begun[min((each.calls for each in forgotten), default=len(self._begun)) :]:
+            if call.slot in entries:
+                changes.setdefault(call.slot, {})["guarded"] = False
+        return self._without(reactions, later, changes)
 
     def after_retry(self, error: BaseException) -> dict[str, Entry]:
         """Like `after_error`, for a `Retry` of the body. The failures of its calls stay, and what has followed them."""
         failed = {id(each.error) for each in self._raised}
         passing = {id(each) for each in causes_of(error) if not failed & {*map(id, causes_of(each))}}
         reactions = {at for at, each in enumerate(self._begun) if id(each.handling) in passing}
-        return self._without(reactions, (), len(self._begun), {})
+        return self._without(reactions, (), {})
 
     def after_cleanup(self, is_cleanup: Container[str]) -> dict[str, Entry]:
         """Like `after_error`, for a retry of a task that was cancelled. The calls `is_cleanup` have followed that."""
@@ -103,16 +105,16 @@ class Failures:
             slot: {"again": True} for slot, each in self._entries.items() if "ended_at" not in each
         }
         reactions = {at for at, each in enumerate(self._begun) if each.call.slot in is_cleanup}
-        return self._without(reactions, (), len(self._begun), changes)
+        return self._without(reactions, (), changes)
 
     def _without(
-        self, reactions: Collection[int], later: Collection[int], loose_from: int, changes: dict[str, Entry]
+        self, reactions: Collection[int], later: Collection[int], changes: dict[str, Entry]
     ) -> dict[str, Entry]:
         """Add to `changes` that a retry need not make the `reactions` and `later` calls, and does what they undid."""
         begun, entries = self._begun, self._entries
         after = [at for at in sorted({*reactions, *later}) if begun[at].call.slot in entries]
         undone, unsure = undone_by(after, begun, entries)
-        for at in {*after, *range(min([loose_from, *undone]), len(begun))}:
+        for at in {*after, *range(min(undone, default=len(begun)), len(begun))}:
             if (slot := begun[at].call.slot) in entries:
                 changes[slot] = changes.get(slot, {}) | _LOOSE
                 if at in reactions or at in undone:
@@ -168,7 +170,7 @@ class Failures:
             if error is None and is_escaping:
                 return False
             # Any other branch may have been told. Only the rest of its fan-out has just gone on with its own work.
-            name = None if error is None or branch.error is error else self._entries[slot]["name"]
+            name = None if error is None or branch.error is error else self._entries.get(slot, {}).get("name")
             return (error is not None and last_call.get(branch, -1) >= calls) or any(
                 at >= calls and not (_is_peer(kind, branch.kind) and name in (None, called))
                 for (kind, called), at in last_by_kind.items()

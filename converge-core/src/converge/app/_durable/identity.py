@@ -92,6 +92,7 @@ class Calls:
             if entry.get("guarded"):
                 self._guarded[entry["name"]].setdefault(entry.get("site"), {})[slot] = None
         self._unreached = Counter(entry["name"] for entry in recorded.values() if not entry.get("undone"))
+        self._passed_before: dict[str, int] = {}  # for a new call: how many recorded ones were passed when it was made
         self._lent: defaultdict[str, list[Entry]] = defaultdict(list)  # records that went to another statement
         self.reached = asyncio.Event()
         """Set and cleared when a guarded call is reached or passed."""
@@ -121,8 +122,10 @@ class Calls:
                 slot, earlier = found
         if slot is None:
             slot = self.next_slot(what)
-        elif slot in self._recorded:
+        if slot in self._recorded:
             self._take(slot, site)
+        elif self._guarded.get(name):
+            self._passed_before[slot] = len(self._facts.passed)
         return Call(slot, kind, name, key is None and kind in ("step", "task"), branch, site, undoes, earlier)
 
     def next_slot(self, what: str) -> str:
@@ -133,18 +136,23 @@ class Calls:
     def is_barred(self, call: Call) -> bool:
         """Return whether a new call may be a recorded one whose arguments have changed."""
         groups = self._guarded.get(call.name, {}).values() if call.is_guarded else ()
-        return not all(self._are_others(slots, call.site) for slots in groups)
+        return not all(self._are_others(slots, call) for slots in groups)
 
     def notify(self) -> None:
         """Wake the calls that are barred."""
         self.reached.set()
         self.reached.clear()
 
-    def _are_others(self, slots: Mapping[str, None], site: Site | None) -> bool:
-        entry = self._recorded[next(iter(slots))]
-        if (edit := self._sites.edit(site, entry)) is Edit.OTHER and not self._sites.is_same_code(site, entry):
-            return slots.keys() <= self._facts.passed
-        return edit in (Edit.ADDED, Edit.REMOVED)
+    def _are_others(self, slots: Mapping[str, None], call: Call) -> bool:
+        entry, site = self._recorded[next(iter(slots))], call.site
+        edit, passed = self._sites.edit(site, entry), self._facts.passed
+        if edit in (Edit.OTHER, Edit.EDITED) and "site" in entry and site is not None:
+            # An edited call would have come in the place of the recorded one, before that was passed.
+            is_elsewhere = edit is Edit.OTHER or not call.branch.is_in_line_with(entry["branch"])
+            count = len(passed) if is_elsewhere else self._passed_before[call.slot]
+            return not self._sites.is_same_code(site, entry) and all(passed.get(each, count) < count for each in slots)
+        has_recorded_arguments = call.slot.rpartition(":")[0] in self._equal
+        return edit in (Edit.ADDED, Edit.REMOVED) or (edit is Edit.TWIN_ADDED and has_recorded_arguments)
 
     def _match(self, what: str, name: str, site: Site | None) -> str | None:
         """Return the slot of the recorded call that a call with this digest is, or None if it is new."""

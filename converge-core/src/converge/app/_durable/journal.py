@@ -205,9 +205,7 @@ class Journal:
         with replay.working(), calling(own):
             if call.slot not in replay.entries:  # first, so that a replay with other arguments is noticed
                 replay.record(call)
-            # Right after a write, this one overlaps with the step: that halves its cost (benchmarks/durable.py).
-            # Not after a race or a condition: if the record were lost, the replay could take the other path as well.
-            if replay.may_race or (call.site is not None and call.site.is_chosen) or not replay.writer.has_just_written:
+            if not _may_overlap(replay, call):
                 replay.writer.push()
                 await replay.writer.flush()
             return cast("Plain", _storable(await tries.once(body)))
@@ -306,6 +304,14 @@ def restart(*args: object, **kwargs: object) -> Coroutine[Any, Any, NoReturn]:
 async def _restart(replay: Replay, call: Call, inputs: dict[str, Plain]) -> NoReturn:
     await replay.admit(call)
     raise Restart(inputs)
+
+
+def _may_overlap(replay: Replay, call: Call) -> bool:
+    """Return whether a step may run while its beginning is stored, which halves its cost (benchmarks/durable.py).
+
+    Not after a race or a condition: if the record were lost, the replay could take the other path as well.
+    """
+    return replay.writer.has_just_written and not replay.may_race and not (call.site and call.site.is_chosen)
 
 
 def _is_caught(error: Retry, site: Site) -> bool:

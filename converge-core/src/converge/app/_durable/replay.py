@@ -124,6 +124,7 @@ class Replay:
             if entry.get("branch", branch.name) != branch.name and not branch.has_made_calls:
                 self.body.rename(branch, entry["branch"])
             self.facts.recur(call.slot, MADE, branch.name)
+            branch.unfired = None
             self.order.wake()
         elif entry is None:
             self._places[call.slot] = self._fact(MADE) | {"branch": branch.name}
@@ -222,9 +223,8 @@ class Replay:
             if self.may_race or not await self._has_turn_alone(call):
                 await self.suspend(self.order.turn(call.slot, self.entries[call.slot]))
         except asyncio.CancelledError as cancelled:
-            if not self.is_ending and call.slot in self.entries and not self.has_ended(call):
-                self._note_seen(call.slot, self.entries)
-                self.record(call, cancelled=True)
+            if not self.is_ending and not self.has_ended(call):
+                self.note_cancelled(call)
                 self.failures.note_error(call.slot, self.body.branch(), cancelled)
             raise
         self._check_caller()
@@ -234,6 +234,12 @@ class Replay:
             self.failures.note_error(call.slot, self.body.branch(), error := error_of(entry))
             raise error
         return copied(entry.get("result"))
+
+    def note_cancelled(self, call: Call) -> None:
+        """Record that the body has cancelled a call, if that has begun."""
+        if call.slot in self.entries and not self.has_ended(call):
+            self._note_seen(call.slot, self.entries)
+            self.record(call, cancelled=True)
 
     async def end_attempt(self, retry: Retry) -> NoReturn:
         """Put the task back once its other steps have ended. As for parking, its `finally` blocks start no steps."""
@@ -389,7 +395,8 @@ class Replay:
         if setter is not None and is_own:
             branch, statement, is_sleep = self.body.branch(), stack[-1].statement, setter == "sleep"
             number = branch.count(statement)
-            if not is_sleep or (len(self.body.branches) > 1 and number <= _MAX_ORDERED_SLEEPS):
+            has_rivals = len(self.body.branches) > 1 or bool(self.body.timers.pending)
+            if not is_sleep or (has_rivals and number <= _MAX_ORDERED_SLEEPS):
                 slot, is_checked = f"{MARK}timer:{branch.name}:{statement:x}:{number}", setter.startswith("anyio.")
                 timeout = Timeout(slot, branch, statement, is_sleep, can_fire_early=not (is_sleep or is_checked))
         return Timer(self.body.timers, seconds, run, timeout)

@@ -2,18 +2,19 @@
 
 The journal describes each site and each version of a function once, as marks:
 
-    #site:<id>      {"project": version, "stack": [[function id, statement, line, column], …]}
-    #function:<id>  {"name": …, "version": …, "statements": […]}
+    #site:<id>           {"project": version, "stack": [[version, statement, position], …]}
+    #function:<version>  {"name": …, "statements": […]}
 """
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from enum import Enum, auto
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
-from converge.app._durable.syntax import Position, checksum
+from converge.app._durable.syntax import LOOP, checksum
 from converge.coordination._journal import MARK
 
 if TYPE_CHECKING:
@@ -55,16 +56,16 @@ class _Then(NamedTuple):
     """A frame of a recorded call."""
 
     name: str
-    layout: int
+    version: int
     statements: list[int]
     statement: int
-    position: Position
+    position: int
 
 
 @lru_cache(4_096)
 def site_of(project: str, stack: Stack) -> Site:
     """Return the site with this stack."""
-    is_chosen = any(arm >= 0 for each in stack for arm in each.function.choices_at(each.position).values())
+    is_chosen = any(each.function.conditions_at(each.position) for each in stack)
     is_in_finally = any(each.function.is_in_finally(each.position) for each in stack)
     stack = stack if len(stack) <= _MAX_DEPTH else (*stack[: _MAX_DEPTH - 1], stack[-1])
     return Site(f"{checksum(repr([project, *map(_stored, stack)])):x}", project, stack, is_chosen, is_in_finally)
@@ -85,7 +86,7 @@ class Sites:
         """Yield the marks that the journal lacks for `site`."""
         if _SITE + site.id not in self._marks:
             for function, _, _ in site.stack:
-                if (slot := f"{_FUNCTION}{function.layout}") not in self._marks:
+                if (slot := f"{_FUNCTION}{function.version}") not in self._marks:
                     yield slot, {"name": function.name, "version": function.version, "statements": function.statements}
             yield _SITE + site.id, {"project": site.project, "stack": [*map(_stored, site.stack)]}
 
@@ -102,9 +103,12 @@ class Sites:
 
     def is_new(self, site: Site | None) -> bool:
         """Return whether a deploy is known to have added a statement that leads to `site`."""
-        return site is not None and any(
+        return site is not None and self._is_new(site.stack)
+
+    def _is_new(self, stack: Stack) -> bool:
+        return any(
             frame.statement not in version["statements"]
-            for frame in site.stack
+            for frame in stack
             for version in self._versions.get(frame.function.name, ())[-1:]
         )
 
@@ -121,7 +125,7 @@ class Sites:
         for depth, (now, then) in enumerate(zip(stack, old, strict=False)):
             if now.function.name != then.name:
                 return Edit.EDITED
-            if now.function.layout == then.layout and now.position != then.position:
+            if now.function.version == then.version and now.position != then.position:
                 return Edit.OTHER
             gained = now.function.statements.count(now.statement) - then.statements.count(now.statement)
             if now.statement == then.statement:
@@ -133,15 +137,19 @@ class Sites:
             if is_kept:  # but the recorded call may have moved out of a function that it calls
                 rest = [each.statement for each in old[depth + 1 :]]
                 return Edit.ADDED if rest in ([], [each.statement for each in stack[depth + 1 :]]) else Edit.EDITED
-            return Edit.REMOVED if gained <= 0 and not self._has_changed(stack[depth + 1 :]) else Edit.EDITED
+            return Edit.REMOVED if gained <= 0 and not self._is_new(stack[depth + 1 :]) else Edit.EDITED
         if len(stack) != len(old):
             return Edit.EDITED
         return Edit.SAME if not twins else Edit.TWIN_ADDED if twins > 0 else Edit.TWIN_REMOVED
 
-    def excludes(self, site: Site | None, recorded: Entry) -> bool:
-        """Return whether the two calls are in different arms of a choice that no deploy has changed."""
+    def excludes(self, site: Site | None, name: str, recorded: Entry) -> bool:
+        """Return whether a call of `name` and a recorded one are two sides of a choice that no deploy has changed."""
         if (parting := self._parting(site, recorded)) is None:
-            return False
+            then = [[each.version, each.statement, each.position] for each in self._stack_of(recorded)]
+            if site is None or then != [*map(_stored, site.stack)] or name == recorded["name"]:
+                return False
+            words = {word for each in site.stack for word in re.findall(r"\w+", each.function.text)}
+            return {name, recorded["name"]} <= words  # as in `await (ship if paid else remind)(order)`
         (function, position, _), *_ = parting[0]
         now = function.choices_at(position)
         return any(now.get(choice, arm) != arm for choice, arm in function.choices_at(parting[1]).items())
@@ -152,10 +160,11 @@ class Sites:
             return False
         if (parting := self._parting(site, recorded)) is not None:  # a condition has skipped it, if any path leads here
             (function, position, _), *inner = parting[0]
-            now, then = function.choices_at(position).items(), function.choices_at(parting[1]).items()
-            is_sure = not any(each.function.choices_at(each.position) for each in inner)
-            is_skipped = now < then or (now == then and all(arm >= 0 for _, arm in now))  # a loop comes back to it
-            return is_sure and is_skipped and position > parting[1]
+            now, then = function.conditions_at(position), function.conditions_at(parting[1])
+            shared = function.choices_at(position).items() & function.choices_at(parting[1]).items()
+            may_come_back = now == then and any(arm == LOOP for _, arm in shared)
+            is_sure = now <= then and not any(each.function.conditions_at(each.position) for each in inner)
+            return is_sure and not may_come_back and position > parting[1]
         old = self._stack_of(recorded)
         for now_frame, then_frame, callee in zip(site.stack, old, [*old[1:], None], strict=False):
             function = now_frame.function
@@ -164,11 +173,11 @@ class Sites:
                 return not is_named or self.edit(site, recorded) is Edit.REMOVED
         return False
 
-    def _parting(self, site: Site | None, recorded: Entry) -> tuple[Stack, Position] | None:
+    def _parting(self, site: Site | None, recorded: Entry) -> tuple[Stack, int] | None:
         """Return where two calls part in an unchanged function: the frames from there on, and the recorded position."""
         if site is not None and not recorded.get("loose") and not self._has_changed(site.stack):
             for depth, (now, then) in enumerate(zip(site.stack, self._stack_of(recorded), strict=False)):
-                if now.function.layout != then.layout:
+                if now.function.version != then.version:
                     break
                 if now.position != then.position:
                     return site.stack[depth:], then.position
@@ -181,11 +190,11 @@ class Sites:
     def _stack_of(self, recorded: Entry) -> list[_Then]:
         frames = self._marks.get(f"{_SITE}{recorded.get('site')}", {}).get("stack", ())
         return [
-            _Then(function["name"], layout, function["statements"], statement, (line, column))
-            for layout, statement, line, column in frames
-            for function in [self._marks[f"{_FUNCTION}{layout}"]]
+            _Then(function["name"], version, function["statements"], statement, position)
+            for version, statement, position in frames
+            for function in [self._marks[f"{_FUNCTION}{version}"]]
         ]
 
 
 def _stored(frame: Frame) -> list[int]:
-    return [frame.function.layout, frame.statement, *frame.position]
+    return [frame.function.version, frame.statement, frame.position]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import hashlib
 import inspect
@@ -15,10 +14,11 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from converge.app._durable.syntax import Function, Position, function_at
+from converge.app._durable.syntax import Function, function_at, parse
 from converge.core._user_code import _libraries
 
 if TYPE_CHECKING:
+    import ast
     from collections.abc import Callable, Iterator
     from types import CodeType, FrameType
 
@@ -32,7 +32,7 @@ class Frame(NamedTuple):
     """A place in a function of the project. `statement` is the checksum of the statement there."""
 
     function: Function
-    position: Position
+    position: int
     statement: int
 
 
@@ -83,20 +83,21 @@ class Project:
 
     def _locate(self, code: CodeType, offset: int) -> Frame | None:
         tree = self._tree(code.co_filename) if self.owns(code.co_filename) else None
-        line, _, column, _ = next(islice(code.co_positions(), max(offset, 0) // 2, None))
+        line, last_line, column, last_column = next(islice(code.co_positions(), max(offset, 0) // 2, None))
         if tree is None or line is None or (node := function_at(tree, line)) is None:
             return None
         if node not in self._functions:
             self._functions[node] = Function(node)
         function = self._functions[node]
-        position = line - function.first_line, 1_000 if column is None else column
+        start = line, 1_000 if column is None else column
+        position = function.position_of(start, (line, 0) if last_column is None else (last_line or line, last_column))
         return Frame(function, position, function.statement_at(position))
 
     def _tree(self, file: str) -> ast.Module | None:
         if file not in self._trees:
             self._trees[file] = None
             with suppress(SyntaxError, ValueError):
-                self._trees[file] = ast.parse(self._texts.get(file) or _text_of(file))
+                self._trees[file] = parse(self._texts.get(file) or _text_of(file))
         return self._trees[file]
 
 

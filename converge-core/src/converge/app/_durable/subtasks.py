@@ -62,6 +62,7 @@ class Subtask(Handle[R_co]):
             task.constraints["protected"] = True
         self._is_protected = "protected" in task.constraints
         self._may_differ = key is not None or call.earlier_arguments is not None  # from the task that is stored
+        self._is_unwanted = False  # its wait was cancelled before it was recorded
         self._first_id = task.id
         self._start = None if replay.has_ended(call) else replay.start(self._attach())
 
@@ -96,6 +97,8 @@ class Subtask(Handle[R_co]):
         if entry is None:
             await replay.admit(self._call)
             replay.record(self._call, task=self._task.id)
+            if self._is_unwanted:
+                replay.note_cancelled(self._call)
             await writer.flush()
         elif replay.cleanup is not None and not replay.cleanup.allows(self._call):
             return
@@ -128,6 +131,7 @@ class Subtask(Handle[R_co]):
         try:
             result = await self._replay.result(self._call, self._outcome, self._error_of, self._fetch)
         except asyncio.CancelledError:
+            self._is_unwanted = self._call.slot not in self._replay.entries
             if not self._is_shared:
                 self.cancel()
             raise
@@ -142,7 +146,7 @@ class Subtask(Handle[R_co]):
             entry["result"] = ended[0]._stored_result()
 
     async def _outcome(self) -> Entry:
-        replay, is_protected = self._replay, is_shielded()
+        replay, is_protected, self._is_unwanted = self._replay, is_shielded(), False
         await self.stored()
         await replay.admit(self._call)
         if replay.entries[self._call.slot].get("again"):  # an earlier attempt cancelled it, and this one wants it

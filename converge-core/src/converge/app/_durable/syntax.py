@@ -3,62 +3,41 @@
 from __future__ import annotations
 
 import ast
+import warnings
 import zlib
 from functools import cached_property
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Sequence
 
-__all__ = ["Function", "Position", "checksum", "function_at"]
+__all__ = ["LOOP", "Function", "checksum", "function_at", "parse"]
 
-Position = tuple[int, int]
-"""A line, counted from that of the `def`, and a column."""
-
+LOOP: Final = -1
+_TRIED: Final = -2
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 _EXITS = (ast.Return, ast.Raise, ast.Continue, ast.Break)
 _WITHOUT_CLEANUP = ("timeout", "TaskGroup", "task_group", "Semaphore", "semaphore")
 
 
-class _Span(NamedTuple):
-    start: Position
-    end: Position
-
-    def has(self, position: Position) -> bool:
-        return self.start <= position < self.end
-
-
 class Function:
-    """One version of a function. Comments and formatting do not count."""
+    """One version of a function. A *position* is the number of a node, so comments and formatting do not count."""
 
     def __init__(self, node: ast.FunctionDef | ast.AsyncFunctionDef) -> None:
-        self.name, self.first_line = node.name, node.lineno
-        self._node = node
-        self._nodes = [*_own_nodes(node)]
+        self.name = node.name
+        self.text = ast.unparse(node)
+        self.version = checksum(self.text)
+        self._nodes: list[ast.AST] = []
+        self._spans: dict[ast.AST, range] = {}  # the positions of each node and its parts
+        self._number(node)
         self._statements = [
-            (self._span([each]), checksum(ast.unparse(each)))
-            for statement in self._nodes
-            if isinstance(statement, ast.stmt | ast.match_case) and not isinstance(statement, _DEFINITIONS)
+            (self._spans[each], checksum(ast.unparse(each)))
+            for statement in self._nodes[1:]
             for each in _heads(statement)
             if any(isinstance(part, ast.Call | ast.Await) for part in ast.walk(each))
         ]
         self.statements = [text for _, text in self._statements]
         """The checksums of the statements that call or await something."""
-
-    @cached_property
-    def text(self) -> str:
-        """Its code, in a standard form."""
-        return ast.unparse(self._node)
-
-    @cached_property
-    def version(self) -> int:
-        """A checksum of its code."""
-        return checksum(self.text)
-
-    @cached_property
-    def layout(self) -> int:
-        """A checksum that also covers where its statements stand."""
-        return checksum(repr((self.version, self._statements)))
 
     @cached_property
     def caught(self) -> frozenset[str]:
@@ -81,44 +60,73 @@ class Function:
         parts = (part for block in blocks for statement in block for part in ast.walk(statement))
         return any(isinstance(part, ast.Await) or getattr(part, "attr", "").startswith("submit") for part in parts)
 
-    def statement_at(self, position: Position) -> int:
-        """Return the checksum of the statement at `position`."""
-        on_line = [(span, text) for span, text in self._statements if span.start[0] <= position[0] <= span.end[0]]
-        return next((text for span, text in on_line if span.has(position)), on_line[0][1] if on_line else 0)
+    def position_of(self, start: tuple[int, int], end: tuple[int, int]) -> int:
+        """Return the position of the innermost node around the text between two lines and columns."""
+        around = (
+            at
+            for at, each in enumerate(self._nodes)
+            if isinstance(each, ast.stmt | ast.expr) and (each.lineno, each.col_offset) <= start
+            if end <= (each.end_lineno or 0, each.end_col_offset or 0)
+        )
+        return max(around, default=0)
 
-    def is_in_finally(self, position: Position) -> bool:
+    def statement_at(self, position: int) -> int:
+        """Return the checksum of the statement at `position`; for a compound one, that of its first line."""
+        return next((text for span, text in self._statements if position < span.stop), 0)
+
+    def is_in_finally(self, position: int) -> bool:
         """Return whether the code at `position` runs however a block ends."""
-        blocks = (each.finalbody for each in self._nodes if isinstance(each, ast.Try | ast.TryStar) and each.finalbody)
-        return self.name == "__aexit__" or any(self._span(block).has(position) for block in blocks)
+        blocks = (each.finalbody for each in self._nodes if isinstance(each, ast.Try | ast.TryStar))
+        return self.name == "__aexit__" or any(position in self._span(block) for block in blocks)
 
-    def choices_at(self, position: Position) -> dict[int, int]:
-        """Return which arm of each choice leads to `position`. The body of a loop is arm -1 of that loop."""
-        return {choice: arm for span, choice, arm in self._arms if span.has(position)}
+    def choices_at(self, position: int) -> dict[ast.AST, int]:
+        """Return which arm of each choice leads to `position`. It is negative for the body of a loop or a `try`."""
+        return {choice: arm for span, choice, arm in self._arms if position in span}
+
+    def conditions_at(self, position: int) -> set[tuple[ast.AST, int]]:
+        """Like `choices_at`, for the arms that need a condition or an error."""
+        return {each for each in self.choices_at(position).items() if each[1] >= 0}
 
     @cached_property
-    def _arms(self) -> list[tuple[_Span, int, int]]:
-        arms: list[tuple[list[ast.stmt] | list[ast.expr], ast.AST, int]] = []
-        for node in (self._node, *self._nodes):
+    def _arms(self) -> list[tuple[range, ast.AST, int]]:
+        arms: list[tuple[Sequence[ast.AST], ast.AST, int]] = []
+        for node in self._nodes:
             if isinstance(node, ast.If):
                 arms += [(node.body, node, 0), (node.orelse, node, 1)]
             elif isinstance(node, ast.IfExp):
                 arms += [([node.body], node, 0), ([node.orelse], node, 1)]
             elif isinstance(node, ast.Match):
                 arms += [(case.body, node, arm) for arm, case in enumerate(node.cases)]
-            elif isinstance(node, ast.ExceptHandler):
-                arms.append((node.body, node, 0))
+            elif isinstance(node, ast.Try | ast.TryStar):
+                arms += [(node.body, node, _TRIED), (node.orelse, node, _TRIED)]
+                arms += [(handler.body, node, arm) for arm, handler in enumerate(node.handlers)]
             elif isinstance(node, ast.For | ast.AsyncFor | ast.While):
-                arms.append((node.body, node, -1))
+                arms.append((node.body, node, LOOP))
             for block in (each for _, each in ast.iter_fields(node) if isinstance(each, list)):
                 for at, each in enumerate(block):  # what follows `if …: return` is its other arm
-                    if isinstance(each, ast.If) and isinstance(each.body[-1], _EXITS):
+                    if isinstance(each, ast.If) and each in self._spans and isinstance(each.body[-1], _EXITS):
                         arms.append((block[at + 1 :], each, 1))
-        return [(self._span(nodes), id(choice), arm) for nodes, choice, arm in arms if nodes]
+        return [(self._span(nodes), choice, arm) for nodes, choice, arm in arms]
 
-    def _span(self, nodes: list[ast.stmt] | list[ast.expr] | list[ast.stmt | ast.expr]) -> _Span:
-        first, last = nodes[0], nodes[-1]
-        end = (last.end_lineno or last.lineno) - self.first_line, last.end_col_offset or 0
-        return _Span((first.lineno - self.first_line, first.col_offset), end)
+    def _number(self, node: ast.AST) -> None:
+        start = len(self._nodes)
+        self._nodes.append(node)
+        for child in ast.iter_child_nodes(node) if not start or not isinstance(node, _DEFINITIONS) else ():
+            self._number(child)
+        self._spans[node] = range(start, len(self._nodes))
+
+    def _span(self, nodes: Sequence[ast.AST]) -> range:
+        return range(self._spans[nodes[0]].start, self._spans[nodes[-1]].stop) if nodes else range(0)
+
+
+def parse(text: bytes) -> ast.Module:
+    """Return the tree of a module, without the docstrings of its functions. Raises `SyntaxError` or `ValueError`."""
+    with warnings.catch_warnings(action="ignore"):  # importing it has shown them
+        tree = ast.parse(text)
+    for node in ast.walk(tree):
+        if isinstance(node, _DEFINITIONS) and ast.get_docstring(node) is not None and len(node.body) > 1:
+            del node.body[0]
+    return tree
 
 
 def function_at(tree: ast.Module, line: int) -> ast.FunctionDef | ast.AsyncFunctionDef | None:
@@ -136,20 +144,15 @@ def checksum(text: str) -> int:
     return zlib.crc32(text.encode(errors="backslashreplace"))
 
 
-def _own_nodes(node: ast.AST) -> Iterator[ast.AST]:
-    for child in ast.iter_child_nodes(node):
-        if not isinstance(child, (*_DEFINITIONS, ast.ClassDef)):
-            yield child
-            yield from _own_nodes(child)
-
-
-def _heads(statement: ast.stmt | ast.match_case) -> list[ast.stmt | ast.expr]:
+def _heads(node: ast.AST) -> list[ast.AST]:
     """Return a simple statement, or the expressions in the first line of a compound one."""
-    if isinstance(statement, ast.With | ast.AsyncWith):
-        return [item.context_expr for item in statement.items]
-    if isinstance(statement, ast.match_case) or hasattr(statement, "body") or isinstance(statement, ast.Match):
-        return [each for each in ast.iter_child_nodes(statement) if isinstance(each, ast.expr)]
-    return [statement]
+    if isinstance(node, _DEFINITIONS) or not isinstance(node, ast.stmt | ast.match_case):
+        return []
+    if isinstance(node, ast.With | ast.AsyncWith):
+        return [item.context_expr for item in node.items]
+    if hasattr(node, "body") or isinstance(node, ast.Match):
+        return [each for each in ast.iter_child_nodes(node) if isinstance(each, ast.expr)]
+    return [node]
 
 
 def _names(handler: ast.ExceptHandler) -> set[str]:

@@ -21,7 +21,7 @@ _SETTERS = ("sleep", "asyncio.tasks", "asyncio.timeouts", "anyio.", "async_timeo
 
 
 class Timeout(NamedTuple):
-    """Which timer of the body this is, if its firing is a fact: a timeout, or an `asyncio.sleep` beside other branches."""
+    """A timer whose firing is a fact: a timeout, or an `asyncio.sleep` beside other branches or timers."""
 
     slot: str
     branch: Branch
@@ -60,7 +60,8 @@ class Timer:
     def cancel(self) -> None:
         """As that of a `TimerHandle`."""
         self._is_cancelled = True
-        self._end()
+        if self._end() is not None and self.timeout is not None and not self.timeout.is_sleep:
+            self.timeout.branch.unfired = self.timeout.slot
 
     def cancelled(self) -> bool:
         """As that of a `TimerHandle`."""
