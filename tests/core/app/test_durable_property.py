@@ -121,7 +121,12 @@ def test_it_catches_identity_by_position(program, monkeypatch):
     plan = ["gather", "p", [["late step", f"p{number}", []] for number in range(4)]]
     check(program, 0, samples=10, plan=plan)
     identify = Calls.identify
-    monkeypatch.setattr(Calls, "identify", lambda calls, kind, name, *_: identify(calls, kind, name, None, None, None))
+
+    def by_position(calls, request, branch, _site):
+        calls._branches.clear()
+        return identify(calls, request._replace(arguments=None, earlier=tuple), branch, None)
+
+    monkeypatch.setattr(Calls, "identify", by_position)
 
     with pytest.raises(AssertionError, match=r"crashes at \(\d.*: (wrong result|repeated calls)"):
         check(program, 0, samples=10, plan=plan)

@@ -277,8 +277,8 @@ def by_occurrence(calls, what, *_):
 RULES = {  # what switches each off
     "results keep their order": ("order.Order.turn", at_once),
     "timeouts are facts": ("timers._SETTERS", ("sleep",)),
-    "sleeps beside other branches are facts": ("replay._MAX_ORDERED_SLEEPS", 0),
-    "the ends of branches are facts": ("replay.is_call", lambda _: True),
+    "sleeps beside other branches are facts": ("loop_events._MAX_ORDERED_SLEEPS", 0),
+    "the ends of branches are facts": ("loop_events.is_call", lambda _: True),
     "an added call gets a place between others": ("facts.Facts.new_place", only_later),
     "an added wait holds the others back": ("detours.Detours.awaits_added", lambda *_: False),
     "unchanged code replaces no call": ("detours.Detours.refusal", lambda *_: None),

@@ -48,17 +48,23 @@ class Body:
         self.readers: defaultdict[str, dict[asyncio.Task[Any], asyncio.Task[Any]]] = defaultdict(dict)
         """By kind of call, what the waits await that learn of their end late. Cancelling that has one read again."""
         self.changed = asyncio.Event()
+        self._starting: Branch | None = None
 
     def branch(self) -> Branch:
         """Return the present branch."""
-        if (task := this_task()) not in self.branches:  # it was started without the task factory
-            self.add(task, Branch(self.root, "task"))
+        if (task := this_task()) not in self.branches:  # it starts eagerly, or without the task factory
+            self.branches[task] = self._starting or Branch(self.root, "task")
             task.add_done_callback(lambda _: self.branches.pop(task, None))
         return self.branches[task]
 
-    def add(self, task: asyncio.Task[Any], branch: Branch) -> None:
-        """Take note of a new branch."""
-        self.branches[task], self.depth = branch, max(self.depth, len(branch.kind))
+    def start(self, branch: Branch, start: Callable[[], asyncio.Task[_T]]) -> asyncio.Task[_T]:
+        """Return the task that `start` makes for a new branch."""
+        outer, self._starting, self.depth = self._starting, branch, max(self.depth, len(branch.kind))
+        try:
+            self.branches[task := start()] = branch
+        finally:
+            self._starting = outer
+        return task
 
     def rename(self, branch: Branch, name: str) -> None:
         """Give `branch` the name of a sibling, whose calls it makes: they were started in another order."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from converge.app._attempt import current_replay
 from converge.app._durable.syntax import checksum
@@ -58,14 +58,16 @@ class _Factory:
         self._inner = inner
 
     def __call__(self, loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> asyncio.Task[Any]:  # noqa: ANN401  # as asyncio gives them
-        def start(coro: Coroutine[Any, Any, Any]) -> Any:  # noqa: ANN401  # a task
-            return self._inner(loop, coro, **options) if self._inner else asyncio.Task(coro, loop=loop, **options)
+        def start(coro: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+            if self._inner is None:
+                return asyncio.Task(coro, loop=loop, **options)
+            return cast("asyncio.Task[Any]", self._inner(loop, coro, **options))
 
         context = options.get("context")
         replay = current_replay.get() if context is None else context.get(current_replay)
-        is_branch = replay is not None and not replay.is_ending and inspect.iscoroutine(coro)
-        task: asyncio.Task[Any] = replay.start_branch(coro, start) if replay is not None and is_branch else start(coro)
-        return task
+        if replay is None or replay.is_ending or not inspect.iscoroutine(coro):
+            return start(coro)
+        return replay.loop_events.start_branch(coro, start)
 
 
 def follow_branches(loop: asyncio.AbstractEventLoop) -> None:

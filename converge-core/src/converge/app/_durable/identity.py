@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from typing import TYPE_CHECKING, NamedTuple
 
 from converge.app._durable.sites import Edit
@@ -68,7 +68,7 @@ class Call(NamedTuple):
         return self.kind in ("step", "task", "restart")
 
 
-_BySite = dict[object, dict[str, None]]  # slots in the order of the journal, by the id of their site
+_BySite = dict[object, dict[str, None]]  # slots by the id of their site; an OrderedDict finds its first one quickly
 
 
 class Calls:
@@ -88,9 +88,9 @@ class Calls:
                 self._gaps[what].extend(range(self._counts[what] + 1, _occurrence(slot)))
             self._counts[what] = _occurrence(slot)
             if not entry.get("undone"):
-                self._equal[what].setdefault(entry.get("site"), {})[slot] = None
+                self._equal[what].setdefault(entry.get("site"), OrderedDict())[slot] = None
             if entry.get("guarded"):
-                self._guarded[entry["name"]].setdefault(entry.get("site"), {})[slot] = None
+                self._guarded[entry["name"]].setdefault(entry.get("site"), OrderedDict())[slot] = None
         self._unreached = Counter(entry["name"] for entry in recorded.values() if not entry.get("undone"))
         self._passed_before: dict[str, int] = {}  # for a new call: how many recorded ones were passed when it was made
         self._lent: defaultdict[str, list[Entry]] = defaultdict(list)  # records that went to another statement

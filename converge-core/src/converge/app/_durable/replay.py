@@ -12,27 +12,26 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 from converge.app._attempt import Attempt, current_replay, outside_replay
 from converge.app._background import running_loop
 from converge.app._durable.body import Body, Wait, this_task
-from converge.app._durable.branches import Branch, holding_end, is_call
+from converge.app._durable.changes import Changes
 from converge.app._durable.cleanup import Cleanup, handles_cancel
 from converge.app._durable.detours import Detours
 from converge.app._durable.facts import MADE, SEEN, Facts
-from converge.app._durable.failures import Failures, end_of
+from converge.app._durable.failures import Failures
 from converge.app._durable.held import Held
 from converge.app._durable.identity import Call, Calls, Request
-from converge.app._durable.idleness import error_of
-from converge.app._durable.order import CANCEL, Order
+from converge.app._durable.loop_events import LoopEvents
+from converge.app._durable.order import Order
 from converge.app._durable.sites import Site, Sites, site_of
-from converge.app._durable.timers import Timeout, Timer, Timers
+from converge.app._durable.timers import Timers
 from converge.app._durable.undos import Begun
 from converge.app._endings import GiveUp, Retry
-from converge.coordination._journal import MARK
 from converge.core._lineage import digest, once_key_of
 from converge.core.plain import Plain, copied
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterator
-    from types import CoroutineType
 
+    from converge.app._durable.branches import Branch
     from converge.app._durable.source import Project, Stack
     from converge.app._durable.writer import JournalWriter
     from converge.coordination._journal import Entry
@@ -40,7 +39,6 @@ if TYPE_CHECKING:
 __all__ = ["Replay"]
 
 MAX_JOURNAL_BYTES = 256 * 2**20
-_MAX_ORDERED_SLEEPS = 1_000  # of one statement in one branch, so that a heartbeat does not fill the journal
 _T = TypeVar("_T")
 
 
@@ -57,22 +55,23 @@ class Replay:
         self, attempt: Attempt, writer: JournalWriter, project: Project, is_draining: Callable[[], bool]
     ) -> None:
         self.attempt, self.writer, self.project, self.is_draining = attempt, writer, project, is_draining
-        self.entries, self._marks = writer.log.calls, writer.log.marks
+        self.entries, self.marks = writer.log.calls, writer.log.marks
         self.journal: object = None
         """The public face of this replay, once it is asked for."""
         cancelled = attempt.task.constraints.get("cleans_up")
         self.cleanup = None if cancelled is None else Cleanup(str(cancelled))
-        self.facts, self.sites, held = Facts({**self.entries, **self._marks}), Sites(self._marks), Held()
+        self.facts, self.sites, held = Facts({**self.entries, **self.marks}), Sites(self.marks), Held()
         self._calls = Calls(self.entries, self.sites, self.facts)
         self.failures = Failures(self.entries)
         self.body = Body(self, Timers(lambda timer: self.order.time_out(timer)), project.owns)
         self._detours = Detours(self.entries, self.facts, self._calls, self.sites, self.body, held)
         self._detours.only_new = self.cleanup is not None
+        self._changes = Changes(self.marks, self.facts, self.body)
+        self.loop_events = LoopEvents(self)
         is_same_code = partial(self.sites.is_of, project.version)
-        self.order = Order(self.facts, self.body, held, self._detours, is_same_code, self._fire, self.fail)
+        self.order = Order(self.facts, self.body, held, self._detours, is_same_code, self.loop_events.fire, self.fail)
         self._loop, self._owner = asyncio.get_running_loop(), this_task()
         self._places: dict[str, Entry] = {}  # of the calls that are not recorded yet
-        self._last_end: tuple[Branch | None, list[int]] | None = None  # in this instant: whose child, and its place
         self.abandoned: list[asyncio.Event] = []
         """For calls that the body cancelled last time."""
         self.new_calls: set[str] = set()
@@ -100,6 +99,7 @@ class Replay:
         """Break the cycles, so that a parked task is freed at once, instead of by the next full garbage collection."""
         self.body.owner = self.journal = None
         self.body.branches.clear()
+        del self.loop_events
         self.main, self.failures = self._loop.create_future(), Failures({})
 
     # -- calls
@@ -127,9 +127,9 @@ class Replay:
             branch.unfired = None
             self.order.wake()
         elif entry is None:
-            self._places[call.slot] = self._fact(MADE) | {"branch": branch.name}
+            self._places[call.slot] = self.new_fact(MADE) | {"branch": branch.name}
         elif not entry.get(MADE) or self.facts.has_moved(call.slot, MADE):
-            self.writer.note(call.slot, self._fact(MADE) | {"branch": branch.name})
+            self.writer.note(call.slot, self.new_fact(MADE) | {"branch": branch.name})
         branch.has_made_calls, self.active_at = True, self._loop.time()
         return call
 
@@ -149,12 +149,10 @@ class Replay:
     def is_changed(self, name: str) -> bool:
         """Return whether no earlier attempt has gone past the present point of this branch without asking."""
         self._check_caller()
-        branch = self.body.branch()
-        slot = f"{MARK}changed:{digest(name)[:12]}:{branch.name}:{branch.count(('changed', name))}"
-        if slot not in self._marks:
-            ahead = self.facts.branches_with_calls_to_make()
-            self.writer.note(slot, {"is": not any(self._may_follow(branch, each) for each in ahead)})
-        return bool(self._marks[slot]["is"])
+        slot, answer = self._changes.answer(name, self.body.branch())
+        if slot not in self.marks:
+            self.writer.note(slot, {"is": answer})
+        return answer
 
     async def admit(self, call: Call) -> None:
         """Wait until a call without an outcome may take effect."""
@@ -228,7 +226,7 @@ class Replay:
                 self.failures.note_error(call.slot, self.body.branch(), cancelled)
             raise
         self._check_caller()
-        self._note_seen(call.slot, self.entries)
+        self.note_seen(call.slot, self.entries)
         self.active_at = self._loop.time()
         if "error" in entry:
             self.failures.note_error(call.slot, self.body.branch(), error := error_of(entry))
@@ -238,7 +236,7 @@ class Replay:
     def note_cancelled(self, call: Call) -> None:
         """Record that the body has cancelled a call, if that has begun."""
         if call.slot in self.entries and not self.has_ended(call):
-            self._note_seen(call.slot, self.entries)
+            self.note_seen(call.slot, self.entries)
             self.record(call, cancelled=True)
 
     async def end_attempt(self, retry: Retry) -> NoReturn:
@@ -323,30 +321,28 @@ class Replay:
         await asyncio.sleep(0)  # a long replay leaves room for other tasks
         return self.order.try_turn(call.slot)
 
-    def _note_seen(self, slot: str, entries: dict[str, Entry], **more: Plain) -> None:
+    def note_seen(self, slot: str, entries: dict[str, Entry], **more: Plain) -> None:
+        """Take note that the body sees the end of a call or mark among `entries`. If that is new, record it."""
         if self.facts.is_ahead(slot, SEEN):
             self.facts.recur(slot, SEEN)
             self.order.wake()
         elif not entries.get(slot, {}).get(SEEN) or self.facts.has_moved(slot, SEEN):
-            self.writer.note(slot, self._fact(SEEN) | more)
+            self.writer.note(slot, self.new_fact(SEEN) | more)
 
-    def _fact(self, what: str) -> Entry:
+    def new_fact(self, what: str) -> Entry:
+        """Return the fields for a fact that happens now."""
         age = self.order.age
         return {what: self.facts.new_place(), **({"age" if what == MADE else "seen_age": age} if age else {})}
 
     def _round(self) -> list[Plain]:
         return [self.writer.log.restarted["round"]] if self.writer.log.restarted else []
 
-    def _may_follow(self, branch: Branch, name: str) -> bool:
-        """Return whether the calls of the branch `name` may have waited for `branch` to get here."""
-        is_running = any(each.name == name for each in self.body.branches.values())
-        return branch.is_in_line_with(name) and (not is_running or any(each.name == name for each in branch.line()))
-
     def _site(self, branch: Branch) -> Site | None:
-        stack, is_own = self._stack()
+        stack, is_own = self.stack()
         return site_of(self.project.version, (*branch.stack, *stack)) if is_own else None
 
-    def _stack(self) -> tuple[Stack, bool]:
+    def stack(self) -> tuple[Stack, bool]:
+        """Like `Project.stack`. If one of those functions may clean up, the store is told."""
         stack, is_own = self.project.stack()
         if self.cleanup is None and any(frame.function.may_clean_up for frame in stack):
             self.writer.expect_cleanup()
@@ -367,83 +363,3 @@ class Replay:
             if is_new_call and not self.main.done() and self.cleanup is None and handles_cancel():
                 self.writer.expect_cleanup()
             raise asyncio.CancelledError
-
-    # -- what the event loop reports
-
-    def start_branch(
-        self, coro: CoroutineType[Any, Any, Any], start: Callable[[Coroutine[Any, Any, Any]], asyncio.Task[Any]]
-    ) -> asyncio.Task[Any]:
-        """Start an asyncio task of the body. If the project has started it, and it is no call, its end is a fact."""
-        parent = self.body.branch() if asyncio.current_task() else self.body.root
-        stack, is_own = self._stack()
-        branch = Branch(parent, coro.__qualname__, (*parent.stack, *stack), self.failures.count)
-        branch.is_cleanup = (
-            self.cleanup is not None and self.cleanup.has_cancelled.is_set() and self.cleanup.is_reacting(parent)
-        )
-        has_end = is_own and not is_call(coro)
-        self.may_race = True
-        is_held = has_end and self.facts.head is not None
-        task = start(holding_end(coro, partial(self._turn_to_end, branch)) if is_held else coro)
-        self.body.add(task, branch)
-        task.add_done_callback(partial(self._branch_ended, coro, branch, has_end), context=outside_replay())
-        return task
-
-    def start_timer(self, seconds: float, run: Callable[[], object], setter: str | None) -> Timer:
-        """Start a timer of the body. `setter` is "sleep", or the module whose timeout it is."""
-        stack, is_own = self._stack()
-        timeout = None
-        if setter is not None and is_own:
-            branch, statement, is_sleep = self.body.branch(), stack[-1].statement, setter == "sleep"
-            number = branch.count(statement)
-            has_rivals = len(self.body.branches) > 1 or bool(self.body.timers.pending)
-            if not is_sleep or (has_rivals and number <= _MAX_ORDERED_SLEEPS):
-                slot, is_checked = f"{MARK}timer:{branch.name}:{statement:x}:{number}", setter.startswith("anyio.")
-                timeout = Timeout(slot, branch, statement, is_sleep, can_fire_early=not (is_sleep or is_checked))
-        return Timer(self.body.timers, seconds, run, timeout)
-
-    def cancel_body(self) -> bool:
-        """In a cleanup, cancel the body and return True, unless it has to finish a call first."""
-        assert self.cleanup is not None  # nothing else asks
-        if any(map(self.cleanup.allows, self.body.awaiting.values())) and not self.facts.is_ahead(CANCEL, SEEN):
-            return False
-        self._note_seen(CANCEL, self._marks, kind="cancel", branch="")
-        self.main.cancel()
-        self.cleanup.has_cancelled.set()
-        return True
-
-    async def _turn_to_end(self, branch: Branch) -> None:
-        if not self.is_ending:
-            await self.suspend(self.order.turn_to_end(end_of(branch), branch, self._marks.get(end_of(branch), {})))
-
-    def _branch_ended(
-        self, coro: Coroutine[Any, Any, Any], branch: Branch, has_end: bool, task: asyncio.Task[Any]
-    ) -> None:
-        coro.close()  # it has not begun if it was cancelled at once, inside another coroutine
-        self.body.branches.pop(task, None)
-        branch.error = error_of(task)
-        if not has_end or task.cancelled() or self.is_ending:
-            return
-        slot = end_of(branch)
-        if self.facts.is_ahead(slot, SEEN) or (
-            self._marks.get(slot, {}).get(SEEN) and not self.facts.has_moved(slot, SEEN)
-        ):
-            return
-        fact = self._fact(SEEN)
-        if self._last_end is not None and self._last_end[0] is branch.parent:  # `asyncio.wait` returns both
-            fact[SEEN] = self._last_end[1]
-        else:
-            self._loop.call_soon(setattr, self, "_last_end", None)
-        self._last_end = branch.parent, fact[SEEN]
-        self.writer.note(slot, fact | {"kind": "end", "branch": branch.name})
-
-    def _fire(self, timer: Timer) -> None:
-        timeout = timer.timeout if timer in self.body.timers.pending and not self.is_ending else None
-        if timeout is not None and timeout.is_sleep:
-            self._note_seen(timeout.slot, self._marks, kind="pause", branch=timeout.branch.name)
-        elif timeout is not None:
-            around = (each for each in self.body.timers.timeouts().values() if each.branch is timeout.branch)
-            others: Plain = [each.statement for each in around if each is not timeout]
-            self.may_race = True
-            self.failures.note_error(timeout.slot, timeout.branch, None)
-            self._note_seen(timeout.slot, self._marks, kind="timeout", branch=timeout.branch.name, others=others)
-        timer.fire()

@@ -103,10 +103,10 @@ class Run:
         context.run(current_replay.set, replay)
         body = call_user_code(work, task) if replay.cleanup is None else self._clean_up(work, task)
         replay.main = main = asyncio.Task(body, context=context)
-        replay.body.add(main, replay.body.root)
+        replay.body.branches[main] = replay.body.root
         main.add_done_callback(lambda _, changed=replay.body.changed: changed.set())  # type: ignore[misc]
         if replay.cleanup is not None:
-            replay.order.cancel_at_end(replay.cancel_body)
+            replay.order.cancel_at_end(replay.loop_events.cancel_body)
 
     async def _clean_up(self, work: Callable[[Task], object], task: Task) -> None:
         """Run the body, and then cancel the branches that it has left, as they may have their own cleanup."""

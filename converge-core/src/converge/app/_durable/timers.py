@@ -14,6 +14,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from converge.app._durable.branches import Branch
+    from converge.app._durable.replay import Replay
+
+    _Callback = Callable[..., object]
 
 __all__ = ["Timeout", "Timer", "Timers", "follow_timers"]
 
@@ -117,25 +120,36 @@ class Timers:
             each.fire()
 
 
+class _Hooks:
+    """Stands in for the two methods of an event loop that set timers."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._call_at, self._call_later, self._time = loop.call_at, loop.call_later, loop.time
+
+    def call_at(self, when: float, callback: _Callback, *args: object, context: Context | None = None) -> object:
+        if (replay := _replay_in(context)) is None:
+            return self._call_at(when, callback, *args, context=context)
+        return _start(replay, when - self._time(), partial((context or copy_context()).run, callback, *args))
+
+    def call_later(self, delay: float, callback: _Callback, *args: object, context: Context | None = None) -> object:
+        if (replay := _replay_in(context)) is None:
+            return self._call_later(delay, callback, *args, context=context)
+        return _start(replay, delay, partial((context or copy_context()).run, callback, *args))
+
+
 def follow_timers(loop: Any) -> None:  # noqa: ANN401  # its methods are replaced
     """Have `loop` pass the timers of durable bodies to their replay."""
-    if not isinstance(loop.call_at, partial):
-        loop.call_at = partial(_set_timer, loop.call_at, loop.time)
-        loop.call_later = partial(_set_timer, loop.call_later, float)
+    if not isinstance(getattr(loop.call_at, "__self__", None), _Hooks):
+        hooks = _Hooks(loop)
+        loop.call_at, loop.call_later = hooks.call_at, hooks.call_later
 
 
-def _set_timer(
-    inner: Callable[..., object],
-    zero: Callable[[], float],
-    when: float,
-    callback: Callable[..., object],
-    *args: object,
-    context: Context | None = None,
-) -> object:
+def _replay_in(context: Context | None) -> Replay | None:
     replay = current_replay.get() if context is None else context.get(current_replay)
-    if replay is None or replay.is_ending:
-        return inner(when, callback, *args, context=context)
-    caller = sys._getframe(1)
+    return None if replay is None or replay.is_ending else replay
+
+
+def _start(replay: Replay, seconds: float, run: Callable[[], object]) -> Timer:
+    caller = sys._getframe(2)
     setter = "sleep" if caller.f_code is asyncio.sleep.__code__ else str(caller.f_globals.get("__name__"))
-    run = partial((context or copy_context()).run, callback, *args)
-    return replay.start_timer(when - zero(), run, setter if setter.startswith(_SETTERS) else None)
+    return replay.loop_events.start_timer(seconds, run, setter if setter.startswith(_SETTERS) else None)

@@ -1,0 +1,45 @@
+"""The answers of `changed`. No I/O."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from converge.coordination._journal import MARK
+from converge.core._lineage import digest
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from converge.app._durable.body import Body
+    from converge.app._durable.branches import Branch
+    from converge.app._durable.facts import Facts
+    from converge.coordination._journal import Entry
+
+__all__ = ["Changes"]
+
+_CHANGED = MARK + "changed:"
+
+
+class Changes:
+    """Finds the recorded answer for each occurrence of a name in a branch, or works one out."""
+
+    def __init__(self, marks: Mapping[str, Entry], facts: Facts, body: Body) -> None:
+        self._facts, self._body = facts, body
+        self._unasked = {slot: bool(mark["is"]) for slot, mark in marks.items() if slot.startswith(_CHANGED)}
+
+    def answer(self, name: str, branch: Branch) -> tuple[str, bool]:
+        """Return the slot of this occurrence, and whether no code from before the change has gone past it."""
+        prefix = f"{_CHANGED}{digest(name)[:12]}:"
+        slot = f"{prefix}{branch.name}:{branch.count(prefix)}"
+        if slot in self._unasked:
+            return slot, self._unasked.pop(slot)
+        if self._facts.head is None:
+            return slot, True
+        others = {each.name for each in self._body.branches.values()} - {each.name for each in branch.line()}
+        ahead = (each for each in self._facts.branches_with_calls_to_make() if each not in others)
+        if not any(map(branch.is_in_line_with, ahead)):
+            return slot, True
+        for recorded in self._unasked:  # a later deploy may have moved it to another branch
+            if recorded.startswith(prefix) and recorded.split(":")[2] not in others:
+                return slot, self._unasked.pop(recorded)
+        return slot, False
