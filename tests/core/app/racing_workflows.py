@@ -9,6 +9,7 @@ import random
 import time
 from collections import defaultdict
 from contextlib import contextmanager
+from contextvars import Context
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -17,7 +18,9 @@ from converge.core.tools import current_call
 LEAVES = ["step", "pause", "sleep", "twice", "model", "subtask", "large", "event", "caught", "tries", "escape", "saga"]
 BRANCHES = ["sequence", "gather", "group", "race", "timeout", "cleanup"]
 EDITS = ["add", "add_sleep", "remove", "remove_twin", "reorder", "changed"]
-FEATURES = frozenset([*LEAVES, *BRANCHES, *EDITS, "defaults", "restart", "cancel", "deploy", "stop", "flag"]) - {"step"}
+FEATURES = frozenset([*LEAVES, *BRANCHES, *EDITS, "defaults", "restart", "cancel", "deploy", "stop", "flag", "io"]) - {
+    "step"
+}
 OLD, NEW, BOTH = (0,), (1,), (0, 1)  # the versions of the source that have a line
 EVENT_SEC = 1.0  # how long a workflow waits for an event
 TRIES = 3
@@ -166,10 +169,10 @@ class Workflow:
         self.choices.append((first, second))
         return first, second
 
-    def _function(self, place, last_line=None):
+    def _function(self, place, last_line=None, *, only_reads=False):
         name = self._name("branch")
         with self._block(f"async def {name}():"):
-            self._statement(place)
+            self._write("await world.read()") if only_reads else self._statement(place)
             if last_line:
                 self._write(last_line.format(name=name))
         return name
@@ -345,7 +348,9 @@ class Workflow:
         if style == "queue":
             self._write(f"ended_{jobs} = asyncio.Queue()")
         last_line = {"queue": f'ended_{jobs}.put_nowait("{{name}}")', "as_completed": 'return "{name}"'}.get(style)
-        names = [self._function(inner, last_line) for _ in range(count)]
+        # Only the end of a branch shows when its own I/O is over, and a queue can be filled before that.
+        reads = [style != "queue" and "io" in self._features and self._random.random() < 0.15 for _ in range(count)]
+        names = [self._function(inner, last_line, only_reads=each) for each in reads]
 
         def write(starter):
             self._write(f"{jobs} = [{', '.join(f'{starter}.create_task({name}())' for name in names)}]")
@@ -497,6 +502,13 @@ class Connection:
         if fails:
             raise OSError(f"{label} is not available")
         return receipt
+
+    async def read(self):
+        """Wait as for a socket, with a timer that the workflow does not know of."""
+        loop = asyncio.get_running_loop()
+        answer = loop.create_future()
+        loop.call_later(random.uniform(0, 0.5), lambda: answer.done() or answer.set_result(None), context=Context())
+        await answer
 
     async def refund(self, label, receipt):
         key = await self._arrive(label, "refunded")

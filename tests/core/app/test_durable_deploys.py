@@ -363,3 +363,19 @@ async def test_changed_keeps_its_answers_after_a_second_deploy_and_is_true_in_ne
     shop.task_id = shop.module.job.submit().id
     await shop.finish()
     assert shop.world.labels[6:] == [label for n in "123" for label in (f"pay:a{n}", f"mail:a{n}", f"pay:tax{n}")]
+
+
+@cases(
+    ("text", "effects"),
+    {
+        "alone": ("- a = await pay(10)\n+ a = await pay(12)", "pay:10"),
+        "in a loop": ("- for each in [1]:\n+ for each in [0, 1]:\n      await pay(each)", "pay:1 pay:0"),
+    },
+)
+@virtual
+async def test_a_retry_with_changed_arguments_repeats_no_call(shop, text, effects):
+    await deployed(shop, text)
+    await shop.fail("other arguments.*retry --changed")
+    shop.retry(changed=True)
+    await shop.finish()
+    assert shop.world.effects == effects

@@ -494,3 +494,73 @@ def test_timeouts_fire_and_races_replay_on_uvloop(shop):
 
     uvloop.run(asyncio.wait_for(run(), 20))
     assert sorted(shop.world.labels) == ["mail:late", "pay:fast", "pay:slow", "ship:True"]
+
+
+SAGA = (
+    "try:\n    await {charge}\n    await ship()\nexcept BaseException:\n    await refund()\n    raise\nreturn 'shipped'"
+)
+UNFINISHED = {
+    "cancelled": ("@app.step", "pay()"),
+    "failed": ("@app.step", "pay()"),
+    "timed out": ("@app.step(timeout=0.5)", "pay()"),
+    "subtask": ("@app.task", "pay.submit()"),
+}
+
+
+@pytest.mark.parametrize("how", UNFINISHED)
+@virtual
+async def test_a_call_that_was_undone_before_it_had_a_result_gets_a_new_key_too(shop, how, monkeypatch):
+    decorator, charge = UNFINISHED[how]
+    monkeypatch.setitem(durable_programs.FUNCTIONS, "pay", decorator)
+    shop.world.failures["pay"], shop.world.seconds["pay"] = how == "failed", 0 if how == "failed" else 100
+    shop.start(SAGA.format(charge=charge))
+    async with shop.module.app.workers():
+        await asyncio.sleep(1)
+        shop.tasks.cancel_task(shop.task_id)
+        await asyncio.sleep(5)
+    shop.world.seconds.clear()
+    shop.retry()
+    assert await shop.finish() == "shipped"
+    assert (shop.world.effects, len(shop.world.keys_of("pay"))) == ("pay refund pay ship", 2)
+
+
+UNCLEAR = {
+    "inside a subtask": (
+        "@app.task(durable=True)\nasync def child(): await pay()\n---\nawait child.submit()\n"
+        + SAGA.format(charge="mail()"),
+        "has not called itself; .* undoes=child",
+    ),
+    "still running": (SAGA.format(charge="gather(pay(), ship(1))"), "refund began before pay had ended"),
+}
+
+
+@cases(("text", "why"), UNCLEAR)
+@virtual
+async def test_no_retry_follows_an_undo_that_may_have_missed_its_call(shop, text, why):
+    shop.world.failures.update(["ship", "ship:1"])
+    shop.world.seconds["pay"] = 1
+    shop.start(text, "retries=3")
+    await shop.fail(f"{why}.*--fresh")
+    assert shop.world.labels[-1] == "refund"
+
+
+@virtual
+async def test_one_retry_finishes_a_failed_undo_and_tries_again(shop):
+    shop.world.failures.update(["ship", "refund"])
+    shop.start("await pay()\n" + SAGA.format(charge="mail()"), "retries=1")
+    assert await shop.finish() == "shipped"
+    assert shop.world.effects == "pay mail ship refund refund pay ship"
+
+
+@cases(("text", "is_followed"), {"alone": ("{}", True), "in a loop": ("for each in [1]: {}", False)})
+@virtual
+async def test_a_cleanup_gets_past_changed_arguments_or_fails(shop, text, is_followed):
+    text += "\nawait pay()\ntry:\n    await receive('go')\nfinally:\n    await refund()"
+    shop.start(text.format("await mail(1)"))
+    await shop.work()
+    shop.deploy(durable_programs.program(text.format("await mail(2)")))
+    shop.tasks.cancel_task(shop.task_id)
+    await shop.work(10)
+    cleanup = shop.tasks.get_task(f"{shop.task_id}~cleanup")
+    assert shop.world.effects == ("mail:1 pay refund" if is_followed else "mail:1 pay")
+    assert cleanup.error is None if is_followed else "cannot get to where the task was" in cleanup.error

@@ -131,6 +131,8 @@ def full_id(manager: TaskManager, start: str) -> str:
         raise click.ClickException("the task id is empty; `converge tasks` lists the ids")
     base, tilde, number = start.partition("~")
     found = [task_id for task_id in manager.find_ids(base or start) if task_id.endswith(tilde + number)]
+    if tilde and "cleanup" not in number:  # `a~2` is not `a~cleanup~2`
+        found = [task_id for task_id in found if "~cleanup~" not in task_id]
     if start in found:
         return start
     if not found:

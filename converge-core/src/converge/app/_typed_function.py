@@ -75,6 +75,9 @@ class TypedFunction:
     Inputs are named after the parameters: `*args` is a list, and the items of `**kwargs` have their own names.
     """
 
+    has_undo = False
+    """Whether a step undoes this function, and has to find its call by the arguments."""
+
     def __init__(self, function: Callable[..., Any]) -> None:
         self._callee = callee = Callee(function)
         self.function, self.name, self.is_async = callee.function, callee.function.__qualname__, callee.is_async

@@ -51,7 +51,7 @@ MARK = "#"
 WARNING = MARK + "warning"
 
 _MAX_PAGES_READ = 1_024
-_OUTCOME = ("ended_at", "error", "types", "state", "final", "cancelled", "seen", "due", "tries")
+_OUTCOME = ("ended_at", "error", "types", "state", "final", "cancelled", "seen", "due", "tries", "hidden")
 _COPY = re.compile(r".*?(?:~([1-9][0-9]*))?(~cleanup(?:~([1-9][0-9]*))?)?", re.DOTALL)
 
 
@@ -186,12 +186,14 @@ class JournalLog:
                 entry.pop("cancelled", None)
                 entry.pop("seen", None)
             entry.update(fields)
-            # The facts of release 5c3c734 have no places. They are in the order of the pages.
+            # The facts of version 0.2 have no places. They are in the order of the pages.
             if "kind" in fields and "place" not in entry and entries is self.calls:
                 entry["place"] = [self._top + 1]
             if "ended_at" in fields and "due" not in fields:
                 entry["seen"] = [self._top + 2]
-            self._top = max(self._top, *((entry.get(name) or [0])[0] for name in ("place", "seen")))
+            for place in (entry.get("place"), entry.get("seen")):
+                if place and place[0] > self._top:
+                    self._top = place[0]
 
     def received(self, *, only_seen: bool = False) -> dict[str, int]:
         """Return how many events of each name the task has taken, or with `only_seen`, its body has got."""
@@ -233,7 +235,9 @@ def accept_changes(store: Store, journal_id: str, copy_id: str) -> None:
     with suppress(ClaimLost):  # the copy has begun, so this is a repeat
         while True:
             log.fence(copy_id, 0)
-            if log.append(copy_id, 0, [(slot, {"guarded": False, "loose": True}) for slot in log.calls]):
+            if log.append(
+                copy_id, 0, [(slot, {"guarded": False, "loose": True, "accepted": True}) for slot in log.calls]
+            ):
                 return
 
 

@@ -56,8 +56,14 @@ class Detours:
     def refusal(self, head: Fact) -> GiveUp | None:
         """Return the error for a new effect that takes the place of the recorded call `head`, if there is one."""
         sites, entry = self._sites, head.entry
-        for call in self._in_place_of(head) if not self.only_new and not entry.get("loose") else ():
-            if not call.has_effect or sites.is_left_out(call.site, entry):
+        for call in () if entry.get("loose") else self._in_place_of(head):
+            if self.only_new and not sites.is_left_out(call.site, entry) and not self._is_added(call, head):
+                return GiveUp(
+                    f"its cleanup cannot get to where the task was: the replay calls {call.name} where the task had "
+                    f"called {entry['name']}. Restore that code and use `converge retry`, or clean up from here with "
+                    "`converge retry --changed`"
+                )
+            if self.only_new or not call.has_effect or sites.is_left_out(call.site, entry):
                 continue
             instead = f"the replay calls {call.name} where the task had called {entry['name']}"
             if sites.is_same_code(call.site, entry) or sites.excludes(call.site, call.name, entry):
@@ -67,7 +73,7 @@ class Detours:
                     if barred
                     else GiveUp(f"{instead}, although that code has not changed. {_WHAT_TO_DO}")
                 )
-            if self._facts.is_recorded(call.branch.unfired or "", SEEN) and not sites.is_new(call.site):
+            if self._facts.is_recorded(call.branch.unfired or "", SEEN) and not self._is_new(call):
                 return GiveUp(f"{instead}, as a timeout that had fired no longer does. {_WHAT_TO_DO}")
         return None
 
@@ -85,6 +91,10 @@ class Detours:
         """Skip a call that is gone, or let something go on that a deploy has added."""
         held, facts = self._held, self._facts
         if any(self._sites.is_left_out(call.site, head.entry) for call in self._in_place_of(head)):
+            return self.skip()
+        if head.what == MADE and any(
+            self._sites.is_gone(each.stack, head.entry) for each in self._body.branches.values()
+        ):
             return self.skip()
         added = {call.slot for call in held.calls() if self._is_added(call, head)}
         self.added |= added
@@ -118,9 +128,12 @@ class Detours:
         if call.slot in self._entries:
             is_open = not self._facts.is_ahead(call.slot, SEEN)
             return is_open and bool(self._entries[call.slot].get("added")) and not self.only_new
-        is_in_the_way = "branch" not in head.entry or call.branch.is_in_line_with(head.entry["branch"])
-        is_new = self._sites.is_new(call.site)
-        return self._may_run(call, head) and (is_new or (is_in_the_way and not self.only_new))
+        name = head.entry.get("branch")
+        is_in_the_way = name is None or f"{name}/".startswith(f"{call.branch.name}/")
+        return self._may_run(call, head) and (self._is_new(call) or (is_in_the_way and not self.only_new))
+
+    def _is_new(self, call: Call) -> bool:
+        return call.site is not None and self._sites.is_new(call.site.stack)
 
     def _may_run(self, call: Call, head: Fact) -> bool:
         """Return whether a new call may take effect before the head. If the code is the same, it has its time later."""
@@ -132,7 +145,7 @@ class Detours:
         """Return the new calls at the gate that stand where the body had made `head`."""
         new = [call for call in self._held.calls() if call.slot not in self._entries] if head.what == MADE else []
         if not new or (name := head.entry.get("branch")) is None:
-            return []
+            return new if self.only_new else []
         is_running = any(each.name == name for each in self._body.branches.values())
         return [
             call

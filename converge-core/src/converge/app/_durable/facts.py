@@ -31,7 +31,7 @@ class Fact(NamedTuple):
 
     @property
     def age(self) -> float | None:
-        """How many whole seconds its attempt had run. Release 5c3c734 stored neither that, nor any marks."""
+        """How many whole seconds its attempt had run. Version 0.2 stored neither that, nor any marks."""
         return self.entry.get("age" if self.what == MADE else "seen_age", 0) if "branch" in self.entry else None
 
 
@@ -134,7 +134,12 @@ class Facts:
     def is_next_in_branch(self, slot: str) -> bool:
         """Return whether its branch has no other recorded call to make before this one."""
         at = self._index.get((slot, MADE))
-        return at is not None and next(self._unmade(self._facts[at].entry.get("branch", "")), None) == at
+        return at is not None and self.next_in_branch(self._facts[at].entry.get("branch", "")) == slot
+
+    def next_in_branch(self, branch: str) -> str | None:
+        """Return the slot of the recorded call that a branch has to make next."""
+        at = next(self._unmade(branch), None) if branch in self._to_make else None
+        return None if at is None else self._facts[at].slot
 
     def branches_with_calls_to_make(self) -> Iterator[str]:
         """Yield the names of the branches that have recorded calls ahead."""

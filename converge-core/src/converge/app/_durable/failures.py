@@ -71,13 +71,21 @@ class Failures:
         closed = self._acted_on(causes, reactions)
         names = {entries[each.slot]["name"] for each in escaped if each.slot in entries}
         changes: dict[str, Entry] = {}
+        chain = {*map(id, causes_of(error))}
+        hidden = {each.slot for each in self._raised if id(each.error) in chain}  # by a failure in its handler
+        raised = {each.slot for each in self._raised}
+        closed |= {slot for slot, entry in entries.items() if entry.get("seen") and slot not in raised}  # left out
         for slot, entry in entries.items():
             if "error" in entry and slot not in closed and entry["name"] in names and not entry.get("undone"):
                 changes[slot] = {"again": True, "until": None, **_LOOSE}
+            elif "error" in entry and slot in hidden:
+                changes[slot] = {"hidden": True}
             elif "ended_at" not in entry and slot not in closed:
                 changes[slot] = {"again": True if entry["name"] in names else IF_CANCELLED}
         forgotten = [
-            each for each in self._raised if each.slot in changes or (not each.error and each.slot not in closed)
+            each
+            for each in self._raised
+            if changes.get(each.slot, {}).get("again") or (not each.error and each.slot not in closed)
         ]
         for each in forgotten:
             marks = [end_of(branch) for branch in each.branch.line()[:-1]] + ([] if each.error else [each.slot])
@@ -113,12 +121,14 @@ class Failures:
         """Add to `changes` that a retry need not make the `reactions` and `later` calls, and does what they undid."""
         begun, entries = self._begun, self._entries
         after = [at for at in sorted({*reactions, *later}) if begun[at].call.slot in entries]
-        undone, unsure = undone_by(after, begun, entries)
+        undone, unsure = undone_by(after, begun, entries, {slot for slot, each in changes.items() if each.get("again")})
         for at in {*after, *range(min(undone, default=len(begun)), len(begun))}:
             if (slot := begun[at].call.slot) in entries:
                 changes[slot] = changes.get(slot, {}) | _LOOSE
-                if at in reactions or at in undone:
-                    changes[slot] |= _NO_FACTS | ({"undone": True} if at in undone else {})
+            if at in undone:  # a retry makes a new call in its place
+                changes[slot] = {"undone": True, **_LOOSE, **_NO_FACTS}
+            elif at in reactions and slot in entries:
+                changes[slot] |= _NO_FACTS
         if unsure:
             names = ", ".join(unsure)
             text = (

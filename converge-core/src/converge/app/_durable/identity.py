@@ -27,6 +27,7 @@ _HOW_TO_TELL_APART = {
     "task": 'give each a key that no other task uses: {name}.options(key=f"{{current_call().once_key}}:…")',
     "approval": "give each a key",
 }
+_OWN_TEXT = (Edit.SAME, Edit.EDITED)
 _SAME_TEXT = (Edit.SAME, Edit.TWIN_ADDED, Edit.TWIN_REMOVED)
 
 
@@ -94,6 +95,8 @@ class Calls:
         self._unreached = Counter(entry["name"] for entry in recorded.values() if not entry.get("undone"))
         self._passed_before: dict[str, int] = {}  # for a new call: how many recorded ones were passed when it was made
         self._lent: defaultdict[str, list[Entry]] = defaultdict(list)  # records that went to another statement
+        self.is_cleanup = False
+        """Whether a call may have other arguments than before, as only its cleanup will run."""
         self.reached = asyncio.Event()
         """Set and cleared when a guarded call is reached or passed."""
 
@@ -120,6 +123,8 @@ class Calls:
             found = self._match_earlier(request, site)
             if found is not None and (slot is None or self._facts.is_next_in_branch(found[0])):
                 slot, earlier = found
+        if slot is None and key is None and (slot := self._match_statement(name, branch, site)) is not None:
+            earlier = arguments
         if slot is None:
             slot = self.next_slot(what)
         if slot in self._recorded:
@@ -193,6 +198,18 @@ class Calls:
                     return slot, arguments
         return None
 
+    def _match_statement(self, name: str, branch: Branch, site: Site | None) -> str | None:
+        """Return the call that this statement, outside loops, has made with other arguments, if that is allowed."""
+        slot = self._facts.next_in_branch(branch.name)
+        entry = self._recorded.get(slot or "", {})
+        if site is None or entry.get("name") != name or not (entry.get("accepted") or self.is_cleanup):
+            return None
+        return (
+            slot
+            if self._sites.edit(site, entry) in _OWN_TEXT and not site.is_repeated and entry["kind"] in ("step", "task")
+            else None
+        )
+
     def _take(self, slot: str, site: Site | None) -> None:
         entry, what = self._recorded[slot], slot.rpartition(":")[0]
         self._unreached[entry["name"]] -= 1
@@ -222,5 +239,6 @@ def divergence(name: str) -> GiveUp:
     return GiveUp(
         f"{name} was called with other arguments before the restart, so calling it now could repeat its effect. "
         f"Compute values that vary (time, random ids, queries) in a step. If the call is new, give it a key: "
-        f"{name}.options(key=…). Then use `converge retry`, or start over with `converge retry --fresh`"
+        f"{name}.options(key=…). Then use `converge retry`. If a deploy has changed the arguments, use "
+        "`converge retry --changed`, or start over with `converge retry --fresh`"
     )

@@ -56,9 +56,9 @@ class LoopEvents:
             branch, statement, is_sleep = body.branch(), stack[-1].statement, setter == "sleep"
             number, has_rivals = branch.count(statement), len(body.branches) > 1 or bool(body.timers.pending)
             if not is_sleep or (has_rivals and number <= _MAX_ORDERED_SLEEPS):
-                checks_time = setter.startswith("anyio.")
+                can_fire_early = not is_sleep and not setter.startswith("anyio.")  # anyio checks the time
                 slot = f"{MARK}timer:{branch.name}:{statement:x}:{number}"
-                timeout = Timeout(slot, branch, statement, is_sleep, can_fire_early=not (is_sleep or checks_time))
+                timeout = Timeout(slot, branch, statement, is_sleep, can_fire_early, self._replay.sites.is_new(stack))
         return Timer(body.timers, seconds, run, timeout)
 
     def fire(self, timer: Timer) -> None:

@@ -143,7 +143,7 @@ class Order:
         self._is_closed, self._cancel = True, None
         if self._job is not None:
             self._job.cancel()
-        vars(self).update(_fire=_ignore, _fail=_ignore, _is_same_code=bool)
+        self._fire = self._fail = _ignore
 
     def _started(self, turn: Turn) -> Turn:
         self.wake()
@@ -320,10 +320,11 @@ class Order:
     def _end_sleep(self, head: Fact, *, is_in_the_way: bool) -> bool:
         """End an unrecorded `asyncio.sleep`: one that the branch of the head is in or comes from, or any, once each."""
         name, running = head.entry.get("branch", ""), {each.name for each in self._body.branches.values()}
-        for timer, (slot, branch, _, is_sleep, _) in self._body.timers.timeouts().items():
+        for timer, (slot, branch, _, is_sleep, _, is_new) in self._body.timers.timeouts().items():
             if is_sleep and timer.is_due and not self._facts.is_ahead(slot, SEEN):
                 is_own = branch.name == name or (name not in running and name.startswith(f"{branch.name}/"))
-                if is_own if is_in_the_way else self._woken.get(branch) is not head:
+                may_help = is_new or not self._facts.is_overtaken(by_any_branch=True)
+                if is_own if is_in_the_way else may_help and self._woken.get(branch) is not head:
                     self._woken[branch] = head
                     self._fire(timer)
                     return True

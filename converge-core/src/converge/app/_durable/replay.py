@@ -65,7 +65,7 @@ class Replay:
         self.failures = Failures(self.entries)
         self.body = Body(self, Timers(lambda timer: self.order.time_out(timer)), project.owns)
         self._detours = Detours(self.entries, self.facts, self._calls, self.sites, self.body, held)
-        self._detours.only_new = self.cleanup is not None
+        self._detours.only_new = self._calls.is_cleanup = self.cleanup is not None
         self._changes = Changes(self.marks, self.facts, self.body)
         self.loop_events = LoopEvents(self)
         is_same_code = partial(self.sites.is_of, project.version)
@@ -237,7 +237,8 @@ class Replay:
         """Record that the body has cancelled a call, if that has begun."""
         if call.slot in self.entries and not self.has_ended(call):
             self.note_seen(call.slot, self.entries)
-            self.record(call, cancelled=True)
+            if not self.entries[call.slot].get("cancelled"):
+                self.record(call, cancelled=True)
 
     async def end_attempt(self, retry: Retry) -> NoReturn:
         """Put the task back once its other steps have ended. As for parking, its `finally` blocks start no steps."""

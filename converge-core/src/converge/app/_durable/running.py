@@ -188,13 +188,17 @@ class Run:
         replay, failures = self._replay, self._replay.failures
         if not isinstance(error := replay.main.exception(), Exception):
             return replay.main.result()
-        is_final = any(replay.entries[slot].get("final") for slot in failures.escaped(error))
+        escaped = [replay.entries[slot] for slot in failures.escaped(error)]
+        is_final = any(each.get("final") for each in escaped)
+        was_hidden = bool(escaped) and all(each.get("hidden") for each in escaped)
         try:
             self._record(failures.after_retry(error) if isinstance(error, Retry) else failures.after_error(error))
         except GiveUp as doubt:
             raise with_types(GiveUp(f"{reason_of(error)}; {doubt}"), types_of(error)) from None
         if is_final and not isinstance(error, GiveUp | Retry):
             raise with_types(GiveUp(reason_of(error)), types_of(error))
+        if was_hidden and not isinstance(error, GiveUp | Retry):  # this retry has only finished its handler
+            raise Retry
         raise error
 
     def _end_cleanup(self, cleanup: Cleanup) -> None:
@@ -217,10 +221,12 @@ class Run:
         replay = self._replay
         for _, slot, _, entry in replay.facts.left_out():
             is_effect = entry["kind"] in ("step", "task") and not entry.get("omitted")
-            if is_effect and replay.sites.is_of(self._project.version, entry):
+            if is_effect and (entry.get("accepted") or replay.sites.is_of(self._project.version, entry)):
                 self._writer.note(slot, {"omitted": True})
-                text = "task %s has left out %s in a replay, although its code is the same; compute conditions in steps"
-                _log.warning(text, self._attempt.task.id, entry["name"])
+                why = (
+                    "its effect stays" if entry.get("accepted") else "its code is the same; compute conditions in steps"
+                )
+                _log.warning("task %s has left out %s in a replay; %s", self._attempt.task.id, entry["name"], why)
 
     async def _close(self) -> None:
         replay, body, main = self._replay, self._replay.body, self._replay.main

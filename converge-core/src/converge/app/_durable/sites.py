@@ -38,6 +38,8 @@ class Site(NamedTuple):
     is_chosen: bool
     """Whether a condition leads to it."""
     is_in_finally: bool
+    is_repeated: bool
+    """Whether it is in a loop or a comprehension."""
 
 
 class Edit(Enum):
@@ -67,8 +69,11 @@ def site_of(project: str, stack: Stack) -> Site:
     """Return the site with this stack."""
     is_chosen = any(each.function.conditions_at(each.position) for each in stack)
     is_in_finally = any(each.function.is_in_finally(each.position) for each in stack)
+    is_repeated = any(LOOP in each.function.choices_at(each.position).values() for each in stack)
     stack = stack if len(stack) <= _MAX_DEPTH else (*stack[: _MAX_DEPTH - 1], stack[-1])
-    return Site(f"{checksum(repr([project, *map(_stored, stack)])):x}", project, stack, is_chosen, is_in_finally)
+    return Site(
+        f"{checksum(repr([project, *map(_stored, stack)])):x}", project, stack, is_chosen, is_in_finally, is_repeated
+    )
 
 
 class Sites:
@@ -101,11 +106,8 @@ class Sites:
             and self._marks.get(f"{_SITE}{recorded.get('site')}", {}).get("project") == project
         )
 
-    def is_new(self, site: Site | None) -> bool:
-        """Return whether a deploy is known to have added a statement that leads to `site`."""
-        return site is not None and self._is_new(site.stack)
-
-    def _is_new(self, stack: Stack) -> bool:
+    def is_new(self, stack: Stack) -> bool:
+        """Return whether a deploy is known to have added one of these statements."""
         return any(
             frame.statement not in version["statements"]
             for frame in stack
@@ -137,7 +139,7 @@ class Sites:
             if is_kept:  # but the recorded call may have moved out of a function that it calls
                 rest = [each.statement for each in old[depth + 1 :]]
                 return Edit.ADDED if rest in ([], [each.statement for each in stack[depth + 1 :]]) else Edit.EDITED
-            return Edit.REMOVED if gained <= 0 and not self._is_new(stack[depth + 1 :]) else Edit.EDITED
+            return Edit.REMOVED if gained <= 0 and not self.is_new(stack[depth + 1 :]) else Edit.EDITED
         if len(stack) != len(old):
             return Edit.EDITED
         return Edit.SAME if not twins else Edit.TWIN_ADDED if twins > 0 else Edit.TWIN_REMOVED
@@ -165,13 +167,17 @@ class Sites:
             may_come_back = now == then and any(arm == LOOP for _, arm in shared)
             is_sure = now <= then and not any(each.function.conditions_at(each.position) for each in inner)
             return is_sure and not may_come_back and position > parting[1]
+        return self.is_gone(site.stack, recorded) or self.edit(site, recorded) is Edit.REMOVED
+
+    def is_gone(self, stack: Stack, recorded: Entry) -> bool:
+        """Return whether a function in `stack` has lost the statement of a recorded call, and the name in it."""
         old = self._stack_of(recorded)
-        for now_frame, then_frame, callee in zip(site.stack, old, [*old[1:], None], strict=False):
-            function = now_frame.function
-            if function.name == then_frame.name and then_frame.statement not in function.statements:
-                is_named = (recorded["name"] if callee is None else callee.name) in function.text
-                return not is_named or self.edit(site, recorded) is Edit.REMOVED
-        return False
+        callees = [*(each.name for each in old[1:]), recorded["name"]]
+        return any(
+            now.function.name == then.name and then.statement not in now.function.statements
+            for now, then, callee in zip(stack, old, callees, strict=False)
+            if callee not in now.function.text
+        )
 
     def _parting(self, site: Site | None, recorded: Entry) -> tuple[Stack, int] | None:
         """Return where two calls part in an unchanged function: the frames from there on, and the recorded position."""

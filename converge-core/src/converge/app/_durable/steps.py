@@ -69,6 +69,8 @@ class Step(Generic[P, R_co]):
         functions = [each for each in undone if isinstance(each, Step | TaskFunction)]
         if len(functions) < len(undone):
             raise TypeError(f"{self.name}: undoes takes a step, a task function or a tuple of them, not {undone!r}")
+        for each in functions:
+            (each._typed if isinstance(each, Step) else each.typed).has_undo = True
         return tuple(each.name for each in functions)
 
     def options(self, *, key: str) -> Self:
@@ -85,7 +87,8 @@ class Step(Generic[P, R_co]):
             return self._restored(functools.partial(self._run_unrecorded, inputs))
         plain = plain_inputs(inputs)
         earlier = functools.partial(earlier_forms, self._typed, inputs)
-        request = Request("step", self.name, plain, self._key, earlier, self._undoes, plain)
+        named = plain if self._undoes or self._typed.has_undo else None
+        request = Request("step", self.name, plain, self._key, earlier, self._undoes, named)
         run = functools.partial(self._run, inputs)
         return self._restored(current_journal()._identified(request, run, self._approval, self._tries))
 

@@ -49,9 +49,8 @@ class Subtask(Handle[R_co]):
         super().__init__(client, task, convert)
         self._replay = replay
         name, key = task.required_capabilities[0], task.idempotency_key
-        request = Request(
-            "task", name, request_of(task), key, partial(_earlier, task, typed), None, plain_inputs(task.inputs)
-        )
+        named = plain_inputs(task.inputs) if typed is not None and typed.has_undo else None
+        request = Request("task", name, request_of(task), key, partial(_earlier, task, typed), named=named)
         call = self._call = replay.identify(request)
         self._is_resumed = call.slot in replay.entries
         if key is None:

@@ -102,6 +102,8 @@ class Function:
                 arms += [(handler.body, node, arm) for arm, handler in enumerate(node.handlers)]
             elif isinstance(node, ast.For | ast.AsyncFor | ast.While):
                 arms.append((node.body, node, LOOP))
+            elif isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp):
+                arms.append(([node], node, LOOP))
             for block in (each for _, each in ast.iter_fields(node) if isinstance(each, list)):
                 for at, each in enumerate(block):  # what follows `if …: return` is its other arm
                     if isinstance(each, ast.If) and each in self._spans and isinstance(each.body[-1], _EXITS):

@@ -31,6 +31,8 @@ class Timeout(NamedTuple):
     statement: int
     is_sleep: bool
     can_fire_early: bool
+    is_new: bool
+    """Whether a deploy is known to have added it."""
 
 
 class Timer:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, NamedTuple
 
 from converge.app._endings import GiveUp
@@ -9,7 +10,7 @@ from converge.core._exact_form import plain_part
 from converge.core._lineage import digest
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Container, Iterable, Mapping, Sequence
 
     from converge.app._durable.identity import Call
     from converge.coordination._journal import Entry
@@ -25,28 +26,37 @@ class Begun(NamedTuple):
     arguments: Mapping[str, str]
 
 
-def undone_by(after: Iterable[int], begun: Sequence[Begun], entries: Mapping[str, Entry]) -> tuple[set[int], list[str]]:
+def undone_by(
+    after: Iterable[int], begun: Sequence[Begun], entries: Mapping[str, Entry], reopened: Container[str]
+) -> tuple[set[int], list[str]]:
     """Look for undos among the calls `after` a failure, given by their index in `begun`.
 
-    Returns those undos with the calls that they have taken back, and the names of the calls that may be undos too.
-    Raises `GiveUp` if it is not clear what an undo has taken back.
+    Returns those undos with the calls that they have taken back, and the names of the calls that may be undos too. A
+    call without a result that is `reopened` may have had its effect as well. Raises `GiveUp` if it is not clear what an
+    undo has taken back.
     """
     after = [*after]
-    done = [at for at, each in enumerate(begun) if each.call.has_effect and _is_done(entries.get(each.call.slot))]
+    effects = [at for at, each in enumerate(begun) if each.call.has_effect and each.call.slot in entries]
+    done = [at for at in effects if _is_done(entries[begun[at].call.slot])]
     undos = {at for at in done if begun[at].call.undoes}
     undone = undos.intersection(after)
+    takers: dict[int, int] = {}  # the undo of each call
+    possible = sorted({*done, *(at for at in effects if begun[at].call.slot in reopened)})
     for name in {name for at in undone for name in begun[at].call.undoes or ()}:
         own = sorted(at for at in undos if name in (begun[at].call.undoes or ()))
-        left = [at for at in done if begun[at].call.name == name and at < own[-1]]
-        is_all = len(left) <= len(own) and undone.issuperset(own)
-        undone |= {*left} if is_all else set()
-        for undo in () if is_all else own:  # also earlier ones, as what they took back is not there to undo again
-            if (at := _target(begun[undo], {at: begun[at] for at in left if at < undo}, entries)) is not None:
-                left.remove(at)
-                undone |= {at} if undo in undone else set()
-    for call in (begun[at].call for at in undone):
-        if call.kind == "task" and not call.is_guarded:
-            raise _no_retry(f"{call.name} was undone, and its key keeps it from running again")
+        left = {at: begun[at] for at in possible if begun[at].call.name == name and at < own[-1]}
+        if len(left) <= len(own) and undone.issuperset(own):
+            takers |= dict.fromkeys(left, own[-1])
+            continue
+        for undo in own:  # also earlier ones, as what they took back is not there to undo again
+            if (at := _target(begun[undo], {at: each for at, each in left.items() if at < undo}, entries)) is not None:
+                del left[at]
+                takers |= {at: undo} if undo in undone else {}
+    for at, undo in takers.items():
+        _check_target(begun[at].call, begun[undo].call, entries)
+    for undo in undone:
+        _check_reach(begun[undo].call, [begun[at].call for at in effects if at < undo])
+    undone |= takers.keys()
     unsure = (
         call.name
         for at in after
@@ -57,8 +67,29 @@ def undone_by(after: Iterable[int], begun: Sequence[Begun], entries: Mapping[str
     return undone, [*dict.fromkeys(unsure)]
 
 
-def _is_done(entry: Entry | None) -> bool:
-    return entry is not None and "ended_at" in entry and "error" not in entry
+def _is_done(entry: Entry) -> bool:
+    return "ended_at" in entry and "error" not in entry
+
+
+def _check_target(call: Call, undo: Call, entries: Mapping[str, Entry]) -> None:
+    """Raise `GiveUp` unless a retry can make `call` again, now that `undo` has run."""
+    if call.kind == "task" and not call.is_guarded:
+        raise _no_retry(f"{call.name} was undone, and its key keeps it from running again")
+    entry, later = entries[call.slot], entries[undo.slot]
+    was_seen = entry.get("seen") and later.get("place") and entry["seen"] < later["place"]
+    if not was_seen and not entry.get("cancelled") and entry.get("ended_at", math.inf) > later["at"]:
+        raise _no_retry(f"{undo.name} began before {call.name} had ended, so it may not have undone that")
+
+
+def _check_reach(undo: Call, earlier: list[Call]) -> None:
+    """Raise `GiveUp` if what `undo` takes back has probably been done by a subtask."""
+    names, subtasks = undo.undoes or (), [call.name for call in earlier if call.kind == "task"]
+    is_near = undo.site is not None and any(name in each.function.text for each in undo.site.stack for name in names)
+    if subtasks and not is_near and not any(call.name in names for call in earlier):
+        raise _no_retry(
+            f"{undo.name} undoes {names[0]}, which this task has not called itself; if its subtask has, write "
+            f"undoes={subtasks[-1]}"
+        )
 
 
 def _target(undo: Begun, calls: dict[int, Begun], entries: Mapping[str, Entry]) -> int | None:
