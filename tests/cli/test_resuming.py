@@ -48,3 +48,11 @@ def test_changed_is_refused_where_it_cannot_be_applied(converge, tasks):
     assert tasks.get_task("trip~2") is None
     converge("retry", "trip")
     assert "so --changed cannot be applied" in converge("retry", "trip", "--changed").err
+
+
+def test_the_retry_of_a_cleanup_is_not_taken_for_that_of_its_task(converge, tasks):
+    tasks._dependents.add("clean", [("trip", "trip")])
+    tasks.cancel_task("trip")
+    tasks.fail_task("trip~cleanup", "no")
+    assert converge("retry", "tr~cleanup").out == "trip~cleanup~2\n"
+    assert "there is no task trip~2" in converge("why", "trip~2").err

@@ -274,31 +274,31 @@ def by_occurrence(calls, what, *_):
     return min((slot for slots in calls._equal.get(what, {}).values() for slot in slots), default=None)
 
 
-RULES = {  # what switches each off
-    "results keep their order": ("order.Order.turn", at_once),
-    "timeouts are facts": ("timers._SETTERS", ("sleep",)),
-    "sleeps beside other branches are facts": ("loop_events._MAX_ORDERED_SLEEPS", 0),
-    "the ends of branches are facts": ("loop_events.is_call", lambda _: True),
-    "an added call gets a place between others": ("facts.Facts.new_place", only_later),
-    "an added wait holds the others back": ("detours.Detours.awaits_added", lambda *_: False),
-    "unchanged code replaces no call": ("detours.Detours.refusal", lambda *_: None),
-    "equal calls match by statement": ("identity.Calls._match", by_occurrence),
-    "fields may be added": ("identity.Calls._match_earlier", lambda *_: None),
-    "waits end by their timestamps": ("order.Order._is_earliest", lambda *_: True),
-    "a failure that was acted on stays": ("failures.Failures._acted_on", lambda *_: set()),
-    "a retry does again what was undone": ("failures.undone_by", lambda *_: (set(), [])),
-    "a chosen call is stored before its effect": ("journal._may_overlap", lambda *_: True),
-    "changed is false for the past": ("replay.Replay.is_changed", lambda *_: True),
-    "a cancel is cleaned up": ("writer.JournalWriter.expect_cleanup", lambda _: None),
+RULES = {  # a seed that needs it, and what switches it off
+    "results keep their order": (3, "order.Order.turn", at_once),
+    "timeouts are facts": (49, "timers._SETTERS", ("sleep",)),
+    "sleeps beside other branches are facts": (971, "loop_events._MAX_ORDERED_SLEEPS", 0),
+    "the ends of branches are facts": (9, "loop_events.is_call", lambda _: True),
+    "an added call gets a place between others": (299, "facts.Facts.new_place", only_later),
+    "an added wait holds the others back": (40, "detours.Detours.awaits_added", lambda *_: False),
+    "unchanged code replaces no call": (74, "detours.Detours.refusal", lambda *_: None),
+    "equal calls match by statement": (7, "identity.Calls._match", by_occurrence),
+    "fields may be added": (114, "identity.Calls._match_earlier", lambda *_: None),
+    "waits end by their timestamps": (238, "order.Order._is_earliest", lambda *_: True),
+    "a failure that was acted on stays": (11, "failures.Failures._acted_on", lambda *_: set()),
+    "a retry does again what was undone": (1, "failures.undone_by", lambda *_: (set(), [])),
+    "a chosen call is stored before its effect": (584, "journal._may_overlap", lambda *_: True),
+    "changed is false for the past": (61, "replay.Replay.is_changed", lambda *_: True),
+    "a cancel is cleaned up": (7, "writer.JournalWriter.expect_cleanup", lambda _: None),
 }
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("rule", RULES)
 def test_it_catches_each_rule_that_is_switched_off(rule, tmp_path, monkeypatch):
-    name, replacement = RULES[rule]
+    first, name, replacement = RULES[rule]
     monkeypatch.setattr(f"converge.app._durable.{name}", replacement)
-    assert any(verdict(seed, tmp_path) != "right" for seed in range(SEEDS))
+    assert any(verdict(seed, tmp_path) != "right" for seed in (first, *range(SEEDS)))
 
 
 def main():

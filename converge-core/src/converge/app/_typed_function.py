@@ -174,27 +174,25 @@ class TypedFunction:
 
         Invalid inputs raise `GiveUp`, because a retry would not help.
         """
-        arguments = self.arguments(inputs)
-        args = [] if self._is_by_name else self._take_positional(arguments)
-        if not inputs.keys() >= self._required and self._callee.is_signature_certain:
-            self._check_binding(tuple(args), arguments, GiveUp)
-        return self._callee.call(args, arguments)
-
-    def arguments(self, inputs: Mapping[str, Plain]) -> dict[str, Any]:
-        """Restore the values of `inputs`. Raises `GiveUp` for one that does not fit."""
         arguments: dict[str, Any] = {}
         for name, data in inputs.items():
             try:
                 arguments[name] = self._type_of(name, inputs).from_plain(data)
             except TypeError as error:
                 raise GiveUp(f"{self.name}(): the argument {name!r} does not fit: {error}") from None
-        return arguments
+        args = [] if self._is_by_name else self._take_positional(arguments)
+        if not inputs.keys() >= self._required and self._callee.is_signature_certain:
+            self._check_binding(tuple(args), arguments, GiveUp)
+        return self._callee.call(args, arguments)
+
+    def arguments(self, inputs: Mapping[str, Plain]) -> dict[str, object]:
+        """Restore the values of `inputs`, by name. Raises `TypeError` for one that does not fit."""
+        return {name: self._type_of(name, inputs).from_plain(data) for name, data in inputs.items()}
 
     def defaults(self) -> dict[str, object]:
         """Return the default of each parameter that has one."""
-        return {
-            name: each.default for name, each in self._signature.parameters.items() if each.default is not each.empty
-        }
+        parameters = self._signature.parameters
+        return {name: each.default for name, each in parameters.items() if each.default is not each.empty}
 
     def _type_of(self, name: str, inputs: Mapping[str, Plain]) -> ValueType:
         if UNNAMED in inputs and self._callee.is_wrapped:

@@ -8,7 +8,6 @@ from contextlib import suppress
 from itertools import chain, combinations, islice, product
 from typing import TYPE_CHECKING, Any
 
-from converge.app._endings import GiveUp
 from converge.core._exact_form import plain_inputs
 
 if TYPE_CHECKING:
@@ -31,7 +30,7 @@ def earlier_forms(function: TypedFunction, inputs: dict[str, Plain]) -> Iterator
     plain, defaults = plain_inputs(inputs), function.defaults()
     try:
         values = function.arguments(inputs)
-    except GiveUp:  # the call itself reports it
+    except TypeError:  # the call itself reports it
         return
     found: dict[_Field, None] = {}
     _without(plain, values, defaults, (), found)
