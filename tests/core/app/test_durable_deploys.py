@@ -379,3 +379,13 @@ async def test_a_retry_with_changed_arguments_repeats_no_call(shop, text, effect
     shop.retry(changed=True)
     await shop.finish()
     assert shop.world.effects == effects
+
+
+@virtual
+async def test_a_call_that_a_retry_has_repeated_may_not_be_replaced_later(shop):
+    shop.world.failures["pay"] = 1
+    shop.start(CHOICES["if and else"], "retries=1, backoff=0")
+    await shop.work()
+    shop.world.flag = False
+    await shop.fail(ADVICE)
+    assert shop.world.effects == "pay pay"

@@ -119,6 +119,7 @@ def test_a_crash_at_each_write_changes_nothing(program, seed):
 @pytest.mark.soak
 def test_it_catches_identity_by_position(program, monkeypatch):
     plan = ["gather", "p", [["late step", f"p{number}", []] for number in range(4)]]
+    monkeypatch.setattr("converge.app._durable.loop_events._MAX_ORDERED_SLEEPS", 0)  # or the positions would recur
     check(program, 0, samples=10, plan=plan)
     identify = Calls.identify
 

@@ -130,6 +130,8 @@ class Replay:
             self._places[call.slot] = self.new_fact(MADE) | {"branch": branch.name}
         elif not entry.get(MADE) or self.facts.has_moved(call.slot, MADE):
             self.writer.note(call.slot, self.new_fact(MADE) | {"branch": branch.name})
+        if entry is not None and entry.get("loose") and "ended_at" in entry and call.earlier_arguments is None:
+            self._tighten(call)
         branch.has_made_calls, self.active_at = True, self._loop.time()
         return call
 
@@ -192,6 +194,8 @@ class Replay:
             if call.slot in self._detours.added:
                 fields["added"] = True
             self.new_calls.add(call.slot)
+        elif "ended_at" in fields and self.entries[call.slot].get("loose") and call.earlier_arguments is None:
+            self._tighten(call)
         if "ended_at" in fields or "cancelled" in fields:
             self.new_calls.discard(call.slot)
         self.writer.add(call.slot, fields)
@@ -334,6 +338,10 @@ class Replay:
         """Return the fields for a fact that happens now."""
         age = self.order.age
         return {what: self.facts.new_place(), **({"age" if what == MADE else "seen_age": age} if age else {})}
+
+    def _tighten(self, call: Call) -> None:
+        """Hold later replays to a call that a retry was free to replace, and has not."""
+        self.writer.note(call.slot, {"loose": False, "accepted": False, "guarded": call.is_guarded})
 
     def _round(self) -> list[Plain]:
         return [self.writer.log.restarted["round"]] if self.writer.log.restarted else []
