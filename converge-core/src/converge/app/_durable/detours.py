@@ -30,7 +30,7 @@ _WHAT_TO_DO = (
 
 
 class Detours:
-    """Chooses the most harmless way on. In a cleanup, `only_new` lets in no call but those that a deploy has added."""
+    """Chooses the most harmless way on. With `only_new`, a call is let in only if a deploy has put it in the way."""
 
     def __init__(
         self, entries: Mapping[str, Entry], facts: Facts, calls: Calls, sites: Sites, body: Body, held: Held
@@ -130,7 +130,9 @@ class Detours:
             return is_open and bool(self._entries[call.slot].get("added")) and not self.only_new
         name = head.entry.get("branch")
         is_in_the_way = name is None or f"{name}/".startswith(f"{call.branch.name}/")
-        return self._may_run(call, head) and (self._is_new(call) or (is_in_the_way and not self.only_new))
+        if self.only_new:
+            is_in_the_way &= call.site is not None and self._sites.has_overtaken(call.site.stack, head.entry)
+        return self._may_run(call, head) and (self._is_new(call) or is_in_the_way)
 
     def _is_new(self, call: Call) -> bool:
         return call.site is not None and self._sites.is_new(call.site.stack)

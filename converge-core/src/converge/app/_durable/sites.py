@@ -179,6 +179,17 @@ class Sites:
             if callee not in now.function.text
         )
 
+    def has_overtaken(self, stack: Stack, recorded: Entry) -> bool:
+        """Return whether a deploy has moved a statement in `stack` from after that of a recorded call to before it."""
+        for now, then in zip(stack, self._stack_of(recorded), strict=False):
+            if now.function.name == then.name and now.statement != then.statement:
+                pair = [now.statement, then.statement]
+                orders = [
+                    [each for each in all_of if each in pair] for all_of in (now.function.statements, then.statements)
+                ]
+                return orders == [pair, pair[::-1]]
+        return False
+
     def _parting(self, site: Site | None, recorded: Entry) -> tuple[Stack, int] | None:
         """Return where two calls part in an unchanged function: the frames from there on, and the recorded position."""
         if site is not None and not recorded.get("loose") and not self._has_changed(site.stack):
