@@ -152,6 +152,8 @@ class Calls:
         entry, site = self._recorded[next(iter(slots))], call.site
         edit, passed = self._sites.edit(site, entry), self._facts.passed
         if edit in (Edit.OTHER, Edit.EDITED) and "site" in entry and site is not None:
+            if self._sites.has_overtaken(site.stack, entry):
+                return True
             # An edited call would have come in the place of the recorded one, before that was passed.
             is_elsewhere = edit is Edit.OTHER or not call.branch.is_in_line_with(entry["branch"])
             count = len(passed) if is_elsewhere else self._passed_before[call.slot]
