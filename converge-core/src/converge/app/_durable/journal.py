@@ -208,6 +208,7 @@ class Journal:
             if not _may_overlap(replay, call):
                 replay.writer.push()
                 await replay.writer.flush()
+            replay.last_site = call.site
             return cast("Plain", _storable(await tries.once(body)))
 
     def _error_of(self, entry: Entry) -> Exception:
@@ -311,7 +312,10 @@ def _may_overlap(replay: Replay, call: Call) -> bool:
 
     Not after a race or a condition: if the record were lost, the replay could take the other path as well.
     """
-    return replay.writer.has_just_written and not replay.may_race and not (call.site and call.site.is_chosen)
+    if replay.may_race or not replay.writer.has_just_written:
+        return False
+    site = call.site
+    return site is None or not site.is_chosen or (site is replay.last_site and not site.is_chosen_again)
 
 
 def _is_caught(error: Retry, site: Site) -> bool:

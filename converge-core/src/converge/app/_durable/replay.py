@@ -82,6 +82,8 @@ class Replay:
         """What ends the attempt once no step runs."""
         self.may_race = False
         """Whether the path of the body may depend on what has ended first."""
+        self.last_site: Site | None = None
+        """That of the latest step to begin."""
         self.is_closing = False
 
     @property

@@ -37,6 +37,8 @@ class Site(NamedTuple):
     stack: Stack
     is_chosen: bool
     """Whether a condition leads to it."""
+    is_chosen_again: bool
+    """Whether such a condition is inside a loop."""
     is_in_finally: bool
     is_repeated: bool
     """Whether it is in a loop or a comprehension."""
@@ -67,12 +69,20 @@ class _Then(NamedTuple):
 @lru_cache(4_096)
 def site_of(project: str, stack: Stack) -> Site:
     """Return the site with this stack."""
-    is_chosen = any(each.function.conditions_at(each.position) for each in stack)
+    arms = [arm for each in stack for arm in each.function.choices_at(each.position).values()]  # the outermost first
+    is_chosen = any(arm >= 0 for arm in arms)
     is_in_finally = any(each.function.is_in_finally(each.position) for each in stack)
-    is_repeated = any(LOOP in each.function.choices_at(each.position).values() for each in stack)
+    is_repeated = LOOP in arms
+    is_chosen_again = is_repeated and any(arm >= 0 for arm in arms[arms.index(LOOP) :])
     stack = stack if len(stack) <= _MAX_DEPTH else (*stack[: _MAX_DEPTH - 1], stack[-1])
     return Site(
-        f"{checksum(repr([project, *map(_stored, stack)])):x}", project, stack, is_chosen, is_in_finally, is_repeated
+        f"{checksum(repr([project, *map(_stored, stack)])):x}",
+        project,
+        stack,
+        is_chosen,
+        is_chosen_again,
+        is_in_finally,
+        is_repeated,
     )
 
 
