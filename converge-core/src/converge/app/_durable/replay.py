@@ -223,8 +223,10 @@ class Replay:
         """
         self._check_caller()
         try:
+            if self.has_ended(call) and not self.may_race:
+                await asyncio.sleep(0)  # a long replay leaves room for other tasks
             entry = await self._outcome(call, perform, fetch)
-            if self.may_race or not await self._has_turn_alone(call):
+            if self.may_race or not self.order.try_turn(call.slot):
                 await self.suspend(self.order.turn(call.slot, self.entries[call.slot]))
         except asyncio.CancelledError as cancelled:
             if not self.is_ending and not self.has_ended(call):
@@ -323,10 +325,6 @@ class Replay:
                 return entry
         finally:
             del body.awaiting[task]
-
-    async def _has_turn_alone(self, call: Call) -> bool:
-        await asyncio.sleep(0)  # a long replay leaves room for other tasks
-        return self.order.try_turn(call.slot)
 
     def note_seen(self, slot: str, entries: dict[str, Entry], **more: Plain) -> None:
         """Take note that the body sees the end of a call or mark among `entries`. If that is new, record it."""

@@ -49,6 +49,7 @@ class JournalWriter:
         self._page: list[tuple[str, Entry]] = []
         self._writes: list[asyncio.Task[None]] = []  # the one that runs, and the one that collects `_page`
         self._to_read: tuple[set[str], asyncio.Task[dict[str, tuple[Task, float]]]] | None = None
+        self._flushing: list[asyncio.Future[None]] = []  # for the last of them; awaiting its task would take longer
         self._is_collecting = self._is_closed = False
         self._error: Exception | None = None
         self._written_at = -math.inf
@@ -106,8 +107,8 @@ class JournalWriter:
     def push(self) -> None:
         """Begin to store what was noted."""
         if self._page and not self._is_collecting and not self._is_closed:
-            self._is_collecting = True
-            self._writes.append(asyncio.create_task(self._write(), context=outside_replay()))
+            self._is_collecting, self._flushing = True, []
+            self._writes.append(asyncio.Task(self._write(self._flushing), context=outside_replay()))  # never eager
 
     def expect_cleanup(self) -> None:
         """Have the store submit a cleanup if the task is cancelled. That is stored before the next page."""
@@ -128,8 +129,11 @@ class JournalWriter:
 
     async def flush(self) -> None:
         """Wait until all that was added is stored. Raises `CancelledError` if it never will be."""
+        if self._writes and self._is_closed:
+            raise asyncio.CancelledError
         if self._writes:
-            await asyncio.shield(self._writes[-1])
+            self._flushing.append(stored := self._writes[-1].get_loop().create_future())
+            await stored
         if self._error is not None:
             raise asyncio.CancelledError
 
@@ -143,18 +147,24 @@ class JournalWriter:
                 write.cancel()
             self.on_error, self._is_closed = _log.debug, True  # nobody is left to tell
 
-    async def _write(self) -> None:
-        await asyncio.sleep(0)  # lets `add` return, even under an eager task factory
-        if self._writes[0] is not asyncio.current_task():
-            await self._writes[0]
-        page, self._page, self._is_collecting = self._page, [], False
+    async def _write(self, flushing: list[asyncio.Future[None]]) -> None:
         try:
+            if self._writes[0] is not asyncio.current_task():
+                await self._writes[0]
+            page, self._page, self._is_collecting = self._page, [], False
             if self._error is None:
                 await self._append(page)
         except Exception as error:  # noqa: BLE001  # it ends the attempt
             self._error = error
             self.on_error(error)
+        except asyncio.CancelledError:
+            for each in flushing:
+                each.cancel()
+            raise
         del self._writes[0]
+        for each in flushing:
+            if not each.done():
+                each.set_result(None)
 
     async def _prepare(self, page: list[tuple[str, Entry]]) -> None:
         if any(slot.startswith(_CLEANUP) for slot, _ in page):
