@@ -57,6 +57,9 @@ class _Factory:
     def __init__(self, inner: Any) -> None:  # noqa: ANN401  # the factory before it
         self._inner = inner
 
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._inner, name)  # anyio recognises the eager factory by its attributes
+
     def __call__(self, loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> asyncio.Task[Any]:  # noqa: ANN401  # as asyncio gives them
         def start(coro: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
             if self._inner is None:
