@@ -101,7 +101,7 @@ class Detours:
         return (
             held.open(lambda call: call.slot in added)
             or held.give(lambda fresh: fresh.slot in self.added or bool(self._entries.get(fresh.slot, {}).get("added")))
-            or held.end(lambda branch: not facts.has_calls(branch.name), 1)
+            or held.end(lambda branch: not facts.has_calls(branch.name) and self._sites.is_new(branch.stack), 1)
         )
 
     def awaits_added(self, head: Fact) -> bool:
