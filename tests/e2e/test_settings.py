@@ -165,6 +165,7 @@ TABLE = {
         of_agent("1.function", "jobs:helper", "started .*helper"),
         of_agent("1.name", "aide", "started aide"),
         of_agent("1.count", 3, "started aide-3"),
+        of_agent("0.identity", "machine", lambda run: run.store.list("agent-name:probe@")),
         of_agent("2.class", "probes:Extra", "started extra", (RUN, WORKERS, PROGRAM, WORK)),
         of_agent("2.options", {"color": "red"}, "color red", (RUN, WORKERS, PROGRAM, WORK)),
         Row("agents.3.function", "jobs:elsewhere", lambda run: not run.saw("elsewhere")),

@@ -203,7 +203,6 @@ class StoreView:
 
         `conversation` lists the work of a model in the same way. `usage` adds up its calls in up to 300 tasks of the
         tree, and says whether that `is_partial`. `unreceived_events` counts by name the events that it has not taken.
-        `retry_warning` is what to know before resuming a task that has failed, or None.
         """
         if limit < 1:
             raise ValueError(f"limit must be at least 1, not {limit!r}")
@@ -224,17 +223,18 @@ class StoreView:
             "conversation": describe_conversation(self.store, task._record, limit),
             "usage": total_usage(self.store, tree[:_MAX_SUMMED]) | {"is_partial": len(tree) > _MAX_SUMMED},
             "unreceived_events": unreceived(self.store, task._record),
-            "retry_warning": self._retry_warning(task._record),
             "progress": {
                 "items": [{"position": position, "value": value} for position, value in emitted],
                 "omitted": emitted[0][0] - 1 if emitted else 0,
             },
         }
 
-    def _retry_warning(self, task: TaskRecord) -> str | None:
+    def retry_warning(self, summary: TaskSummary) -> str | None:
+        """Return what to know before resuming a task that has failed, or None."""
+        task = summary._record
         try:
             return retry_warning(self.store, journal_id(task.id, task.constraints)) if task.has_failed else None
-        except StoreCorruption:  # `steps` has the error
+        except StoreCorruption:  # the retry reports it
             return None
 
     def _tree(self, siblings: list[TaskRecord], limit: int, depth: int = 0) -> list[dict[str, Plain]]:

@@ -271,7 +271,7 @@ def retry(task_ids: tuple[str, ...], fresh: bool, changed: bool, wait: float | N
         latest, task = view.latest_retry(task_id), view.task(task_id)
         warning = None
         if task is not None and latest is None and not fresh:  # first: a worker may soon go on with the journal
-            warning = view.describe_work(task, limit=1)["retry_warning"]
+            warning = view.retry_warning(task)
         # This submits nothing if there is a copy.
         copy_id = manager.requeue(task_id, by=current_user(), fresh=fresh, changed=changed)
         if warning:
