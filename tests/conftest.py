@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import signal
 import tempfile
@@ -61,6 +62,12 @@ class ByFile(LoadFileScheduling):  # type: ignore[misc]  # xdist ships no types
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> ByFile:
     return ByFile(config, log)
+
+
+def pytest_runtest_teardown() -> None:
+    """Undo the level that a run in this process gives to one logger, or later tests would see its lines."""
+    if (logger := logging.getLogger("converge.coordination.retention")).level:
+        logger.setLevel(logging.NOTSET)
 
 
 def pytest_collectstart() -> None:
