@@ -564,3 +564,18 @@ async def test_a_cleanup_gets_past_changed_arguments_or_fails(shop, text, is_fol
     cleanup = shop.tasks.get_task(f"{shop.task_id}~cleanup")
     assert shop.world.effects == ("mail:1 pay refund" if is_followed else "mail:1 pay")
     assert cleanup.error is None if is_followed else "cannot get to where the task was" in cleanup.error
+
+
+@virtual
+async def test_a_cleanup_fails_if_its_replay_raises_before_the_place_of_the_cancel(shop):
+    shop.start(text := CLEANUPS["finally"][0])
+    await shop.work()
+    shop.deploy(program("{}['setting']\n" + text))
+    shop.tasks.cancel_task(shop.task_id)
+    await shop.work(10)
+    cleanup = shop.tasks.get_task(f"{shop.task_id}~cleanup")
+    assert (shop.world.effects, cleanup.error) == ("pay", "KeyError: 'setting'")
+    shop.deploy(program(text))
+    shop.tasks.requeue(cleanup.id)
+    await shop.work(10)
+    assert shop.world.effects == "pay refund"

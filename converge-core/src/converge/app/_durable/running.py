@@ -104,7 +104,7 @@ class Run:
         body = call_user_code(work, task) if replay.cleanup is None else self._clean_up(work, task)
         replay.main = main = asyncio.Task(body, context=context)
         replay.body.branches[main] = replay.body.root
-        main.add_done_callback(lambda _, changed=replay.body.changed: changed.set())  # type: ignore[misc]
+        main.add_done_callback(lambda _, changed=replay.body.changed: changed.set())  # type: ignore[misc]  # its type is unknown
         if replay.cleanup is not None:
             replay.order.cancel_at_end(replay.loop_events.cancel_body)
 
@@ -205,7 +205,9 @@ class Run:
         replay = self._replay
         error = None if replay.main.cancelled() else replay.main.exception()
         failed = [] if error is None else [slot for slot in replay.failures.escaped(error) if cleanup.is_owed(slot)]
-        if error is not None and _restart_in(error) is None and (failed or CANCEL in self._writer.log.marks):
+        is_cut_short = replay.facts.next_call() is not None  # the replay has failed before the place of the cancel
+        was_cancelled = CANCEL in self._writer.log.marks
+        if error is not None and _restart_in(error) is None and (failed or is_cut_short or was_cancelled):
             self._record({slot: {"again": True} for slot in failed if replay.has_failed(slot)})
             raise error
         changes: dict[str, Entry] = {}
