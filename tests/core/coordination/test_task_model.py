@@ -17,7 +17,7 @@ from converge.coordination._tasks.record import TaskRecord
 from converge.coordination._tasks.store import TaskStore
 from converge.coordination._tasks.timers import Timers
 from converge.coordination.errors import ClaimLost, InvalidTransition
-from converge.coordination.task_manager import Claim, TaskManager
+from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
 from tests.thorough import THOROUGH, examples
@@ -357,13 +357,9 @@ MUTANTS = {
     "attempts are not bounded": (TaskRecord, "max_attempts", 1_000),
     "an end is not final": (TaskRecord, "is_open", True),
     "an entry is lost": (TaskStore, "records", without_the_last),
-    "a claim is forgotten": (
-        ClaimBook,
-        "remember",
-        lambda book, record, *_: Claim(record.id, "a", record.attempt, 0.0),
-    ),
+    "a claim is forgotten": (ClaimBook, "remember", lambda *_: None),
     "the heads keep what they had": (LaneHeads, "apply", lambda heads, changes: set()),
-    "the mirror is not updated": (TaskMirror, "update", lambda mirror, record, version: None),
+    "the mirror is not updated": (TaskMirror, "update", lambda mirror, stored: None),
 }
 
 

@@ -36,7 +36,7 @@ from converge.app._schedule import Timetable
 from converge.app._typed_function import AppFunction, TypedFunction
 from converge.app._worker import Worker
 from converge.application._registry import Registered
-from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS
+from converge.coordination._tasks.rules import DEFAULT_MAX_ATTEMPTS
 from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC
 from converge.core._budgets import check_budget
 from converge.core._digits import DIGITS

@@ -37,13 +37,13 @@ from converge.coordination._tasks.moves import (
 from converge.coordination._tasks.planner import MovePlanner, check_agent
 from converge.coordination._tasks.progress import ProgressCounter, TaskProgress
 from converge.coordination._tasks.ready import ANYTHING, AgentFilter, Filter
-from converge.coordination._tasks.record import Claim, FailedAttempt, TaskEvent, TaskRecord, retry_id
+from converge.coordination._tasks.record import OPEN, Claim, FailedAttempt, TaskEvent, TaskRecord, retry_id
 from converge.coordination._tasks.store import TaskStore, id_of
 from converge.coordination._tasks.terms import Terms
 from converge.coordination._tasks.writer import Change, Changed, TaskWriter, raised
 from converge.coordination.errors import ClaimLost, InvalidTransition, UnknownTask
 from converge.core._deprecated import keep_old_names
-from converge.core._lineage import first_id, journal_id, parent_of
+from converge.core._lineage import first_id, journal_id
 from converge.core._store.memory import MemoryStore
 from converge.core._store.task_layout import EVENTS, HELD, JOURNAL, LIMITED, PREFIX, held_lane, milliseconds, owned
 from converge.core.clock import AwakeClock, Clock, SystemClock
@@ -152,21 +152,11 @@ class TaskManager:
         """
         tasks = [*tasks]
         new = self._planner.new_records(tasks, get_current_traceparent())
-        self._cancel_replaced(new.values())
-        self._cache.mirror.begin_submit(tasks)
-        try:
-            changes = [self._planner.submission(record) for record in new.values()]
-            stored = self._writer.apply(changes, as_one=True)
-            self._share(changes, stored)
-            results = dict(zip(new, stored, strict=True))
-            for task in tasks:
-                if isinstance(result := results[task.id], Changed):
-                    self._cache.mirror.accept(task, result.record, result.version)
-        finally:
-            self._cache.mirror.end_submit(tasks)
+        stored = self._apply([*map(self._planner.submission, new.values())], tasks, as_one=True)
         self._finish(stored)
         for result in stored:
-            raised(result)
+            if isinstance(result, Exception):
+                raise result
         return [task.id for task in tasks]
 
     def get_task(self, task_id: str) -> Task | None:
@@ -618,7 +608,7 @@ class TaskManager:
         if fresh and "cleans_up" in record.constraints:
             raise InvalidTransition(f"task {task_id} is a cleanup, which cannot start over; retry it as it is", task_id)
         copy = self._tasks.one_whole(record).to_first_task(retry_id(task_id))
-        if record._number("finish_by", math.inf) <= self._clock.time():
+        if record.rules.number("finish_by", math.inf) <= self._clock.time():
             del copy.constraints["finish_by"]
         self._dependents.settle([task_id])  # or the copy could attach to subtasks that are about to be cancelled
         copy.constraints["resumes"] = journal_id(task_id, record.constraints)
@@ -823,20 +813,28 @@ class TaskManager:
                 lock = self._claiming  # or a second thread of the agent could take over what the first is claiming
             elif isinstance(move, SubmitMove):
                 submitted.append(move.task)
-        if submitted:
-            self._cancel_replaced(change.new for change in changes if change.new is not None)
-            self._cache.mirror.begin_submit(submitted)
-        try:
-            with lock:
-                changed = self._writer.apply(changes)
-            if submitted:
-                self._share(changes, changed)
-            for index, place in enumerate(places):
-                results[place] = self._planner.result_of(moves[place], changed[index])
-        finally:
-            if submitted:
-                self._cache.mirror.end_submit(submitted)
+        with lock:
+            changed = self._apply(changes, submitted)
+        for place, result in zip(places, changed, strict=True):
+            results[place] = self._planner.result_of(moves[place], result)
         self._finish(changed)
+        return results
+
+    def _apply(
+        self, changes: Sequence[Change], submitted: Sequence[Task], *, as_one: bool = False
+    ) -> list[Changed | Exception]:
+        """Apply changes like `TaskWriter.apply`, and keep the `submitted` objects up to date from then on."""
+        if not submitted:
+            return self._writer.apply(changes, as_one=as_one)
+        results: list[Changed | Exception] = []
+        self._cancel_replaced([change.new for change in changes if change.new is not None])
+        self._cache.mirror.begin_submit(submitted)
+        try:
+            results = self._writer.apply(changes, as_one=as_one)
+            self._share(changes, results)
+        finally:
+            stored = {each.record.id: each for each in results if isinstance(each, Changed)}
+            self._cache.mirror.end_submit(submitted, stored)
         return results
 
     def _share(self, changes: Sequence[Change], results: list[Changed | Exception]) -> None:
@@ -874,9 +872,9 @@ class TaskManager:
         for result in results:
             if isinstance(result, Changed) and result.stored:
                 record, has_changed = result.record, True
-                if not record.attempt and (parent := parent_of(record.constraints)) is not None:
+                if not record.attempt and (parent := record.rules.parent) is not None:
                     ended[parent.id] = None
-                if not record.is_open or has_ended_attempt(record):
+                if record.state not in OPEN or (record.attempt and has_ended_attempt(record)):
                     ended[record.id] = None
                 elif record.depends_on and not record.attempt:
                     ended |= dict.fromkeys(record.depends_on)

@@ -32,6 +32,9 @@ __all__ = [
     "Vote",
 ]
 
+# For what only a worker's job knows. Its `_attempt` keeps a late ending from ending a newer attempt of the same agent.
+_UNSTORED = {"converge.stored": False}
+
 
 class Decision:
     """Base class of all decisions. An `ActionPolicy` allows or refuses them by the names of their classes."""
@@ -87,6 +90,7 @@ class ReportTask(Decision):
 
     task_id: str
     result: Plain
+    _attempt: int | None = field(default=None, kw_only=True, repr=False, eq=False, alias="_attempt", metadata=_UNSTORED)
 
 
 @frozen
@@ -102,8 +106,9 @@ class FailTask(Decision):
     retry: bool = True
     details: str | None = field(default=None, kw_only=True, repr=False)
     _error_types: Sequence[str] = field(
-        default=(), kw_only=True, repr=False, eq=False, alias="_error_types", metadata={"converge.stored": False}
+        default=(), kw_only=True, repr=False, eq=False, alias="_error_types", metadata=_UNSTORED
     )
+    _attempt: int | None = field(default=None, kw_only=True, repr=False, eq=False, alias="_attempt", metadata=_UNSTORED)
 
 
 @frozen
@@ -118,6 +123,7 @@ class ReleaseTask(Decision):
     task_id: str
     after_sec: float = field(default=0.0, kw_only=True)
     waits_for: str | None = field(default=None, kw_only=True, repr=False)
+    _attempt: int | None = field(default=None, kw_only=True, repr=False, eq=False, alias="_attempt", metadata=_UNSTORED)
 
 
 @frozen

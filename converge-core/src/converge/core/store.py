@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Self
 
 from converge.core._store.lanes import FeedLanes, LaneEntry, Lanes, lane_of
 from converge.core._store.notices import FileNotices, Notices, Notifier, as_of_now, narrowed
+from converge.core._store.packing import CheckedWrites
 from converge.core._store.updates import resolve
 from converge.core.errors import (
     CursorExpired,
@@ -25,7 +26,7 @@ from converge.core.errors import (
     StoreError,
     VersionConflict,
 )
-from converge.core.plain import Plain, check
+from converge.core.plain import Plain, check, pack, repack
 
 if TYPE_CHECKING:
     import builtins
@@ -50,6 +51,7 @@ __all__ = [
     "check_item",
     "check_key",
     "lane_of",
+    "pack_writes",
     "update",
     "versioned",
 ]
@@ -100,6 +102,23 @@ def check_key(key: str) -> str:
     if size > MAX_KEY_BYTES:
         raise ValueError(f"the store key {key[:40]!r}… has {size} bytes; at most {MAX_KEY_BYTES} are allowed")
     return key
+
+
+def pack_writes(writes: Iterable[Write]) -> list[tuple[bytes, bytes, int, bytes, int]]:
+    """Return the key, msgpack, expected version, lane (b"" for none) and rank of each write. For store authors.
+
+    Raises like `check_item`. It is faster than `pack` for the writes of tasks, so pass `writes` on as they came.
+    """
+    rows = []
+    encode = repack if type(writes) is CheckedWrites else pack
+    for key, value, expected in writes:
+        try:
+            packed = encode(value)
+        except TypeError:
+            packed = pack(value)  # its error has the path
+        lane, rank = lane_of(value) or ("", 0)
+        rows.append((check_key(key).encode(), packed, expected, lane.encode(), rank))
+    return rows
 
 
 def check_item(key: str, value: Plain) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import uuid
 from enum import Enum
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any
 
 from attrs import define, field
 
@@ -42,6 +42,7 @@ class TaskState(Enum):
 
 
 _KEYED = uuid.UUID("6f0d5c5e-6b0e-5a59-9a43-6d2f2c6c1f7a")  # the name space of ids that come from a key
+_STR_ALONE = frozenset({str})
 _FINAL = frozenset({TaskState.COMPLETED, TaskState.FAILED, TaskState.CANCELLED})
 
 
@@ -52,6 +53,8 @@ def _random_id() -> str:
 
 
 def _names(capabilities: Iterable[Capability | str]) -> list[str]:
+    if type(capabilities) is list and _STR_ALONE.issuperset(map(type, capabilities)):
+        return capabilities.copy()
     if isinstance(capabilities, str):
         raise TypeError(f'required_capabilities is a list of names; write ["{capabilities}"]')
     names = [item.name if isinstance(item, Capability) else item for item in capabilities]
@@ -112,12 +115,12 @@ class Task(_WithExactResult):
     submitted_by: str | None = field(default=None, kw_only=True)
 
     def __attrs_post_init__(self) -> None:
-        given: str | None = cast("str | None", self.id)
+        given: Any = self.id  # None unless the caller has named one
         derived = None if self.idempotency_key is None else str(uuid.uuid5(_KEYED, self.idempotency_key))
         if derived is not None and given not in (None, derived):
             raise ValueError(f"the idempotency key {self.idempotency_key!r} gives the id {derived}, not {given!r}")
         if given is None:
-            self.id = derived or _random_id()
+            object.__setattr__(self, "id", derived or _random_id())
         if type(self.result) is dict:
             self._take_result(self.result)
 

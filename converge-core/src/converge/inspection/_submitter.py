@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import IO, TYPE_CHECKING, Any, Final, cast
 
-from converge.coordination._tasks.record import DEFAULT_MAX_ATTEMPTS, TaskRecord, pack_request
+from converge.coordination._tasks.record import TaskRecord, pack_request
+from converge.coordination._tasks.rules import DEFAULT_MAX_ATTEMPTS
 from converge.coordination._tasks.terms import FUNCTION_CONSTRAINTS, function_constraints
 from converge.core._digits import DIGITS, split_digits
 from converge.core._exact_form import refuse_exact

@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from functools import cached_property
 from itertools import groupby
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, TypeAlias
 
 from attrs import Attribute, field, frozen, validators
@@ -16,6 +17,7 @@ from converge.coordination.ballots import BallotBox
 from converge.coordination.errors import MoveRefused, UnknownPool
 from converge.coordination.task_manager import (
     CancelMove,
+    Claim,
     ClaimMove,
     FailMove,
     Filter,
@@ -65,7 +67,7 @@ if TYPE_CHECKING:
     from converge.coordination.delegation import DelegationProtocol
     from converge.coordination.negotiation import NegotiationProtocol
     from converge.coordination.pool_manager import PoolManager
-    from converge.coordination.task_manager import Claim, TaskManager
+    from converge.coordination.task_manager import TaskManager
     from converge.core.message import Message
     from converge.core.plain import Plain
     from converge.core.store import Store
@@ -222,6 +224,7 @@ class StandardExecutor:
         )
         self._node, self._capabilities = node, capabilities
         self._approvals, self._rates = approvals, limits
+        self._has_policies = any(each is not None for each in (self._limits, self._actions, limits))
         self._protocols = ProtocolHandlers(agent_id, bidding_protocols, negotiation_protocol, delegation_protocol)
         self._on_store = (
             call_directly
@@ -243,8 +246,8 @@ class StandardExecutor:
             self._rates.begin_turn()
             if self._rates.shared:
                 await self._on_store(self._rates.reserve, decisions)
-        for (needs_approval, way), run in groupby(decisions, key=self._way):
-            neighbours = [*run]
+        for (needs_approval, way), run in groupby(zip(self._ways(decisions), decisions, strict=True), itemgetter(0)):
+            neighbours = [decision for _, decision in run]
             if needs_approval:
                 outcomes += await self._on_store(self._hold, neighbours)
             elif way == "on_store":
@@ -294,9 +297,12 @@ class StandardExecutor:
             route = self._found[kind] = _Route(kind.__name__, _no_handler) if found is None else found
         return route
 
-    def _way(self, decision: Decision) -> tuple[bool, str]:
-        route = self._route(decision)
-        return self._approvals is not None and self._approvals.needs(route.name, decision), route.way
+    def _ways(self, decisions: Sequence[Decision]) -> Iterable[tuple[bool, str]]:
+        """Return whether each decision needs approval, and the way of its route."""
+        routes = {kind: self._route(each) for kind, each in {type(each): each for each in decisions}.items()}
+        if (gate := self._approvals) is None:
+            return [(False, routes[type(each)].way) for each in decisions]
+        return ((gate.needs(routes[type(each)].name, each), routes[type(each)].way) for each in decisions)
 
     # -- how decisions are executed; each has an outcome, whatever its handler raises
 
@@ -315,10 +321,10 @@ class StandardExecutor:
 
     def _handle(self, decision: Decision) -> Any:  # noqa: ANN401  # depends on the handler
         """Return what a built-in handler returns, or the outcome if the decision is refused or fails."""
-        if (refusal := self._refusal(decision)) is not None:
+        if self._has_policies and (refusal := self._refusal(decision)) is not None:
             return refusal
         try:
-            return self._route(decision).handler(decision)
+            return self._found[type(decision)].handler(decision)
         except BaseException as error:  # noqa: BLE001  # becomes the outcome; nothing awaits here
             return _failure(decision, as_exception(error), by_store=True)
 
@@ -492,16 +498,20 @@ class StandardExecutor:
         return ClaimMove(self.agent_id, decision.task_id, self._filters[needs_pools])
 
     def _report(self, decision: ReportTask) -> Move:
-        self._task_manager()
-        return ReportMove(self.agent_id, decision.task_id, decision.result)
+        return ReportMove(self.agent_id, decision.task_id, decision.result, self._claim_of(decision))
 
     def _fail(self, decision: FailTask) -> Move:
-        self._task_manager()
-        return FailMove(self.agent_id, decision.task_id, decision.reason, decision.retry, None, decision._error_types)
+        claim = self._claim_of(decision)
+        return FailMove(self.agent_id, decision.task_id, decision.reason, decision.retry, claim, decision._error_types)
 
     def _release(self, decision: ReleaseTask) -> Move:
+        claim = self._claim_of(decision)
+        return ReleaseMove(self.agent_id, decision.task_id, decision.after_sec, claim, decision.waits_for)
+
+    def _claim_of(self, ending: ReportTask | FailTask | ReleaseTask) -> Claim | None:
+        """Return the claim of the attempt that `ending` names, if it names one."""
         self._task_manager()
-        return ReleaseMove(self.agent_id, decision.task_id, decision.after_sec, waits_for=decision.waits_for)
+        return None if ending._attempt is None else Claim(ending.task_id, self.agent_id, ending._attempt, 0.0)
 
     def _cancel(self, decision: CancelTask) -> Move:
         self._task_manager()

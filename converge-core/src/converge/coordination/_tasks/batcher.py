@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, cast
 
 from converge.coordination._tasks.moves import ClaimMove, Move, MoveResult, ReportMove, SubmitMove
@@ -109,7 +110,6 @@ class TaskBatcher:
                 wanted.append(moves())
             except Exception as error:  # noqa: BLE001  # of this request alone
                 wanted.append(error)
-        results = iter(
-            self._tasks.carry_out(move for each in wanted if not isinstance(each, Exception) for move in each)
-        )
-        return [each if isinstance(each, Exception) else [next(results) for _ in each] for each in wanted]
+        together = [move for each in wanted if not isinstance(each, Exception) for move in each]
+        results = iter(self._tasks.carry_out(together))
+        return [each if isinstance(each, Exception) else [*islice(results, len(each))] for each in wanted]

@@ -16,6 +16,7 @@ from converge.coordination._tasks.claims import ClaimBook
 from converge.coordination._tasks.heads import LaneHeads
 from converge.coordination._tasks.mirror import TaskMirror
 from converge.coordination._tasks.ready import ReadyTasks
+from converge.coordination._tasks.record import ASSIGNED
 from converge.coordination._tasks.sightings import Sightings
 from converge.coordination._tasks.timers import Timers
 from converge.core._store.task_layout import ENDED, HELD, LATER, NEEDS, READY, TASK, WAKE_UPS
@@ -23,7 +24,7 @@ from converge.core.errors import CursorExpired, StoreUnavailable
 from converge.core.plain import MAX_INT
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._tasks.store import TaskStore
@@ -71,7 +72,7 @@ class TaskCache:
         self.wake_ups_seen = 0  # grows whenever a wake-up may have been written
         self.unlabelled_seen = 0  # grows whenever an older release may have written a task
         self.on_changes: Callable[[list[LaneEntry] | None], None] = lambda _: None  # None: they were skipped
-        self._unconfirmed: dict[str, TaskRecord] = {}  # claims whose write has an unknown outcome, by task
+        self.unconfirmed: dict[str, TaskRecord] = {}  # claims whose write has an unknown outcome, by task
         self._read_to = 0  # like `cursor`, but set before the changes are applied
         self._overtaken: set[str] = set()  # tasks whose claim the feed may have passed before it was noted
         self._was_behind = False
@@ -129,28 +130,27 @@ class TaskCache:
             self._refresh(self._tasks.versions(task_ids))
         return bool(task_ids)
 
-    def note_stored(self, record: TaskRecord, version: int) -> None:
-        """Update claims and submitted objects after this manager has stored a record."""
-        self._note(record, version)
-        if record.is_assigned and not record.is_awarded:
-            self.claims.remember(record, self._clock.monotonic(), version)
-            if self._read_to > version:
-                self._overtaken.add(record.id)
-        elif record.waits_for is not None:  # parked by its holder, so no late report will come
-            self.claims.forget(record.id)
+    def note_stored(self, stored: Sequence[tuple[TaskRecord, int]]) -> None:
+        """Update claims and submitted objects after this manager has stored these records with these versions."""
+        self._note(stored)
+        claimed = [each for each in stored if each[0].state == ASSIGNED and each[0].claimed_at is not None]
+        self.claims.remember(claimed, self._clock.monotonic())
+        self._overtaken.update([record.id for record, version in claimed if self._read_to > version])
+        # A parked task was released by its holder, so no late report will come.
+        self.claims.forget([record.id for record, _ in stored if record.waits_for is not None])
 
     def note_unconfirmed(self, record: TaskRecord) -> None:
         """Watch for a claim whose write has an unknown outcome. It may appear at any later time."""
-        self._unconfirmed[record.id] = record
+        self.unconfirmed[record.id] = record
         self._overtaken.add(record.id)
 
     def confirm(self, record: TaskRecord) -> None:
         """Adopt the claim in a stored record if it is our own write whose outcome was unknown."""
-        written = self._unconfirmed.get(record.id)
+        written = self.unconfirmed.get(record.id)
         if written is not None and (record.attempt >= written.attempt or not record.is_open):
-            self._unconfirmed.pop(record.id, None)
+            self.unconfirmed.pop(record.id, None)
             if record == written:
-                self.claims.remember(record, self._clock.monotonic())
+                self.claims.remember([(record, 0)], self._clock.monotonic())
 
     def _follow(self) -> bool:
         if self.cursor is None or self.heads.is_cluttered:
@@ -196,7 +196,7 @@ class TaskCache:
         self.edges_seen += 1
         self.unlabelled_seen += 1
         self.wake_ups_seen += 1
-        own = sorted({*self.mirror.ids(), *self.claims.task_ids(), *self._unconfirmed})
+        own = sorted({*self.mirror.ids(), *self.claims.task_ids(), *self.unconfirmed})
         versions = self._tasks.versions([*own, *self._watched])
         self._refresh({task_id: versions.get(task_id, MAX_INT) for task_id in own})
         self._watched = dict(self._watched.items() & versions.items())
@@ -220,7 +220,7 @@ class TaskCache:
             task_id: version
             for task_id, version in versions.items()
             if self.claims.is_behind(task_id, version)
-            or task_id in self._unconfirmed
+            or task_id in self.unconfirmed
             or self.mirror.is_behind(task_id, version)
         }
         if not wanted:
@@ -229,17 +229,17 @@ class TaskCache:
         found = self._tasks.read_at(wanted)
         for task_id, before in holders.items():
             if task_id in found:
-                self._note(*found[task_id])
+                self._note([found[task_id]])
             else:
-                self.claims.forget(task_id)
-                self._unconfirmed.pop(task_id, None)
+                self.claims.forget([task_id])
+                self.unconfirmed.pop(task_id, None)
             if before != (after := self.claims.holders_of(task_id)):
                 self._concern(HELD + agent_id for agent_id in (*before, *after))
 
-    def _note(self, record: TaskRecord, version: int) -> None:
-        self.mirror.update(record, version)
-        self.claims.see(record)
-        if self._unconfirmed:
+    def _note(self, records: Sequence[tuple[TaskRecord, int]]) -> None:
+        self.mirror.update(records)
+        self.claims.see(records)
+        for record, _ in records if self.unconfirmed else ():
             self.confirm(record)
 
     def _concern(self, lanes: Iterable[str]) -> None:

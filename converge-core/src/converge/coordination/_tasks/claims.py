@@ -6,10 +6,16 @@ import math
 import threading
 from typing import TYPE_CHECKING
 
+from converge.coordination._tasks.record import OPEN
+
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
     from converge.coordination._tasks.record import Claim, TaskRecord
 
 __all__ = ["ClaimBook"]
+
+_NO_CLAIMS: Mapping[str, Claim] = {}
 
 
 class ClaimBook:
@@ -27,22 +33,22 @@ class ClaimBook:
 
     def get(self, agent_id: str, task_id: str) -> Claim | None:
         """Return the latest claim of the agent on the task."""
-        with self._lock:
-            return self._claims.get(task_id, {}).get(agent_id)
+        return self._claims.get(task_id, _NO_CLAIMS).get(agent_id)
 
-    def remember(self, record: TaskRecord, monotonic: float, version: int = 0) -> Claim:
-        """Record and return the claim of an ASSIGNED record. A later known claim is not replaced."""
-        claim = record.to_claim()
+    def remember(self, claimed: Iterable[tuple[TaskRecord, int]], monotonic: float) -> None:
+        """Record the claims of ASSIGNED records, with their versions. A later known claim is not replaced."""
         with self._lock:
-            of_task = self._claims.setdefault(record.id, {})
-            known = of_task.get(claim.agent_id)
-            if known is None or (known.attempt, known.expires_at) < (claim.attempt, claim.expires_at):
-                of_task[claim.agent_id] = claim
-                self._written[record.id] = version
-                self._held.setdefault(claim.agent_id, {})[claim.task_id] = record
-                if self._begun.get(record.id, (0, 0.0))[0] < claim.attempt:
-                    self._begun[record.id] = claim.attempt, monotonic
-        return claim
+            for record, version in claimed:
+                claim = record.to_claim()
+                task_id, agent_id = claim.task_id, claim.agent_id
+                of_task = self._claims.setdefault(task_id, {})
+                known = of_task.get(agent_id)
+                if known is None or (known.attempt, known.expires_at) < (claim.attempt, claim.expires_at):
+                    of_task[agent_id] = claim
+                    self._written[task_id] = version
+                    self._held.setdefault(agent_id, {})[task_id] = record
+                    if self._begun.get(task_id, (0, 0.0))[0] < claim.attempt:
+                        self._begun[task_id] = claim.attempt, monotonic
 
     def begin(self, claim: Claim, monotonic: float) -> None:
         """Set the monotonic start time of a claim's attempt."""
@@ -66,25 +72,24 @@ class ClaimBook:
         with self._lock:
             return [*self._held.get(agent_id, {}).values()]
 
-    def see(self, record: TaskRecord) -> None:
-        """Update the claims on a task from a record that was stored or read."""
-        if record.id not in self._claims:
-            return
-        if not record.is_open:
-            self.forget(record.id)
-            return
+    def see(self, records: Iterable[tuple[TaskRecord, int]]) -> None:
+        """Update the claims on tasks from records that were stored or read."""
+        known = [record for record, _ in records if record.id in self._claims]
+        self.forget([record.id for record in known if record.state not in OPEN])
         with self._lock:
-            for claim in self._claims.get(record.id, {}).values():
-                if record.attempt >= claim.attempt and not _is_of(record, claim):
-                    self._remove_held(claim)
+            for record in known:
+                for claim in self._claims.get(record.id, _NO_CLAIMS).values():
+                    if record.attempt >= claim.attempt and not _is_of(record, claim):
+                        self._remove_held(claim)
 
-    def forget(self, task_id: str) -> None:
-        """Drop the claims on a task that has ended or was deleted."""
+    def forget(self, task_ids: Iterable[str]) -> None:
+        """Drop the claims on tasks that have ended or were deleted."""
         with self._lock:
-            for claim in self._claims.pop(task_id, {}).values():
-                self._remove_held(claim)
-            self._begun.pop(task_id, None)
-            self._written.pop(task_id, None)
+            for task_id in task_ids:
+                for claim in self._claims.pop(task_id, _NO_CLAIMS).values():
+                    self._remove_held(claim)
+                self._begun.pop(task_id, None)
+                self._written.pop(task_id, None)
 
     def holders_of(self, task_id: str) -> list[str]:
         """Return the agents that hold the task by a claim made here, as far as this manager has seen."""

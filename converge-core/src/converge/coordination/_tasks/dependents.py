@@ -6,7 +6,7 @@ import logging
 from collections import defaultdict, deque
 from typing import TYPE_CHECKING, Any
 
-from converge.coordination._tasks.record import TaskRecord
+from converge.coordination._tasks.record import ASSIGNED, TaskRecord
 from converge.coordination._tasks.writer import Change, raised
 from converge.coordination.errors import UnknownTask
 from converge.core._lineage import digest, parent_of
@@ -289,7 +289,7 @@ class Dependents:
 
 def has_ended_attempt(record: TaskRecord) -> bool:
     """Return whether an open task was worked on before its present attempt, if any."""
-    return record.attempt > record.is_assigned
+    return record.attempt > (record.state == ASSIGNED)
 
 
 def _key_of(needed: str, action: str, target: str, attempt: int | None) -> str:

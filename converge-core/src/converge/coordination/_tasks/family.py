@@ -43,7 +43,7 @@ class Family:
         """Return the open subtasks that earlier attempts of their parents submitted for the same calls as `new`."""
         calls: defaultdict[tuple[str, int], set[str]] = defaultdict(set)
         for record in new:
-            parent = parent_of(record.constraints)
+            parent = record.rules.parent
             is_own = record.idempotency_key is None and "once_key" in record.constraints
             if parent is not None and parent.attempt is not None and parent.attempt > 1 and is_own:
                 calls[parent.id, parent.attempt].add(call_prefix(parent.id, record.constraints))

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from operator import itemgetter
 from typing import TYPE_CHECKING
+
+from converge.coordination._tasks.record import OPEN
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -23,25 +25,27 @@ class EndedTasks:
 
     def __init__(self) -> None:
         self._kinds: set[str] = set()
-        self._counts: Counter[tuple[str, str]] = Counter()
-        self._seconds: Counter[tuple[str, str]] = Counter()
+        self._totals: defaultdict[tuple[str, str], list[float]] = defaultdict(lambda: [0, 0.0])  # tasks and seconds
 
-    def add(self, record: TaskRecord) -> None:
-        """Count a task. Its time is that from the last claim to the end."""
-        kind = _kind(record)
-        if kind not in self._kinds:
-            if len(self._kinds) < _MAX_KINDS:
-                self._kinds.add(kind)
-            else:
-                kind = _OTHER
-        key = kind, record.state
-        self._counts[key] += 1
-        if record.claimed_at is not None:
-            self._seconds[key] += max(0.0, record.ended_at - record.claimed_at)  # type: ignore[assignment]  # Counter is typed for int
+    def add(self, records: Iterable[TaskRecord]) -> None:
+        """Count those of `records` that have just ended. The time of a task is that from its last claim to its end."""
+        for record in records:
+            if record.state in OPEN or record.retried:
+                continue
+            kind = _kind(record)
+            if kind not in self._kinds:
+                if len(self._kinds) < _MAX_KINDS:
+                    self._kinds.add(kind)
+                else:
+                    kind = _OTHER
+            totals = self._totals[kind, record.state]
+            totals[0] += 1
+            if record.claimed_at is not None:
+                totals[1] += max(0.0, record.ended_at - record.claimed_at)
 
     def __iter__(self) -> Iterator[tuple[str, str, int, float]]:
         """Iterate over (kind, state, number of tasks, total seconds)."""
-        return iter([(*key, count, self._seconds[key]) for key, count in self._counts.items()])
+        return iter([(*key, int(count), seconds) for key, (count, seconds) in self._totals.items()])
 
 
 def oldest_by_kind(records: Iterable[TaskRecord]) -> dict[str, float]:

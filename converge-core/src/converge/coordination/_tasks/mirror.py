@@ -5,31 +5,29 @@ from __future__ import annotations
 import threading
 import weakref
 from collections import deque
-from functools import partial
 from typing import TYPE_CHECKING
 
-from attrs import define, field
-
-from converge.coordination._tasks.record import TaskRecord
-from converge.core.task import Task
+from converge.coordination._tasks.record import OPEN
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination._tasks.writer import Changed
+    from converge.core.task import Task
 
 __all__ = ["TaskMirror"]
 
 
-@define
 class _Followed:
-    version: int = 0
-    objects: list[weakref.ref[Task]] = field(factory=list)
-    submitting: int = 0  # how many submissions of this id are in progress
-    newest: TaskRecord | None = None  # the latest state that arrived during one
-    ended: bool = False
+    __slots__ = ("ended", "newest", "objects", "submitting", "version")
 
-    @property
-    def is_needed(self) -> bool:
-        return bool(self.submitting or (self.objects and not self.ended))
+    def __init__(self) -> None:
+        self.version = 0
+        self.objects: list[weakref.KeyedRef[str, Task]] = []
+        self.submitting = 0  # how many submissions of this id are in progress
+        self.newest: TaskRecord | None = None  # the latest state that arrived during one
+        self.ended = False
 
 
 class TaskMirror:
@@ -42,48 +40,44 @@ class TaskMirror:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._followed: dict[str, _Followed] = {}
-        self._dropped: deque[str] = deque()  # filled by weakref callbacks, which run at any moment and so take no lock
+        self._dropped: deque[weakref.KeyedRef[str, Task]] = deque()  # by callbacks, which can take no lock
 
     def begin_submit(self, tasks: Sequence[Task]) -> None:
-        """Keep the states of these tasks that arrive between their write and `accept`, until `end_submit`."""
+        """Keep the states of these tasks that arrive between their write and `end_submit`."""
         with self._lock:
             self._clean()
             for task in tasks:
                 self._followed.setdefault(task.id, _Followed()).submitting += 1
 
-    def end_submit(self, tasks: Sequence[Task]) -> None:
-        """Undo `begin_submit`, whether or not the tasks were stored."""
+    def end_submit(self, tasks: Sequence[Task], stored: Mapping[str, Changed]) -> None:
+        """Undo `begin_submit`, and start to update those of `tasks` that are `stored`."""
         with self._lock:
             for task in tasks:
                 followed = self._followed[task.id]
+                if (found := stored.get(task.id)) is not None:
+                    if not followed.objects or all(reference() is not task for reference in followed.objects):
+                        followed.objects.append(weakref.KeyedRef(task, self._dropped.append, task.id))
+                    if found.version >= followed.version:
+                        self._update(followed, found.record, found.version)
+                    elif followed.newest is not None:
+                        followed.newest.mirror_into(task)
                 followed.submitting -= 1
                 if not followed.submitting:
                     followed.newest = None
-                    if not followed.is_needed:
+                    if followed.ended or not followed.objects:
                         del self._followed[task.id]
 
-    def accept(self, task: Task, record: TaskRecord, version: int) -> None:
-        """Start to update `task`, which the store holds as `record`. Call it before `end_submit`."""
-        with self._lock:
-            followed = self._followed[task.id]
-            if not followed.objects or all(reference() is not task for reference in followed.objects):
-                followed.objects.append(weakref.ref(task, partial(_note_dropped, self._dropped, task.id)))
-            if version >= followed.version:
-                self._update(followed, record, version)
-            elif followed.newest is not None:
-                followed.newest.mirror_into(task)
-
-    def update(self, record: TaskRecord, version: int) -> None:
-        """Copy a stored state into the objects of its task."""
+    def update(self, stored: Iterable[tuple[TaskRecord, int]]) -> None:
+        """Copy stored states into the objects of their tasks."""
         if not self._followed:
             return
         with self._lock:
-            if self._dropped:
-                self._clean()
-            followed = self._followed.get(record.id)
-            if followed is not None and version > followed.version:
-                self._update(followed, record, version)
-                self._drop_unneeded(record.id)
+            self._clean()
+            for record, version in stored:
+                followed = self._followed.get(record.id)
+                if followed is not None and version > followed.version:
+                    self._update(followed, record, version)
+                    self._drop_unneeded(record.id)
 
     def is_behind(self, task_id: str, version: int) -> bool:
         """Return whether the task has objects that have not seen this version."""
@@ -102,7 +96,7 @@ class TaskMirror:
             return [*self._followed]
 
     def _update(self, followed: _Followed, record: TaskRecord, version: int) -> None:
-        followed.version, followed.ended = version, not record.is_open
+        followed.version, followed.ended = version, record.state not in OPEN
         if followed.submitting:
             followed.newest = record
         for reference in followed.objects:
@@ -111,15 +105,12 @@ class TaskMirror:
 
     def _clean(self) -> None:
         while self._dropped:
-            task_id = self._dropped.popleft()
+            task_id = self._dropped.popleft().key
             if (followed := self._followed.get(task_id)) is not None:
                 followed.objects = [reference for reference in followed.objects if reference() is not None]
                 self._drop_unneeded(task_id)
 
     def _drop_unneeded(self, task_id: str) -> None:
-        if (followed := self._followed.get(task_id)) is not None and not followed.is_needed:
+        followed = self._followed.get(task_id)
+        if followed is not None and not followed.submitting and (followed.ended or not followed.objects):
             del self._followed[task_id]
-
-
-def _note_dropped(dropped: deque[str], task_id: str, _reference: object) -> None:
-    dropped.append(task_id)

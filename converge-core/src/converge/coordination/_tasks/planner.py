@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 from converge.coordination._tasks.moves import CancelMove, ClaimMove, FailMove, Move, MoveResult, ReportMove, SubmitMove
 from converge.coordination._tasks.ready import ANYTHING, Filter
-from converge.coordination._tasks.record import Claim, TaskRecord
+from converge.coordination._tasks.record import ASSIGNED, Claim, TaskRecord
 from converge.coordination._tasks.writer import Change, Changed
 from converge.coordination.errors import ClaimLost, InvalidTransition, TaskConflict, UnknownTask
-from converge.core.plain import pack, unpack_own
+from converge.core.plain import Plain, check, pack, unpack_own
 from converge.core.task import Task, TaskState
 
 if TYPE_CHECKING:
@@ -35,7 +35,8 @@ class MovePlanner:
     def change_of(self, move: Move) -> Change:
         """Return the change that `move` asks for. Raises if the move is invalid."""
         if isinstance(move, ClaimMove):
-            check_agent(move.agent_id, move.task_id)
+            if type(move.agent_id) is not str or not move.agent_id:
+                check_agent(move.agent_id, move.task_id)
             return Change(move.task_id, self._try_claim, (move.agent_id, move.wanted))
         if isinstance(move, SubmitMove):
             task, traceparent, submitted_by = move
@@ -49,7 +50,7 @@ class MovePlanner:
         agent_id, task_id = move.agent_id, move.task_id
         attempt = self.attempt(agent_id, task_id, move.claim)
         if isinstance(move, ReportMove):
-            return Change(task_id, TaskRecord.report, (agent_id, attempt, unpack_own(pack(move.result))))
+            return Change(task_id, TaskRecord.report, (agent_id, attempt, _own_copy(move.result)))
         if isinstance(move, FailMove):
             fail = partial(TaskRecord.fail, retry=move.retry, types=move.error_types)
             return Change(task_id, fail, (agent_id, attempt, move.reason))
@@ -60,20 +61,19 @@ class MovePlanner:
         return Change(task_id, TaskRecord.release, (agent_id, attempt, move.after_sec))
 
     def result_of(self, move: Move, result: Changed | Exception) -> MoveResult:
-        """Return what the caller of `move` gets, and update the `Task` object of a submission."""
+        """Return what the caller of `move` gets."""
         if isinstance(result, Exception):
             is_answer = isinstance(move, ClaimMove) and isinstance(result, UnknownTask)
             is_answer |= isinstance(move, CancelMove) and isinstance(result, UnknownTask | InvalidTransition)
             return False if is_answer else result
         record = result.record
         if isinstance(move, ClaimMove):
-            is_held = record.assigned_to == move.agent_id and record.is_assigned
+            is_held = record.assigned_to == move.agent_id and record.state == ASSIGNED
             if not is_held or (not result.stored and self._terms.is_of_other_kind(record, move.agent_id)):
                 return False
             claim = self._cache.claims.get(move.agent_id, record.id) if result.stored else None
             return claim if claim is not None and claim.attempt == record.attempt else record.to_claim()
         if isinstance(move, SubmitMove):
-            self._cache.mirror.accept(move.task, record, result.version)
             return record.id
         if isinstance(move, FailMove):
             return record.failed_attempt()
@@ -90,7 +90,8 @@ class MovePlanner:
 
     def attempt(self, agent_id: str, task_id: str, claim: Claim | None) -> int | None:
         """Return the attempt of the given claim, else of the agent's latest claim made here, or None."""
-        check_agent(agent_id, task_id)
+        if type(agent_id) is not str or not agent_id:
+            check_agent(agent_id, task_id)
         claim = claim or self._cache.claims.get(agent_id, task_id)
         if claim is not None and (claim.agent_id, claim.task_id) != (agent_id, task_id):
             raise ClaimLost(
@@ -110,7 +111,8 @@ class MovePlanner:
             if (first := new.setdefault(task.id, record)) is not record:
                 self._check_same(first, record, now)
         existing: set[str] = set()
-        if len(new) > 1 or any(task.state is not TaskState.PENDING or task.depends_on for task in tasks):
+        is_unusual = any([task.state is not TaskState.PENDING or task.depends_on for task in tasks])  # noqa: C419  # faster
+        if len(new) > 1 or is_unusual:
             existing.update(self._tasks.versions(new))  # one conflict must keep all of them out
             found = self._tasks.read_many(existing)
             for task_id in existing:
@@ -118,7 +120,7 @@ class MovePlanner:
         for task in tasks:
             if task.state is not TaskState.PENDING and task.id not in existing:
                 raise ValueError(f"task {task.id} is {task.state.value}; only a PENDING task can be submitted")
-        return self._sorted(new, existing) if any(record.depends_on for record in new.values()) else new
+        return self._sorted(new, existing) if is_unusual and any(each.depends_on for each in new.values()) else new
 
     def submission(self, record: TaskRecord) -> Change:
         """Return the change that stores a new task, unless the same task exists."""
@@ -132,10 +134,11 @@ class MovePlanner:
 
     def _try_claim(self, record: TaskRecord, agent_id: str, wanted: Filter, now: float) -> TaskRecord:
         """Return the transition of `claim`, which depends on what this manager holds and on other tasks."""
-        self._cache.confirm(record)
+        if self._cache.unconfirmed:
+            self._cache.confirm(record)
         if record.assigned_to == agent_id and self._cache.claims.holds(record):
             return record
-        if self._terms.is_of_other_kind(record, agent_id):
+        if record.journal_kind is not None and self._terms.is_of_other_kind(record, agent_id):
             return record
         if record.depends_on and record.is_pending and (record.blocked or record.token is None):  # None: not migrated
             needed = [each for each, _ in self._tasks.read_many(record.depends_on).values()]
@@ -145,7 +148,7 @@ class MovePlanner:
             if any(each.is_open for each in needed):
                 return record
         fits = wanted is ANYTHING or wanted.takes(record)
-        is_due, may_be_due = False, record.is_assigned or now >= record.deadline
+        is_due, may_be_due = False, record.state == ASSIGNED or now >= record.deadline
         if may_be_due or record.not_before is not None:
             with self._cache.lock:
                 self._cache.sync()
@@ -174,6 +177,16 @@ class MovePlanner:
         if waiting:
             raise ValueError(f"the tasks {', '.join(sorted(waiting))} depend on each other, so none could ever start")
         return ordered
+
+
+def _own_copy(result: Plain) -> Plain:
+    """Return a copy of a result. Raises `TypeError` unless it is plain data, also one level deeper, in its record."""
+    try:
+        copy: Plain = unpack_own(pack([result]))[0]
+    except TypeError:
+        check(result, depth=1)  # for a path without the list
+        raise
+    return copy
 
 
 def check_agent(agent_id: object, task_id: str) -> None:

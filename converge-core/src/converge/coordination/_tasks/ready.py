@@ -153,8 +153,7 @@ class ReadyTasks:
         except StoreCorruption:  # reading them one by one reports it
             return self._first_readable(lanes, limit, self._tasks.records), True
         if taken:
-            readable = {key: each for key, each in taken.items() if self._tasks.is_readable(key, each[1])}
-            found = [record for record, _ in self._tasks.decode(readable).values()]
+            found = [record for record, _ in self._tasks.decode(self._tasks.readable(taken)).values()]
             return found or self._first_readable(lanes, limit, self._tasks.records), True
         offered = {entry.lane for entry in self._tasks.lanes.read(lanes, 1)}
         for lane in {*lanes} - offered:

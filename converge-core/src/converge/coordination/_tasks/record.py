@@ -24,11 +24,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from attrs import field, fields, frozen
 
 from converge.coordination._tasks.limits import LIMITS, check_limits, queue_for
+from converge.coordination._tasks.rules import CONSTRAINTS, FINISH, Rules, checked_rules
 from converge.coordination.errors import ClaimLost, InvalidTransition
-from converge.core._budgets import INHERITED, budgets_of, check_budget
+from converge.core._budgets import INHERITED, budgets_of
 from converge.core._digits import DIGITS
 from converge.core._exact_form import plain_inputs
-from converge.core._lineage import CLEANUP_KIND, LINEAGE, check_lineage, cleanup_id, journal_id, once_key_of
+from converge.core._lineage import CLEANUP_KIND, LINEAGE, cleanup_id, journal_id, once_key_of
 from converge.core._store.lanes import LANE
 from converge.core._store.task_layout import TASK
 from converge.core._task_text import call_text, shorten_ids
@@ -36,18 +37,24 @@ from converge.core.clock import backoff
 from converge.core.plain import Plain, check, copied, pack, repack, same, unpack_own
 from converge.core.store import MAX_KEY_BYTES
 from converge.core.task import Task, TaskState
-from converge.core.text import did_you_mean, readable_duration
+from converge.core.text import readable_duration
 from converge.core.topic import Topic
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-__all__ = ["MAX_HISTORY", "Claim", "FailedAttempt", "TaskEvent", "TaskRecord", "pack_request", "retry_id"]
-
-DEFAULT_CLAIM_TTL_SEC = 300.0
-_SHORTEST_SEC = 0.1  # for leases and timeouts: less would mean constant renewals or instant timeouts
-DEFAULT_MAX_ATTEMPTS = 20
-"""The number of claims before an unfinished task fails; the delivery limit of RabbitMQ's quorum queues."""
+__all__ = [
+    "ASSIGNED",
+    "MAX_HISTORY",
+    "OPEN",
+    "PENDING",
+    "Claim",
+    "FailedAttempt",
+    "TaskEvent",
+    "TaskRecord",
+    "pack_request",
+    "retry_id",
+]
 
 MAX_RETRY_PAUSE_SEC = 3600.0
 """Where the pause before a retry stops doubling. A longer first pause is kept."""
@@ -62,21 +69,17 @@ _PROCESS_DIED = "its process died"
 _TIMEOUT_TYPES = ("builtins.TimeoutError", "builtins.OSError", "builtins.Exception")
 _RETRY_ID = re.compile(r"(?P<base>.*)~(?P<number>[1-9][0-9]*)", re.DOTALL)
 _MAX_DEATHS = 5  # a task that kills its process takes the work of others with it each time
-_PENDING, _ASSIGNED = TaskState.PENDING.value, TaskState.ASSIGNED.value  # .value is a property, slow in a hot path
+PENDING, ASSIGNED = TaskState.PENDING.value, TaskState.ASSIGNED.value  # .value is a property, slow in a hot path
 _COMPLETED, _FAILED = TaskState.COMPLETED.value, TaskState.FAILED.value
 _UNKNOWN = "_unknown"
+_ENDED_BY_REPORT = ("lease_expires_at", "not_before", "waits_for", "error", "journal_kind")
 _NUMBER = (int, float)
-_OPEN = frozenset({_PENDING, _ASSIGNED})
+OPEN = frozenset({PENDING, ASSIGNED})
 _STATE_NAMED = {state.value: state for state in TaskState}
 _set = object.__setattr__  # bypasses attrs; none of the fields set this way has a converter
 _IMMUTABLE = (
     *("objective", "inputs", "outputs", "constraints", "evaluator"),
     *("pool_id", "topic", "required_capabilities", "priority", "depends_on", "idempotency_key"),
-)
-_FINISH = ("finish_by", "finish_within_sec")
-_CONSTRAINTS = frozenset(
-    {"timeout_sec", "deadline", "claim_ttl_sec", "max_retries", "retry_backoff_sec", "max_attempts", "award_only"}
-    | {"cpu", "memory_mb", "budget", "delay_sec", "session", DIGITS, INHERITED, LIMITS, *LINEAGE, *_FINISH}
 )
 _STATES = frozenset(state.value for state in TaskState if state is not TaskState.RUNNING)
 _SHAPE: dict[str, tuple[type, ...]] = {
@@ -95,11 +98,13 @@ _SHAPE: dict[str, tuple[type, ...]] = {
 }
 
 
-_GIVEN = ("id", *_IMMUTABLE, "traceparent", "submitted_by")
-_given_values = attrgetter(*_GIVEN)
+_SHARED = (*(name for name in _IMMUTABLE if name not in ("inputs", "topic")), "traceparent", "submitted_by")
+"""The fields that the calls of one function have in common."""
+_shared_values = attrgetter(*_SHARED)
+_SCALARS = frozenset({NoneType, bool, int, float, str, bytes})
 _valid_shapes: set[tuple[object, ...]] = set()  # names and types of the fields of valid records
 _MAX_SHAPES = 1_000
-_MAX_REMEMBERED_BYTES = 512
+_MAX_SHARED_BYTES = 512
 
 
 @frozen
@@ -159,8 +164,14 @@ class FailedAttempt(NamedTuple):
         return text if self.failures >= self.allowed else f"{text}; it is not tried again"
 
 
+class _WithRules:
+    __slots__ = ("rules",)  # outside the `__dict__`, which is stored
+
+    rules: Rules
+
+
 @frozen(kw_only=True, slots=False)  # with a __dict__ a changed copy costs a tenth
-class TaskRecord:
+class TaskRecord(_WithRules):
     """A stored task. Times are Unix seconds. `history` holds `[time, event, agent, attempt, reason]`.
 
     Its `__dict__` is the stored value. Most fields are None or empty; these are left out, and read from the class.
@@ -181,7 +192,7 @@ class TaskRecord:
     idempotency_key: str | None = None
     traceparent: str | None = None
     submitted_by: str | None = None
-    state: str = _PENDING
+    state: str = PENDING
     assigned_to: str | None = None
     attempt: int = 0
     failures: int = 0
@@ -218,6 +229,9 @@ class TaskRecord:
     stamp: list[Plain] | None = field(default=None, eq=False)
     """When this was stored, for processes on the same host; see `AwakeClock`."""
 
+    def __attrs_post_init__(self) -> None:
+        _set(self, "rules", Rules(self.constraints))
+
     @classmethod
     def of(cls, task: Task, now: float, traceparent: str | None = None, submitted_by: str | None = None) -> TaskRecord:
         """Return the first record of `task`, sharing nothing with it.
@@ -230,32 +244,35 @@ class TaskRecord:
             raise ValueError("a task needs an id: a non-empty str")
         if task.topic is not None and not isinstance(task.topic, Topic):
             raise ValueError(f"task {task.id}: topic must be a Topic or None, not {task.topic!r}")
-        given = {
-            name: value
-            for name, kind, value in zip(_GIVEN, _DEFAULT_TYPES, _given_values(task), strict=True)
-            if type(value) is not kind or value
-        }
-        if task.topic is not None:
-            given["topic"] = task.topic.to_dict()
-        if traceparent is not None:
-            given.setdefault("traceparent", traceparent)
-        if submitted_by is not None:
-            given.setdefault("submitted_by", submitted_by)
-        given = unpack_own(pack_request(given))[0]
-        given.update(state=_PENDING, submitted_at=now, history=[[now, "submitted", None, 0, None]])
-        record = _record(given)
         try:
-            record._check(is_new=True)
-            if LIMITS in record.constraints:
+            shared = pack([[*_shared_values(task), traceparent, submitted_by, task.topic and task.topic.to_dict()]])
+            task_id, inputs = unpack_own(pack([[task.id, task.inputs]]))[0]
+        except TypeError:  # for an error that names the field
+            pack_request({name: getattr(task, name) for name in ("id", "inputs", *_SHARED)})
+            raise
+        try:
+            like = (_blank if len(shared) <= _MAX_SHARED_BYTES else _blank.__wrapped__)(shared)
+            given = {
+                "id": task_id,
+                **like.__dict__,
+                "submitted_at": now,
+                "history": [[now, "submitted", None, 0, None]],
+            }
+            if inputs != {}:
+                given["inputs"] = inputs
+            record = _record(given, like.rules)
+            if type(task_id) is not str or type(inputs) is not dict:
+                record._check_shape()
+            if like.rules.is_limited:
                 limits = check_limits(record.constraints[LIMITS], record.required_capabilities)
                 given["queue"] = queue_for(record.required_capabilities[0], limits, record.inputs)
         except ValueError as error:
             raise ValueError(f"task {task.id}: {error}") from None
-        if delay := record._number("delay_sec", 0.0):
+        if "delay_sec" in record.constraints and (delay := record.rules.number("delay_sec", 0.0)):
             given["not_before"] = now + delay
-        if not record.constraints.keys().isdisjoint(_FINISH):
-            period = record._number("finish_within_sec", math.inf)
-            given["finish_by"] = min(record._number("finish_by", math.inf), now + period)
+        if not record.constraints.keys().isdisjoint(FINISH):
+            period = record.rules.number("finish_within_sec", math.inf)
+            given["finish_by"] = min(record.rules.number("finish_by", math.inf), now + period)
         return record
 
     @classmethod
@@ -267,9 +284,7 @@ class TaskRecord:
         values.pop(LANE, None)  # it follows from the other fields
         if not _FIELDS.issuperset(values):  # the others are kept apart, where they cannot hide a method
             values[_UNKNOWN] = {name: values.pop(name) for name in sorted(values.keys() - _FIELDS)}
-        record = _record(values)
-        record._check()
-        return record
+        return _checked(values)
 
     def to_plain(self) -> dict[str, Plain]:
         """Return the record as plain data."""
@@ -298,7 +313,7 @@ class TaskRecord:
             return is_same_session and same(self.objective, other.objective)
         adopted = {*(self.adopted or ())} - other.constraints.keys()
         ignored = dict.fromkeys(
-            (DIGITS, INHERITED, LIMITS, *LINEAGE, *adopted, *(_FINISH if self.may_be_shared else ()))
+            (DIGITS, INHERITED, LIMITS, *LINEAGE, *adopted, *(FINISH if self.may_be_shared else ()))
         )
         return same(self.constraints | ignored, other.constraints | ignored) and all(
             same(getattr(self, name), getattr(other, name))
@@ -310,7 +325,8 @@ class TaskRecord:
         """Copy the fields that change over a task's life, and where it came from, into `task`."""
         _set(task, "state", _STATE_NAMED[self.state])
         _set(task, "assigned_to", self.assigned_to)
-        task._take_result(copied(self.result))
+        if self.result is not None or task.result is not None:
+            task._take_result(copied(self.result))
         _set(task, "claimed_at", self.claimed_at)
         _set(task, "attempt", self.attempt)
         _set(task, "error", self.error)
@@ -321,20 +337,21 @@ class TaskRecord:
 
     def to_task(self) -> Task:
         """Return a new Task object that shares nothing with this record."""
+        objective, inputs, constraints = self.objective, self.inputs, self.constraints
         task = Task(
-            id=self.id,
-            objective=copied(self.objective),
-            inputs=_copied(self.inputs),
-            outputs=None if self.outputs is None else _copied(self.outputs),
-            constraints=_copied(self.constraints),
-            evaluator=self.evaluator,
-            state=_STATE_NAMED[self.state],
-            assigned_to=self.assigned_to,
-            result=copied(self.result),
-            claimed_at=self.claimed_at,
-            pool_id=self.pool_id,
-            topic=None if self.topic is None else Topic.from_dict(self.topic),
-            required_capabilities=self.required_capabilities,
+            self.id,
+            objective if type(objective) is str else copied(objective),
+            inputs.copy() if _SCALARS.issuperset(map(type, inputs.values())) else _copied(inputs),
+            None if self.outputs is None else _copied(self.outputs),
+            constraints.copy() if _SCALARS.issuperset(map(type, constraints.values())) else _copied(constraints),
+            self.evaluator,
+            _STATE_NAMED[self.state],
+            self.assigned_to,
+            None if self.result is None else copied(self.result),
+            self.claimed_at,
+            self.pool_id,
+            None if self.topic is None else Topic.from_dict(self.topic),
+            self.required_capabilities,
             priority=self.priority,
             attempt=self.attempt,
             error=self.error,
@@ -349,13 +366,13 @@ class TaskRecord:
 
     def to_claim(self) -> Claim:
         """Return the claim of the agent that holds the task."""
-        budgets = budgets_of(self.id, self.constraints) if self.constraints else None
+        budgets = budgets_of(self.id, self.constraints) if self.rules.has_budgets else None
         key = once_key_of(self.id, self.constraints)
         return Claim(self.id, self.assigned_to or "", self.attempt, self.lease_expires_at or 0.0, budgets or None, key)
 
     def to_first_task(self, task_id: str) -> Task:
         """Return a new PENDING task with the same request under another id."""
-        known = {name: value for name, value in self.constraints.items() if name in _CONSTRAINTS}  # of any version
+        known = {name: value for name, value in self.constraints.items() if name in CONSTRAINTS}  # of any version
         known.pop("delay_sec", None)
         never = {
             "constraints": known,
@@ -367,7 +384,7 @@ class TaskRecord:
             "error_types": None,
         }
         return self._with(
-            id=task_id, state=_PENDING, idempotency_key=None, traceparent=None, submitted_by=None, **never
+            id=task_id, state=PENDING, idempotency_key=None, traceparent=None, submitted_by=None, **never
         ).to_task()
 
     def to_cleanup(self, now: float) -> TaskRecord:
@@ -376,7 +393,7 @@ class TaskRecord:
         if len((TASK + task.id).encode()) > MAX_KEY_BYTES:
             raise ValueError("its id is too long")
         task.depends_on = []
-        for name in ("deadline", "award_only", *_FINISH):
+        for name in ("deadline", "award_only", *FINISH):
             task.constraints.pop(name, None)
         task.constraints |= {"resumes": journal_id(self.id, self.constraints), "cleans_up": self.id, "detached": True}
         record = TaskRecord.of(task, now, self.traceparent, self.submitted_by)
@@ -403,14 +420,14 @@ class TaskRecord:
             f"task {shorten_ids(self.id)}, {call}," if call else f"task {shorten_ids(self.id)}",
             reason if len(reason) <= _MAX_REASON_IN_LOG else f"{reason[:_MAX_REASON_IN_LOG]}…",
             self.failures,
-            int(self._number("max_retries", 0)) + 1,
+            int(self.rules.max_retries) + 1,
             max(0.0, (self.not_before or 0.0) - last.at) if self.is_open else None,
         )
 
     @property
     def is_open(self) -> bool:
         """Whether the task has not ended: PENDING or ASSIGNED."""
-        return self.state in _OPEN
+        return self.state in OPEN
 
     @property
     def is_dead(self) -> bool:
@@ -420,7 +437,7 @@ class TaskRecord:
     @property
     def has_failed(self) -> bool:
         """Whether the task has FAILED or was CANCELLED."""
-        return self.state != _COMPLETED and self.state not in _OPEN
+        return self.state != _COMPLETED and self.state not in OPEN
 
     @property
     def was_interrupted(self) -> bool:
@@ -432,33 +449,27 @@ class TaskRecord:
     @property
     def is_pending(self) -> bool:
         """Whether the task waits for a claimant."""
-        return self.state == _PENDING
+        return self.state == PENDING
 
     @property
     def is_assigned(self) -> bool:
         """Whether an agent holds the task."""
-        return self.state == _ASSIGNED
-
-    def _number(self, constraint: str, default: float) -> float:
-        value = self.constraints.get(constraint)
-        return value if value is not None and isinstance(value, _NUMBER) else default
+        return self.state == ASSIGNED
 
     @property
     def claim_ttl_sec(self) -> float:
         """The constraint of this name, in seconds; see `lease_sec`."""
-        return self._number("claim_ttl_sec", DEFAULT_CLAIM_TTL_SEC)
+        return self.rules.claim_ttl_sec
 
     @property
     def lease_sec(self) -> float:
         """How long a claim lasts after its last renewal, in seconds."""
-        if not self.constraints:
-            return DEFAULT_CLAIM_TTL_SEC
-        return max(_SHORTEST_SEC, min(self.claim_ttl_sec, self.timeout_sec))
+        return self.rules.lease_sec
 
     @property
     def deadline(self) -> float:
         """The Unix time after which no attempt may start; infinite without one."""
-        start_by = self._number("deadline", math.inf)
+        start_by = self.rules.start_by
         return start_by if self.finish_by is None else min(start_by, self.finish_by)
 
     def is_out_of_time(self, now: float) -> bool:
@@ -468,14 +479,12 @@ class TaskRecord:
     @property
     def max_attempts(self) -> float:
         """How many claims there may be in total."""
-        retries = self.constraints.get("max_retries")
-        default = DEFAULT_MAX_ATTEMPTS if retries is None else self._number("max_retries", 0) + 1
-        return self._number("max_attempts", default)
+        return self.rules.max_attempts
 
     @property
     def is_award_only(self) -> bool:
         """Whether only the agent that the task is awarded to may claim it."""
-        return self.constraints.get("award_only") is True
+        return self.rules.is_award_only
 
     @property
     def may_be_shared(self) -> bool:
@@ -490,7 +499,7 @@ class TaskRecord:
     @property
     def needs_slot(self) -> bool:
         """Whether limits keep the next attempt from starting."""
-        is_limited = self.queue is not None or LIMITS in self.constraints
+        is_limited = self.queue is not None or self.rules.is_limited
         return is_limited and not self.is_admitted and not self.is_award_only
 
     @property
@@ -501,17 +510,17 @@ class TaskRecord:
     @property
     def is_awarded(self) -> bool:
         """Whether the task was awarded to an agent that has not started yet."""
-        return self.state == _ASSIGNED and self.claimed_at is None
+        return self.state == ASSIGNED and self.claimed_at is None
 
     @property
     def timeout_sec(self) -> float:
         """How long an attempt may take, in seconds; infinite without a limit."""
-        return self._number("timeout_sec", math.inf)
+        return self.rules.timeout_sec
 
     @property
     def stored_at(self) -> float:
         """The time of an open task's last write, by the clock of the host that wrote it."""
-        is_running = self.state == _ASSIGNED and not self.is_awarded
+        is_running = self.state == ASSIGNED and not self.is_awarded
         return (self.lease_expires_at or 0.0) - self.lease_sec if is_running else self.ended_at
 
     # -- transitions
@@ -523,30 +532,27 @@ class TaskRecord:
         handled before: this takes over any others.
         """
         own, record = self.assigned_to == agent_id, self
-        if record.is_assigned:
+        if record.state == ASSIGNED:
             if own and record.is_awarded and not is_expired:
                 return record.start(now)
             if not own and not is_expired:
                 return record
             record = record.expire(now, "lease expired" if is_expired else "taken over by its agent")
-        if not record.is_pending or not fits or now >= record.deadline or (record.is_award_only and not own):
+        if record.state != PENDING or not fits or now >= record.deadline or (self.rules.is_award_only and not own):
             return self if record.is_open else record
         return record.claim(agent_id, now)
 
     def claim(self, agent_id: str, now: float) -> TaskRecord:
         """Assign the task to `agent_id` under the next attempt. The task must be PENDING."""
         attempt = self.attempt + 1
-        return self._with(
-            state=_ASSIGNED,
-            assigned_to=agent_id,
-            attempt=attempt,
-            claimed_at=now,
-            lease_expires_at=now + self.lease_sec,
-            not_before=None,
-            blocked=None,
-            waits_for=None,
-            history=self._history(now, "claimed", agent_id, attempt, None),
-        )
+        claimed = {
+            "state": ASSIGNED,
+            "assigned_to": agent_id,
+            "attempt": attempt,
+            "claimed_at": now,
+            "lease_expires_at": now + self.rules.lease_sec,
+        }
+        return self._after([now, "claimed", agent_id, attempt, None], claimed, ("not_before", "blocked", "waits_for"))
 
     def start(self, now: float) -> TaskRecord:
         """Start an awarded task, under the attempt of the award."""
@@ -557,7 +563,7 @@ class TaskRecord:
         """Assign the task to `agent_id`, which must start within `start_within_sec` seconds."""
         if attempt not in (None, self.attempt + 1):
             raise InvalidTransition(f"task {self.id} is at attempt {self.attempt}; {attempt} is not the next", self.id)
-        if self.state != _PENDING:
+        if self.state != PENDING:
             raise InvalidTransition(f"task {self.id} is {self.state}; only a PENDING one is awarded", self.id)
         if not self.is_award_only:
             raise InvalidTransition(
@@ -565,7 +571,7 @@ class TaskRecord:
             )
         attempt = self.attempt + 1
         return self._with(
-            state=_ASSIGNED,
+            state=ASSIGNED,
             assigned_to=agent_id,
             attempt=attempt,
             claimed_at=None,
@@ -586,7 +592,8 @@ class TaskRecord:
         if again and attempt in (None, self.attempt) and same(self.result, result):
             return self
         self._check_claimant(agent_id, attempt)
-        return self._end(_COMPLETED, "completed", now, result=result)._with(journal_kind=None)
+        completed = {"state": _COMPLETED} if result is None else {"state": _COMPLETED, "result": result}
+        return self._after([now, "completed", agent_id, self.attempt, None], completed, _ENDED_BY_REPORT)
 
     def fail(
         self,
@@ -609,9 +616,9 @@ class TaskRecord:
 
     def _fail(self, event: str, reason: str, types: list[str], now: float, *, retry: bool = True) -> TaskRecord:
         failed = self._with(failures=self.failures + 1)
-        if not retry or failed.failures > self._number("max_retries", 0) or self.is_exhausted:
+        if not retry or failed.failures > self.rules.max_retries or self.is_exhausted:
             return failed._end(_FAILED, event, now, error=reason)._with(error_types=types or None)
-        first = self._number("retry_backoff_sec", 0.0)
+        first = self.rules.number("retry_backoff_sec", 0.0)
         pause = backoff(self.failures + 1, max(first, MAX_RETRY_PAUSE_SEC), first=first)
         return failed._requeue(event, reason, now, now + pause if pause else None)
 
@@ -716,7 +723,7 @@ class TaskRecord:
 
     def miss_dependency(self, dependency: str, state: str, now: float) -> TaskRecord:
         """Fail the task because a dependency will never be COMPLETED; unchanged unless it is PENDING."""
-        if self.state != _PENDING:
+        if self.state != PENDING:
             return self
         error = f"it depends on task {dependency}, which is {state}"
         return self._end(_FAILED, "dependency failed", now, error=error)
@@ -727,22 +734,13 @@ class TaskRecord:
             raise InvalidTransition(f"task {self.id} is {self.state} already and stays so", self.id)
         return self._end(state.value, state.value, now, error=_storable(reason), by=by)
 
-    def _end(
-        self,
-        state: str,
-        event: str,
-        now: float,
-        *,
-        result: Plain = None,
-        error: str | None = None,
-        by: str | None = None,
-    ) -> TaskRecord:
+    def _end(self, state: str, event: str, now: float, *, error: str, by: str | None = None) -> TaskRecord:
         return self._with(
             state=state,
             lease_expires_at=None,
             not_before=None,
             waits_for=None,
-            result=result,
+            result=None,
             error=error,
             history=self._history(now, event, by or self.assigned_to, self.attempt, error),
         )
@@ -755,11 +753,22 @@ class TaskRecord:
                 values[name] = value
             elif name in values:
                 del values[name]
-        return _record(values)
+        record = _record(values, self.rules)
+        if "constraints" in changes:
+            _set(record, "rules", Rules(record.constraints))
+        return record
+
+    def _after(self, event: list[Plain], changes: Mapping[str, Plain], cleared: Sequence[str]) -> TaskRecord:
+        """Like `_with` and `_history` in half the time, for the two transitions that every task makes."""
+        kept = self.history if len(self.history) < MAX_HISTORY else [self.history[0], *self.history[2 - MAX_HISTORY :]]
+        values = {**self.__dict__, **changes, "history": [*kept, event]}
+        for name in cleared:
+            values.pop(name, None)
+        return _record(values, self.rules)
 
     def _requeue(self, event: str, reason: str | None, now: float, not_before: float | None = None) -> TaskRecord:
         return self._with(
-            state=_PENDING,
+            state=PENDING,
             assigned_to=None,
             claimed_at=None,
             lease_expires_at=None,
@@ -776,7 +785,7 @@ class TaskRecord:
 
     def _check_claimant(self, agent_id: str, attempt: int | None) -> None:
         """Raise `ClaimLost` unless the agent holds the task under `attempt`; None checks the agent alone."""
-        holder = self.state == _ASSIGNED and self.assigned_to == agent_id
+        holder = self.state == ASSIGNED and self.assigned_to == agent_id
         if holder and attempt in (None, self.attempt):
             return
         if not self.is_open:
@@ -788,24 +797,6 @@ class TaskRecord:
         else:
             now = f"{self.assigned_to} holds it"
         raise ClaimLost(f"task {self.id} is not held by {agent_id}: {now}; nothing was stored", self.id)
-
-    def _check(self, *, is_new: bool = False) -> None:
-        """Raise `ValueError` unless every field is valid."""
-        self._check_shape()
-        if self.required_capabilities and not all(isinstance(name, str) for name in self.required_capabilities):
-            raise ValueError(f"required_capabilities holds names, not {self.required_capabilities!r}")
-        if self.depends_on and not all(type(name) is str and name for name in self.depends_on):
-            raise ValueError(f"depends_on holds ids of tasks, not {self.depends_on!r}")
-        if self.state not in _STATES:
-            raise ValueError(f"{self.state!r} is not the state of a stored task")
-        if (self.state == _ASSIGNED) != (self.lease_expires_at is not None):
-            raise ValueError(f"it is {self.state} and its lease_expires_at is {self.lease_expires_at!r}")
-        if self.topic is not None:
-            Topic.from_dict(self.topic)
-        if self.constraints:
-            packed = repack(self.constraints)
-            validate = _check_packed if len(packed) <= _MAX_REMEMBERED_BYTES else _check_packed.__wrapped__
-            validate(packed, is_new=is_new)
 
     def _check_shape(self) -> None:
         shape = (*self.__dict__, *map(type, self.__dict__.values()))
@@ -819,10 +810,48 @@ class TaskRecord:
             _valid_shapes.add(shape)
 
 
-def _record(values: dict[str, Any]) -> TaskRecord:
+def _record(values: dict[str, Any], rules: Rules | None) -> TaskRecord:
     """Return a record that owns `values`, unchecked."""
     record = object.__new__(TaskRecord)
     _set(record, "__dict__", values)
+    _set(record, "rules", rules)
+    return record
+
+
+def _checked(values: dict[str, Any], *, is_new: bool = False) -> TaskRecord:
+    """Return a record that owns `values`. Raises `ValueError` unless every field is valid."""
+    record = _record(values, None)
+    record._check_shape()
+    for name in record.required_capabilities:
+        if not isinstance(name, str):
+            raise ValueError(f"required_capabilities holds names, not {record.required_capabilities!r}")
+    if record.depends_on and not all(type(name) is str and name for name in record.depends_on):
+        raise ValueError(f"depends_on holds ids of tasks, not {record.depends_on!r}")
+    if record.state not in _STATES:
+        raise ValueError(f"{record.state!r} is not the state of a stored task")
+    if (record.state == ASSIGNED) != (record.lease_expires_at is not None):
+        raise ValueError(f"it is {record.state} and its lease_expires_at is {record.lease_expires_at!r}")
+    if record.topic is not None:
+        Topic.from_dict(record.topic)
+    _set(record, "rules", checked_rules(record.constraints, is_new=is_new))
+    return record
+
+
+@lru_cache(256)
+def _blank(shared: bytes) -> TaskRecord:
+    """Return what new tasks with these packed `_SHARED` fields, defaults and topic have in common, checked once."""
+    *values, traceparent, submitted_by, topic = unpack_own(shared)[0]
+    given = {
+        name: value
+        for name, value in zip((*_SHARED, "topic"), (*values, topic), strict=True)
+        if type(value) is not type(_DEFAULTS[name]) or value
+    }
+    if traceparent is not None:
+        given.setdefault("traceparent", traceparent)
+    if submitted_by is not None:
+        given.setdefault("submitted_by", submitted_by)
+    record = _checked({"id": "", **given, "state": PENDING, "submitted_at": 0.0, "history": []}, is_new=True)
+    del record.__dict__["id"]
     return record
 
 
@@ -848,57 +877,6 @@ def _storable(reason: str) -> str:
     return reason.encode(errors="backslashreplace").decode()
 
 
-@lru_cache(256)  # the tasks of a function share their constraints
-def _check_packed(packed: bytes, *, is_new: bool) -> None:
-    constraints = unpack_own(packed)
-    _check_constraints(constraints)
-    if is_new:
-        _check_submitted(constraints)
-
-
-def _check_submitted(constraints: Mapping[str, Plain]) -> None:
-    """Raise `ValueError` for constraints that are invalid in a new task, but that older versions stored."""
-    for name in constraints.keys() - _CONSTRAINTS:
-        hint = did_you_mean(name, _CONSTRAINTS) or f" There are {', '.join(sorted(_CONSTRAINTS))}."
-        raise ValueError(f"there is no constraint {name!r}.{hint} What your agents need to know belongs in inputs")
-    timeout = constraints.get("timeout_sec")
-    if isinstance(timeout, int | float) and timeout < _SHORTEST_SEC:
-        raise ValueError(f"the constraint timeout_sec must be at least {_SHORTEST_SEC}, not {timeout!r}")
-    check_lineage(constraints)
-    for name in constraints.keys() & _FINISH:
-        seconds = constraints[name]
-        if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not math.isfinite(seconds):
-            raise ValueError(f"the constraint {name} must be a finite number of seconds, not {seconds!r}")
-    for name in ("cpu", "memory_mb", "delay_sec"):
-        need = constraints.get(name, 0)
-        if isinstance(need, bool) or not isinstance(need, int | float) or not 0 <= need < math.inf:
-            raise ValueError(f"the constraint {name} must be a finite number of at least 0, not {need!r}")
-    if not isinstance(constraints.get(INHERITED, {}), dict):
-        raise ValueError(f"the constraint {INHERITED} is invalid; set it with Task.spend_from")
-    for budget in budgets_of("", constraints).values():
-        check_budget(budget)
-
-
-def _check_constraints(constraints: Mapping[str, Plain]) -> None:
-    """Raise `ValueError` for an invalid constraint."""
-    for name in ("claim_ttl_sec", "timeout_sec", "deadline", "retry_backoff_sec"):
-        seconds = constraints.get(name)
-        if seconds is None:
-            continue
-        if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not math.isfinite(seconds):
-            raise ValueError(f"the constraint {name} must be a finite number of seconds, not {seconds!r}")
-        if name in ("claim_ttl_sec", "timeout_sec") and seconds <= 0:
-            raise ValueError(f"the constraint {name} must be above 0, not {seconds!r}")
-        if name == "retry_backoff_sec" and seconds < 0:
-            raise ValueError(f"the constraint {name} must be at least 0, not {seconds!r}")
-    for name, least in (("max_retries", 0), ("max_attempts", 1)):
-        count = constraints.get(name)
-        if count is not None and (type(count) is not int or count < least):
-            raise ValueError(f"the constraint {name} must be an int of at least {least}, not {count!r}")
-    if not isinstance(constraints.get("award_only"), bool | None):
-        raise ValueError(f"the constraint award_only must be true or false, not {constraints['award_only']!r}")
-
-
 def _events(entry: Plain) -> Iterator[TaskEvent]:
     match entry:
         case [int() | float() as at, str(event), str() | None as agent_id, int(attempt), str() | None as reason]:
@@ -911,7 +889,7 @@ def _copied(value: dict[str, Plain]) -> dict[str, Plain]:
 
 
 _DEFAULTS: dict[str, Any] = {each.name: None for each in fields(TaskRecord)} | {
-    "state": _PENDING,
+    "state": PENDING,
     "inputs": {},
     "constraints": {},
     "required_capabilities": [],
@@ -919,7 +897,6 @@ _DEFAULTS: dict[str, Any] = {each.name: None for each in fields(TaskRecord)} | {
     **dict.fromkeys(("priority", "attempt", "failures", "not_started", "input_bytes"), 0),
 }
 """The value of each field that is not stored. Records never change, so they can share these."""
-_DEFAULT_TYPES = [type(_DEFAULTS[name]) for name in _GIVEN]
 _FIELDS = frozenset(_DEFAULTS)
 for _name, _value in _DEFAULTS.items():
     setattr(TaskRecord, _name, _value)

@@ -7,17 +7,20 @@ import os
 import threading
 import time
 from collections import OrderedDict
+from functools import partial
 from heapq import nlargest
+from itertools import compress
 from typing import TYPE_CHECKING, Any
 
 from converge.coordination._tasks.kinds import EndedTasks
-from converge.coordination._tasks.record import TaskRecord, retry_id
+from converge.coordination._tasks.record import OPEN, TaskRecord, retry_id
 from converge.coordination.errors import UnknownTask
 from converge.core._lineage import cleanup_id, first_id, journal_id, parent_of
 from converge.core._store import task_layout as layout
 from converge.core._store.format import FormatGate
 from converge.core._store.lanes import LANE
 from converge.core._store.notices import LastRead
+from converge.core._store.packing import CheckedWrites
 from converge.core._store.records import decoded
 from converge.core._store.task_layout import ENDED, INPUT, TASK
 from converge.core._store.updates import read_some, resolve
@@ -41,6 +44,7 @@ _NO_INPUTS = "the record with its inputs is missing"
 _KNOWN = 4_096
 _INPUT_BYTES = 16 * 2**20
 _RESULTS_AT_ONCE = 20  # they may be large
+_new_write = partial(tuple.__new__, Write)  # a third of the time of `Write(…)`
 _log = logging.getLogger(__name__)
 
 
@@ -61,6 +65,8 @@ class TaskStore:
         self._lock = threading.Lock()
         self._ended_here = EndedTasks()
         self._known: OrderedDict[str, tuple[TaskRecord, int]] = OrderedDict()
+        self.last_known: Callable[[str], tuple[TaskRecord, int] | None] = self._known.get
+        """Returns the last seen record. It is good enough for trying a write, but not for answering a caller."""
         self._inputs: OrderedDict[str, tuple[dict[str, Any], int]] = OrderedDict()  # with their sizes, by token
         self._input_bytes = 0
         self._unreadable: dict[str, int] = {}  # versions by key, so that each is read and reported once
@@ -115,13 +121,13 @@ class TaskStore:
                 found |= self.decode({key: (value, version)})
         return found
 
+    def readable(self, values: dict[str, tuple[Plain, int]]) -> dict[str, tuple[Plain, int]]:
+        """Return those of these values and versions that are `is_readable`."""
+        return {key: each for key, each in values.items() if self._unreadable.get(key) != each[1]}
+
     def is_readable(self, key: str, version: int) -> bool:
         """Return False if reading this task, or its inputs, has failed."""
         return self._unreadable.get(key) != version
-
-    def last_known(self, task_id: str) -> tuple[TaskRecord, int] | None:
-        """Return the last seen record. It is good enough for trying a write, but not for answering a caller."""
-        return self._known.get(task_id)
 
     def versions(self, task_ids: Iterable[str]) -> dict[str, int]:
         """Return the versions of those of `task_ids` that exist."""
@@ -155,11 +161,17 @@ class TaskStore:
     def decode(self, values: Mapping[str, tuple[Plain, int]]) -> dict[str, tuple[TaskRecord, int]]:
         """Return the tasks among these values and versions, by id."""
         found: dict[str, tuple[TaskRecord, int]] = {}
+        new: list[tuple[TaskRecord, int]] = []
         for key, (value, version) in values.items():
-            try:
-                found[key.removeprefix(TASK)] = self._decoded(key, value, version), version
-            except ForeignRecord as error:
-                self._note_unreadable(key, version, error)
+            known = self._known.get(task_id := key.removeprefix(TASK))
+            if known is None or known[1] != version:
+                try:
+                    new.append(known := (decoded(key, TASK, value, TaskRecord.from_plain), version))
+                except ForeignRecord as error:
+                    self._note_unreadable(key, version, error)
+                    continue
+            found[task_id] = known
+        self._remember(new)
         return found
 
     def whole(self, records: Iterable[TaskRecord]) -> list[TaskRecord]:
@@ -264,8 +276,9 @@ class TaskStore:
         One commit where the store has commits.
         """
         self.format.migrate()
-        batch: list[Write] = []
-        places: list[tuple[int, TaskRecord]] = []  # in the batch; as stored
+        batch = CheckedWrites()
+        places: list[int] = []  # in the batch
+        records: list[TaskRecord] = []  # as stored
         sides: dict[int, tuple[TaskRecord, Collection[str]]] = {}  # by the place of their task
         stamp, token = self._clock.stamp(), os.urandom(16).hex()
         for record, version in writes:
@@ -276,8 +289,9 @@ class TaskStore:
                 record = TaskRecord.from_plain(value)
                 sides[len(batch)] = record, own
             value[LANE] = layout.label(value)
-            places.append((len(batch), record))
-            batch.append(Write(TASK + record.id, value, version))
+            places.append(len(batch))
+            records.append(record)
+            batch.append(_new_write((TASK + record.id, value, version)))
         try:
             results = self._write(batch)
         except (OutcomeUnknown, StoreUnavailable):  # the tasks may still appear, or nothing can be deleted
@@ -285,17 +299,18 @@ class TaskStore:
         except Exception:
             self._remove_unused([*sides.values()])
             raise
+        versions = [results[place] for place in places]
+        # A parked task is forgotten, as it may sleep for days.
+        self._remember([(each, None if each.waits_for else new) for each, new in zip(records, versions, strict=True)])
         with self._lock:
-            for place, record in places:
-                self._remember(record, None if record.waits_for else results[place])  # it may sleep for days
-                if results[place] is None:
-                    if batch[place].expected:
-                        self._count("contended", 1)
-                elif not record.is_open and not record.retried:
-                    self._ended_here.add(record)
+            self._ended_here.add(compress(records, versions))
+        if None in versions:
+            lost = [old for (_, old), new in zip(writes, versions, strict=True) if old and new is None]
+            if lost:
+                self._count("contended", len(lost))
         if sides:
             self._remove_unused([each for place, each in sides.items() if results[place] is None])
-        return [results[place] for place, _ in places]
+        return versions
 
     def _write(self, writes: list[Write]) -> list[int | None]:
         try:
@@ -391,20 +406,21 @@ class TaskStore:
         if known is not None and known[1] == version:
             return known[0]
         record = decoded(key, TASK, value, TaskRecord.from_plain)
-        with self._lock:
-            self._remember(record, version)
+        self._remember([(record, version)])
         return record
 
-    def _remember(self, record: TaskRecord, version: int | None) -> None:
-        """Remember the newest record of an open task; forget it when `version` is None. Call it with the lock held."""
-        known = self._known.pop(record.id, None)
-        if version is None or not record.is_open:
-            if record.token is not None and version is not None:
-                self._input_bytes -= self._inputs.pop(record.token, ({}, 0))[1]
-            return
-        self._known[record.id] = known if known is not None and known[1] > version else (record, version)
-        if len(self._known) > _KNOWN:
-            self._known.popitem(last=False)
+    def _remember(self, records: Iterable[tuple[TaskRecord, int | None]]) -> None:
+        """Remember the newest record of each open task, and forget those whose version is None."""
+        all_known = self._known
+        with self._lock:
+            for record, version in records:
+                known = all_known.pop(record.id, None)
+                if version is not None and record.state in OPEN:
+                    all_known[record.id] = known if known is not None and known[1] > version else (record, version)
+                elif version is not None and record.token is not None:
+                    self._input_bytes -= self._inputs.pop(record.token, ({}, 0))[1]
+            while len(all_known) > _KNOWN:
+                all_known.popitem(last=False)
 
     def _remember_inputs(self, record: TaskRecord, parts: dict[str, Any]) -> None:
         with self._lock:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
 from converge.coordination._tasks.limits import LIMITS, Limits
@@ -34,6 +35,7 @@ class Terms:
         self.journal_kinds: dict[str, str | None] = {}
         self.app_agents: set[str] = set()
         self.version = 0
+        self._offered = lru_cache(1024)(self._offer)
 
     def add(self, agent_id: str, capabilities: Iterable[Capability], journal_kind: str | None = None) -> None:
         """Note an agent that starts."""
@@ -61,13 +63,20 @@ class Terms:
 
     def adopt(self, record: TaskRecord, agent_id: str) -> TaskRecord:
         """Return the record with the agent's constraints where it has none of its own."""
-        functions = self._functions.get(agent_id, {})
-        offered: dict[str, Any] = {"claim_ttl_sec": APP_CLAIM_TTL_SEC} if agent_id in self.app_agents else {}
-        for name in record.required_capabilities:
-            offered.update(functions.get(name, ()))
+        offered = self._offered(self.version, agent_id, agent_id in self.app_agents, *record.required_capabilities)
+        if offered.keys() <= record.constraints.keys():
+            return record
+        offered = offered.copy()
         if "max_retries" in record.constraints:  # the function's attempts might be too few for them
             offered.pop("max_attempts", None)
         if not (missing := offered.keys() - record.constraints.keys()):
             return record
         adopted = sorted(missing.union(record.adopted or ()))
         return record.relabelled(constraints=offered | record.constraints, adopted=adopted)
+
+    def _offer(self, _version: int, agent_id: str, is_of_app: bool, *required: str) -> dict[str, Any]:
+        functions = self._functions.get(agent_id, {})
+        offered: dict[str, Any] = {"claim_ttl_sec": APP_CLAIM_TTL_SEC} if is_of_app else {}
+        for name in required:
+            offered.update(functions.get(name, ()))
+        return offered

@@ -97,16 +97,18 @@ class TaskWriter:
                 writes.append((after, version))
             elif not is_first:
                 results[place] = Changed(before, version, stored=False)
-        for index, new_version in enumerate(self._write(writes, as_one=as_one)):
-            record, version = writes[index]
-            if isinstance(new_version, int):
+        changed: list[tuple[TaskRecord, int]] = []
+        for place, (record, version), new in zip(places, writes, self._write(writes, as_one=as_one), strict=True):
+            if isinstance(new, int):
                 if version:  # nobody holds a new task, and its Task object is handled by the submission
-                    self._cache.note_stored(record, new_version)
-                results[places[index]] = Changed(record, new_version)
+                    changed.append((record, new))
+                results[place] = Changed(record, new)
             else:
-                results[places[index]] = new_version
-                if isinstance(new_version, OutcomeUnknown) and record.is_assigned and not record.is_awarded:
+                results[place] = new
+                if isinstance(new, OutcomeUnknown) and record.is_assigned and not record.is_awarded:
                     self._cache.note_unconfirmed(record)
+        if changed:
+            self._cache.note_stored(changed)
         return results
 
     def _write(self, writes: Sequence[tuple[TaskRecord, int]], *, as_one: bool) -> Sequence[int | Exception | None]:

@@ -100,9 +100,8 @@ NAMES = {
     },
     "coordination.claims": {"coordination.task_manager": "Claim", "coordination._tasks.claims": "ClaimBook"},
     "coordination.constraints": {
-        "coordination._tasks.record": (
-            "DEFAULT_CLAIM_TTL_SEC DEFAULT_MAX_ATTEMPTS MAX_RETRY_PAUSE_SEC check_constraints=_check_constraints"
-        )
+        "coordination._tasks.record": "MAX_RETRY_PAUSE_SEC",
+        "coordination._tasks.rules": "DEFAULT_CLAIM_TTL_SEC DEFAULT_MAX_ATTEMPTS check_constraints=_check_constraints",
     },
     "coordination.delegation_record": {
         "coordination._protocols.delegation_record": "MAX_DEPTH DelegationRecord why_not_in_force=inactive_reason"

@@ -34,7 +34,7 @@ def lane_of(value: object) -> tuple[str, int] | None:
     A dict is in a lane if it has `"_lane": [name, rank]`, with a name of 1 to 2,000 bytes and an int.
     """
     label = value.get(LANE) if type(value) is dict else None
-    if isinstance(label, list | tuple) and len(label) == 2:
+    if isinstance(label, (list, tuple)) and len(label) == 2:
         name, rank = label
         if type(name) is str and type(rank) is int and 0 < len(name.encode()) <= _MAX_NAME_BYTES:
             return name, rank

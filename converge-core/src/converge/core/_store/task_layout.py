@@ -60,7 +60,10 @@ def label(task: dict[str, Any]) -> list[Any]:
     """Return the lane and the rank of a task."""
     state = task["state"]
     if state == "assigned":
-        return [held_lane(task["assigned_to"]), milliseconds(_lease_sec(task))]
+        if task.get("claimed_at") is None:  # an award
+            return [held_lane(task["assigned_to"]), 0]
+        rules = task.get("constraints", {})
+        return [*_held_label(task["assigned_to"], rules.get("claim_ttl_sec"), rules.get("timeout_sec"))]
     if state != "pending":
         return [ENDED + ("retried" if task.get("retried") else state), milliseconds(_last_event_at(task))]
     if task.get("blocked"):
@@ -104,7 +107,7 @@ def split(task: dict[str, Any], token: str) -> dict[str, Any]:
         for needed, key in edge_keys(token, task["depends_on"]).items():
             sides[key] = {"task": task["id"], "at": task["submitted_at"], LANE: [NEEDS + needed, 0]}
         task["blocked"] = True
-    if (parent := parent_of(rules := task.get("constraints", {}))) is not None:
+    if "parent" in (rules := task.get("constraints", {})) and (parent := parent_of(rules)) is not None:
         sides[call_prefix(parent.id, rules) + token] = {"task": task["id"]}
         if not rules.get("detached") and not rules.get("protected"):
             action = "abandon" if parent.attempt is None else "cancel"
@@ -157,6 +160,7 @@ def edge_keys(token: str, depends_on: list[str]) -> dict[str, str]:
     return {needed: f"{EDGE}{token}:{number}" for number, needed in enumerate(dict.fromkeys(depends_on))}
 
 
+@lru_cache(16)  # the tasks of one commit share their time
 def milliseconds(seconds: float) -> int:
     """Return a time as a rank."""
     return int(max(-MAX_INT, min(seconds * 1000, MAX_INT)))
@@ -183,15 +187,13 @@ def _place_in_queue(task: dict[str, Any]) -> int:
 
 
 def _last_event_at(task: dict[str, Any]) -> float:
-    match task["history"]:
-        case [*_, [float() | int() as at, *_]]:
-            return at
+    event = task["history"][-1] if task["history"] else None
+    if isinstance(event, (list, tuple)) and event and isinstance(event[0], (float, int)):
+        return event[0]
     return float(task["submitted_at"])
 
 
-def _lease_sec(task: dict[str, Any]) -> float:
-    """Return at most the length of the lease, so that others need not read the task before it can have expired."""
-    if task.get("claimed_at") is None:  # an award
-        return 0.0
-    rules = task.get("constraints", {})
-    return float(min(rules.get("claim_ttl_sec") or 300.0, rules.get("timeout_sec") or 300.0))
+@lru_cache(1024)
+def _held_label(agent_id: str, claim_ttl_sec: float | None, timeout_sec: float | None) -> tuple[str, int]:
+    """The rank is at most the length of the lease, so that others need not read a task before it can have expired."""
+    return held_lane(agent_id), milliseconds(min(claim_ttl_sec or 300.0, timeout_sec or 300.0))

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from attrs import evolve
 
 from converge.coordination.errors import TaskError
-from converge.coordination.task_manager import FailedAttempt
+from converge.coordination.task_manager import Claim, FailedAttempt
 from converge.core._user_code import call_user_code, describe
 from converge.core.agent import Agent, Outcome
 from converge.core.clock import backoff
@@ -35,6 +35,7 @@ NOT_CLAIMABLE = (
 """How the error of a claim ends that policies allowed and the task manager refused."""
 
 _MAX_PAUSE_SEC = 30.0  # between retries of a decision that could not be stored
+_BAD = ("failed", "refused")
 _ENDINGS = (ReportTask, FailTask, ReleaseTask)
 _log = logging.getLogger("converge.runtime.loop")  # the public name that users configure
 
@@ -76,7 +77,7 @@ class DecisionRunner:
     async def carry_out(self, decisions: Sequence[Decision]) -> tuple[Outcome, ...]:
         """Execute `decisions` and return their outcomes. Those that cannot be stored yet are kept as `waiting`."""
         outcomes = await self._execute(decisions)
-        have_failed = any(one.status in ("failed", "refused") or isinstance(one.decision, FailTask) for one in outcomes)
+        have_failed = bool([one for one in outcomes if one.status in _BAD or isinstance(one.decision, FailTask)])
         if have_failed:
             outcomes = tuple(map(self._logged_or_kept, outcomes))
         if self._reporter.lifecycle is not None:
@@ -132,11 +133,14 @@ class DecisionRunner:
             await self._reporter.lifecycle.notify_outcomes(self._agent, outcomes.values())
         return bool(outcomes)
 
-    async def fail_task(self, task_id: str, reason: str, *, retry: bool, details: str | None = None) -> bool:
-        """Record that the agent has failed at a task; False when it does not hold the task any more."""
+    async def fail_task(
+        self, task_id: str, reason: str, *, retry: bool, details: str | None = None, attempt: int | None = None
+    ) -> bool:
+        """Record that the agent has failed at a task; False when it does not hold the task, or `attempt`, any more."""
         if self._tasks is None:
             return False
-        fail = partial(self._tasks.fail_task, task_id, reason, agent_id=self._agent.id, retry=retry)
+        claim = None if attempt is None else Claim(task_id, self._agent.id, attempt, 0.0)
+        fail = partial(self._tasks.fail_task, task_id, reason, agent_id=self._agent.id, claim=claim, retry=retry)
         try:
             self._log_attempt(await self._on_store(fail), details)
         except TaskError as error:
@@ -144,7 +148,7 @@ class DecisionRunner:
             return False
         except Exception as error:  # noqa: BLE001  # the store may be full or down
             _log.warning("%s: the failure of task %s could not be stored yet: %s", self._agent.name, task_id, error)
-            self._save_later(FailTask(task_id, reason, retry=retry, details=details))
+            self._save_later(FailTask(task_id, reason, retry=retry, details=details, _attempt=attempt))
         return True
 
     async def save_again(self) -> None:
@@ -202,7 +206,7 @@ class DecisionRunner:
         """Queue `decision` for the next retry, without postponing that retry."""
         self._unsaved.append(decision)
         if isinstance(decision, _ENDINGS):
-            self._ending_attempts[decision.task_id] = self._attempt_at(decision.task_id)
+            self._ending_attempts[decision.task_id] = decision._attempt or self._attempt_at(decision.task_id)
         if self.save_at is None:
             self._save_failures += 1
             self.save_at = loop_time() + backoff(self._save_failures, _MAX_PAUSE_SEC, first=1.0)
@@ -224,7 +228,9 @@ class DecisionRunner:
                 is_release = isinstance(outcome.decision, ReleaseTask)
                 reason = f"{'it was not put back' if is_release else 'its result was not stored'}: {outcome.error}"
                 may_pass = is_release or outcome.is_temporary
-                await self.fail_task(outcome.decision.task_id, reason, retry=may_pass)
+                await self.fail_task(
+                    outcome.decision.task_id, reason, retry=may_pass, attempt=outcome.decision._attempt
+                )
 
     def _log_attempt(self, failed: FailedAttempt, details: str | None) -> None:
         """Log a failed attempt: one line if it will be retried, and the details if not."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import selectors
 import struct
+from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
 import psycopg
@@ -45,7 +46,7 @@ def bytea_array(items: Sequence[bytes]) -> bytes:
 
 def bigint_array(items: Sequence[int]) -> bytes:
     """Return a `bigint[]` in the binary format."""
-    return _array_header(1, 0, _BIGINT, len(items), 1) + b"".join([_bigint_element(8, item) for item in items])
+    return _array_header(1, 0, _BIGINT, len(items), 1) + b"".join(map(_bigint_element, repeat(8), items))
 
 
 class Connection:

@@ -14,7 +14,7 @@ from attrs import field, frozen, validators
 
 from converge.core.errors import StoreCorruption, VersionConflict
 from converge.core.plain import MAX_INT, Plain, pack, unpack
-from converge.core.store import DELETED, Change, VersionedStore, Write, check_key, lane_of
+from converge.core.store import DELETED, Change, VersionedStore, Write, check_key, lane_of, pack_writes
 from converge.extensions.storage.postgres._address import parse
 from converge.extensions.storage.postgres._connection import bigint_array, bytea_array
 from converge.extensions.storage.postgres._feed import newest_version, read_feed
@@ -191,7 +191,10 @@ class PostgresStore(VersionedStore):
         return version
 
     def compare_and_set_many(self, writes: Iterable[Write]) -> builtins.list[int | None]:
-        return self._write([_put(key, value, _condition(expected)) for key, value, expected in writes])
+        items = pack_writes(writes)
+        if items and not 0 <= min(expected := [item[2] for item in items]) <= max(expected) < MAX_INT:
+            items = [(key, packed, _condition(version), lane, rank) for key, packed, version, lane, rank in items]
+        return self._write(items)
 
     def delete(self, key: str) -> None:
         self.delete_many([key])
@@ -255,6 +258,8 @@ def _condition(expected: int) -> int:
 
 def _run_ends(keys: Sequence[bytes]) -> list[int]:
     """Divide `keys` into runs without repeats, because one statement can write a row only once."""
+    if len({*keys}) == len(keys):
+        return [len(keys)]
     ends: list[int] = []
     seen: set[bytes] = set()
     for place, key in enumerate(keys):

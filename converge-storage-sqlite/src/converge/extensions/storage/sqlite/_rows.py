@@ -132,15 +132,23 @@ class Writer:
         self.newest = first - 1 + len(rows)
         self.initials.update(row[0][0] for row in rows)
 
-    def compare_and_set(self, key: bytes, packed: bytes, expected: int, label: Label = _NO_LANE) -> int | None:
-        """Write a packed value if `key` has version `expected` (0: absent). Return the new version, or None."""
-        version = self._next()
-        row = (key, version, checksum(key, version, packed), packed, *label)
-        if expected:
-            self._cursor.execute(_REPLACE, (*row, expected))
-        else:
-            self._cursor.execute(_PUT_IF_ABSENT, row)
-        return self._given(key, version)
+    def compare_and_set(self, writes: Iterable[tuple[bytes, bytes, int, bytes, int]]) -> list[int | None]:
+        """Make the conditional writes from `pack_writes` in order. Return the new versions, None for a conflict."""
+        versions: list[int | None] = []
+        execute, changes, version = self._cursor.execute, self.connection.changes, self._next()
+        for key, packed, expected, lane, rank in writes:
+            row = (key, version, checksum(key, version, packed), packed, lane or None, rank if lane else None)
+            if expected:
+                execute(_REPLACE, (*row, expected))
+            else:
+                execute(_PUT_IF_ABSENT, row)
+            if changes():
+                versions.append(version)
+                self.initials.add(key[0])
+                self.newest, version = version, version + 1
+            else:
+                versions.append(None)
+        return versions
 
     def delete(self, key: bytes, expected: int | None = None) -> bool:
         """Delete `key` if it exists, and has the version `expected` if that is given. Return whether it did."""

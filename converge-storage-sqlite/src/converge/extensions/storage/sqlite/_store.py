@@ -12,7 +12,16 @@ from attrs import field, frozen, validators
 
 from converge.core.errors import StoreCorruption, VersionConflict
 from converge.core.plain import Plain, pack
-from converge.core.store import DELETED, Change, FileNotices, VersionedStore, Write, check_cursor, check_key
+from converge.core.store import (
+    DELETED,
+    Change,
+    FileNotices,
+    VersionedStore,
+    Write,
+    check_cursor,
+    check_key,
+    pack_writes,
+)
 from converge.extensions.storage.sqlite._checking import back_up, problems
 from converge.extensions.storage.sqlite._database import Database
 from converge.extensions.storage.sqlite._lanes import SQLiteLanes
@@ -117,12 +126,8 @@ class SQLiteStore(VersionedStore):
         return [self._text(key) for (key,) in rows]
 
     def put_if_absent(self, key: str, value: Plain) -> bool:
-        packed, label = pack(value), label_of(value)
-        raw = check_key(key).encode()
-        return (
-            self._database.write(lambda writer: writer.compare_and_set(raw, packed, 0, label), key, single=True)
-            is not None
-        )
+        write = pack_writes([Write(key, value, 0)])
+        return self._database.write(lambda writer: writer.compare_and_set(write), key, single=True) != [None]
 
     def get_versioned(self, key: str) -> tuple[Plain, int] | None:
         rows = self._database.read(_ROW, (check_key(key).encode(),), key)
@@ -156,12 +161,11 @@ class SQLiteStore(VersionedStore):
             yield from self._database.read(statement.format(", ?" * (len(some) - 1)), tuple(some))
 
     def compare_and_set(self, key: str, value: Plain, expected: int) -> int:
-        packed, label = pack(value), label_of(value)
-        raw = check_key(key).encode()
+        write = pack_writes([Write(key, value, expected)])
 
         def act(writer: Writer) -> tuple[int | None, int]:
-            version = writer.compare_and_set(raw, packed, expected, label)
-            return version, 0 if version else writer.version_of(raw)
+            (version,) = writer.compare_and_set(write)
+            return version, 0 if version else writer.version_of(key.encode())
 
         version, actual = self._database.write(act, key, single=True)
         if version is None:
@@ -169,8 +173,8 @@ class SQLiteStore(VersionedStore):
         return version
 
     def compare_and_set_many(self, writes: Iterable[Write]) -> builtins.list[int | None]:
-        encoded = [(check_key(key).encode(), pack(value), expected, label_of(value)) for key, value, expected in writes]
-        return self._database.write(lambda writer: [writer.compare_and_set(*each) for each in encoded])
+        encoded = pack_writes(writes)
+        return self._database.write(lambda writer: writer.compare_and_set(encoded))
 
     def put_many(self, items: Mapping[str, Plain]) -> None:
         encoded = [(check_key(key).encode(), pack(value), label_of(value)) for key, value in items.items()]

@@ -1,0 +1,114 @@
+"""The constraints of a task: which are valid, and what they mean. No I/O."""
+
+from __future__ import annotations
+
+import math
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from converge.coordination._tasks.limits import LIMITS
+from converge.core._budgets import INHERITED, budgets_of, check_budget
+from converge.core._digits import DIGITS
+from converge.core._lineage import LINEAGE, check_lineage, parent_of
+from converge.core.plain import repack, unpack_own
+from converge.core.text import did_you_mean
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from converge.core.plain import Plain
+
+__all__ = ["CONSTRAINTS", "DEFAULT_CLAIM_TTL_SEC", "DEFAULT_MAX_ATTEMPTS", "FINISH", "Rules", "checked_rules"]
+
+DEFAULT_CLAIM_TTL_SEC = 300.0
+_SHORTEST_SEC = 0.1  # for leases and timeouts: less would mean constant renewals or instant timeouts
+DEFAULT_MAX_ATTEMPTS = 20
+"""The number of claims before an unfinished task fails; the delivery limit of RabbitMQ's quorum queues."""
+
+FINISH = ("finish_by", "finish_within_sec")
+CONSTRAINTS = frozenset(
+    {"timeout_sec", "deadline", "claim_ttl_sec", "max_retries", "retry_backoff_sec", "max_attempts", "award_only"}
+    | {"cpu", "memory_mb", "budget", "delay_sec", "session", DIGITS, INHERITED, LIMITS, *LINEAGE, *FINISH}
+)
+_MAX_REMEMBERED_BYTES = 512
+
+
+class Rules:
+    """The `constraints` of a task, parsed. Tasks with equal constraints mostly share one object. Times are seconds."""
+
+    def __init__(self, constraints: Mapping[str, Plain]) -> None:
+        self._constraints = constraints
+        self.claim_ttl_sec = self.number("claim_ttl_sec", DEFAULT_CLAIM_TTL_SEC)
+        self.timeout_sec = self.number("timeout_sec", math.inf)
+        self.lease_sec = max(_SHORTEST_SEC, min(self.claim_ttl_sec, self.timeout_sec))
+        self.start_by = self.number("deadline", math.inf)
+        self.max_retries = self.number("max_retries", 0)
+        attempts = DEFAULT_MAX_ATTEMPTS if constraints.get("max_retries") is None else self.max_retries + 1
+        self.max_attempts = self.number("max_attempts", attempts)
+        self.is_award_only = constraints.get("award_only") is True
+        self.is_limited = LIMITS in constraints
+        self.has_budgets = "budget" in constraints or INHERITED in constraints
+        self.parent = parent_of(constraints)
+
+    def number(self, name: str, default: float) -> float:
+        """Return a constraint, or `default` if it is not a number."""
+        value = self._constraints.get(name)
+        return value if isinstance(value, int | float) else default
+
+
+def checked_rules(constraints: Mapping[str, Plain], *, is_new: bool = False) -> Rules:
+    """Return the rules of a stored task, or of one that `is_new`. Raises `ValueError` for an invalid constraint."""
+    packed = repack(constraints)
+    return (_parsed if len(packed) <= _MAX_REMEMBERED_BYTES else _parsed.__wrapped__)(packed, is_new)
+
+
+@lru_cache(256)  # the tasks of a function share their constraints
+def _parsed(packed: bytes, is_new: bool) -> Rules:
+    constraints = unpack_own(packed)
+    _check_constraints(constraints)
+    if is_new:
+        _check_submitted(constraints)
+    return Rules(constraints)
+
+
+def _check_submitted(constraints: Mapping[str, Plain]) -> None:
+    """Raise `ValueError` for constraints that are invalid in a new task, but that older versions stored."""
+    for name in constraints.keys() - CONSTRAINTS:
+        hint = did_you_mean(name, CONSTRAINTS) or f" There are {', '.join(sorted(CONSTRAINTS))}."
+        raise ValueError(f"there is no constraint {name!r}.{hint} What your agents need to know belongs in inputs")
+    timeout = constraints.get("timeout_sec")
+    if isinstance(timeout, int | float) and timeout < _SHORTEST_SEC:
+        raise ValueError(f"the constraint timeout_sec must be at least {_SHORTEST_SEC}, not {timeout!r}")
+    check_lineage(constraints)
+    for name in constraints.keys() & FINISH:
+        seconds = constraints[name]
+        if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not math.isfinite(seconds):
+            raise ValueError(f"the constraint {name} must be a finite number of seconds, not {seconds!r}")
+    for name in ("cpu", "memory_mb", "delay_sec"):
+        need = constraints.get(name, 0)
+        if isinstance(need, bool) or not isinstance(need, int | float) or not 0 <= need < math.inf:
+            raise ValueError(f"the constraint {name} must be a finite number of at least 0, not {need!r}")
+    if not isinstance(constraints.get(INHERITED, {}), dict):
+        raise ValueError(f"the constraint {INHERITED} is invalid; set it with Task.spend_from")
+    for budget in budgets_of("", constraints).values():
+        check_budget(budget)
+
+
+def _check_constraints(constraints: Mapping[str, Plain]) -> None:
+    """Raise `ValueError` for an invalid constraint."""
+    for name in ("claim_ttl_sec", "timeout_sec", "deadline", "retry_backoff_sec"):
+        seconds = constraints.get(name)
+        if seconds is None:
+            continue
+        if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not math.isfinite(seconds):
+            raise ValueError(f"the constraint {name} must be a finite number of seconds, not {seconds!r}")
+        if name in ("claim_ttl_sec", "timeout_sec") and seconds <= 0:
+            raise ValueError(f"the constraint {name} must be above 0, not {seconds!r}")
+        if name == "retry_backoff_sec" and seconds < 0:
+            raise ValueError(f"the constraint {name} must be at least 0, not {seconds!r}")
+    for name, least in (("max_retries", 0), ("max_attempts", 1)):
+        count = constraints.get(name)
+        if count is not None and (type(count) is not int or count < least):
+            raise ValueError(f"the constraint {name} must be an int of at least {least}, not {count!r}")
+    if not isinstance(constraints.get("award_only"), bool | None):
+        raise ValueError(f"the constraint award_only must be true or false, not {constraints['award_only']!r}")
