@@ -7,7 +7,6 @@ from functools import wraps
 
 import pytest
 
-from converge.app._worker import awaiting
 from converge.coordination._tasks.ready import ANYTHING, HOLD_SEC
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
@@ -15,7 +14,8 @@ from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
 from converge.policy.limits import Limit, Limiter, Limits, SharedLimiter
 from converge.policy.safety import ResourceLimits
-from converge.runtime._agent.ahead import MAX_AHEAD, MAX_WAIT_SEC
+from converge.runtime._work.ahead import MAX_AHEAD, MAX_WAIT_SEC
+from converge.runtime._work.job import Attempt
 from converge.runtime.limits import DecisionLimits
 from converge.runtime.node import Node
 from converge.testing.simulation import run_in_virtual_time
@@ -158,7 +158,7 @@ async def test_a_waiting_job_lends_its_slot_to_a_task_that_was_claimed_ahead():
     async def work(task):
         await asyncio.sleep(0.001)
         if task.objective == "parent":
-            with awaiting(child):
+            with Attempt.current().awaiting(child):
                 await tasks.wait_async(child.id)
 
     ids = submit(tasks, 40) + tasks.submit_many([Task(objective="parent"), child])

@@ -9,7 +9,7 @@ import pytest
 from converge.app import App, TaskFailed, sleep
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task, TaskState
-from converge.runtime import _blocked_loop
+from converge.runtime._work import watch
 from tests.core.runtime.conftest import until
 
 
@@ -72,7 +72,7 @@ async def test_after_the_grace_period_finally_may_await(monkeypatch, caplog):
 @pytest.fixture
 def blocking(monkeypatch):
     """An app with a task that blocks until `ends()`, and a neighbour with a timeout."""
-    monkeypatch.setattr(_blocked_loop, "CHECK_SEC", 0.02)
+    monkeypatch.setattr(watch, "CHECK_SEC", 0.02)
     app = App()
     app.starts, app.ends = [], None
 
@@ -113,7 +113,7 @@ async def test_a_coroutine_that_blocks_past_its_lease_is_named_and_runs_once(blo
 
 @pytest.mark.parametrize(("constraints", "reason"), [({"timeout_sec": 0.1}, "time"), ({}, "hog has blocked the event")])
 async def test_a_hung_coroutine_fails_and_its_neighbour_does_not(blocking, monkeypatch, constraints, reason):
-    monkeypatch.setattr(_blocked_loop, "MAX_CHECKS", 15)
+    monkeypatch.setattr(watch, "MAX_CHECKS", 15)
     blocking.ends = lambda: hog.status() is TaskState.FAILED and neighbour.status() is TaskState.PENDING
     async with blocking:
         neighbour = submit(blocking, "neighbour")

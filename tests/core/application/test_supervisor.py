@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from converge.application import _supervisor
-from converge.application._blocked import watch_loop
 from converge.application.config import Config, load_config
+from converge.runtime._work.watch import watch_loop
 from converge.runtime.errors import ProcessFailed
 from tests.core.runtime.conftest import until
 

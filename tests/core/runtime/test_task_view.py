@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from converge.core.agent import Outcome
 from converge.core.decisions import ClaimTask, Decision, SubmitTask
 from converge.core.task import Task, TaskState
-from converge.runtime._agent.held_tasks import MAX_TASKS_SHOWN, TaskView
+from converge.runtime._work.view import MAX_TASKS_SHOWN, TaskView
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

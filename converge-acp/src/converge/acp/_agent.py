@@ -80,6 +80,7 @@ class ACPAgent(Worker):
 
     def __init__(self, identity: Identity, **options: Any) -> None:
         super().__init__(identity)
+        self.chooses_tasks = getattr(self.decide, "__func__", None) is not ACPAgent.decide
         self.options = ACPOptions(**options)
         self._env = {name: os.environ[name] for name in _INHERITED if name in os.environ} | self.options.env
         self._running = asyncio.Lock()  # held until the processes of an attempt are gone
@@ -126,8 +127,7 @@ class ACPAgent(Worker):
 
     async def on_stop(self) -> None:
         """End the coding agent before its task is released."""
-        for job in self._jobs.values():
-            job.cancel()
+        self.cancel_jobs()
         async with self._running:
             await super().on_stop()
 

@@ -11,13 +11,13 @@ from numbers import Real
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack, cast
 from weakref import WeakValueDictionary
 
-from converge.app._attempt import current_replay
 from converge.app._durable.defaults import earlier_forms
 from converge.app._durable.identity import Request
 from converge.app._durable.journal import current_journal
 from converge.app._endings import details_of, reason_of
 from converge.app._handle import AnswerFailed, Handle, LookedUp
 from converge.app._options import CallOptions, checked, with_options
+from converge.app._replaying import current_replay
 from converge.app._replicas import TAKES_TICKETS, Replicas, take_ticket
 from converge.app._typed_function import AppFunction
 from converge.app._worker import BackgroundAgent, Worker

@@ -22,7 +22,7 @@ from converge.app._opening import Opening
 from converge.app._pools import AppPool
 from converge.app._redefinition import is_interactive, is_redefinition
 from converge.app._schedule import Schedule
-from converge.app._store import open_store
+from converge.app._store import names_store, open_store
 from converge.app._topics import AppTopic
 from converge.app._worker import Worker
 from converge.application._registry import Program, Registered
@@ -117,7 +117,7 @@ class App(Program):
         caller = sys._getframe(1)
         super().__init__(caller.f_globals, store, tables)
         self._made_at = self._file, caller.f_lineno
-        self._client = Client(partial(open_store, self))
+        self._client = Client(partial(open_store, self), partial(names_store, self))
         self._hooks = TaskHooks()
         self._steps: dict[str, Step[Any, Any]] = {}
         self._kinds: dict[str, object] = {}  # the names of the classes and plugins that `add` was given

@@ -13,14 +13,14 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-from converge.app._attempt import SHORT_WAIT_SEC, current_attempt, current_replay
 from converge.app._background import BackgroundLoop, at_exit, call_here, has_green_threads, running_loop
+from converge.app._endings import GiveUp
 from converge.app._handle import Handle
 from converge.app._options import request_of
 from converge.app._protection import is_cleaning_up, is_interrupted, is_shielded
-from converge.app._store import reopener
+from converge.app._replaying import current_replay
+from converge.app._store import is_same_store, reopener
 from converge.app._stranded import NO_WORKERS, StrandedTasks
-from converge.app._worker import awaiting, current_agent
 from converge.app._writes import BATCH_SIZE, NotStored, PendingWrites, Route, Write, outlast_outage
 from converge.core._budgets import inherit_budgets
 from converge.core._lineage import Parent, parent_of
@@ -31,12 +31,14 @@ from converge.core.errors import ConvergeError, StoreError
 from converge.core.tools import current_call
 from converge.observability.tracing import get_current_traceparent
 from converge.runtime._main_guard import check_main_guard
+from converge.runtime._tools.remote import RemoteJob
+from converge.runtime._work.job import SHORT_WAIT_SEC, AgentJob, Attempt, current_job
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 
-    from converge.app._results import Results
     from converge.app._typed_function import TypedFunction
+    from converge.coordination._tasks.waiting import TaskWaits
     from converge.coordination.task_manager import Move, MoveResult, TaskManager
     from converge.core.agent import Agent
     from converge.core.plain import Plain
@@ -69,9 +71,13 @@ class Client:
 
     `open_store` is called when the store is first needed. Methods may be called from any thread. After a fork or
     monkey-patching, it opens the store again.
+
+    If the app `names_store` and the running job has another one, the app acts as it does outside any job.
     """
 
-    def __init__(self, open_store: Callable[[], Store]) -> None:
+    def __init__(self, open_store: Callable[[], Store], names_store: Callable[[], bool] = bool) -> None:
+        self._names_store = names_store
+        self._is_own: weakref.WeakKeyDictionary[TaskManager, bool] = weakref.WeakKeyDictionary()  # of jobs
         self.keeps_tasks = False
         """Whether the program was interrupted, so that what it waited for stays in the store."""
         self.steps: dict[str, bool] = {}
@@ -92,7 +98,7 @@ class Client:
         # Several threads change these, so iterate over copies.
         self._agents: dict[Agent, asyncio.AbstractEventLoop] = {}
         self._workers: set[object] = set()
-        self._results: dict[tuple[object, ...], Results] = {}
+        self._results: dict[tuple[object, ...], TaskWaits] = {}  # of the loops that wait outside jobs
         self._waits: dict[asyncio.Future[Task], Agent | None] = {}  # outside jobs, with their `block_agent`
         self._writes = PendingWrites(lambda: bool(self._agents), self._background_route)
 
@@ -159,6 +165,11 @@ class Client:
         if (replay := current_replay.get()) is not None:
             from converge.app._durable.subtasks import Subtask  # as above
 
+            if self._is_in_other_store():
+                raise GiveUp(
+                    f"{task.required_capabilities[0]} belongs to an app on {self.store!r}, so it cannot be a subtask "
+                    f"of a durable task in {replay.writer.tasks.store!r}; submit it in a step"
+                )
             return Subtask(replay, self, task, convert, typed)
         self.submit(task)
         return Handle(self, task, convert)
@@ -198,18 +209,19 @@ class Client:
             self._check_place()
             call = current_call()
             protection = {"protected": True} if is_cleaning_up() or is_shielded() else {}
+            is_elsewhere = self._is_in_other_store()  # where its parent is unknown
             for task in tasks:
                 inherit_budgets(task, call.budgets)
                 if call.task_id is not None and "parent" not in task.constraints:
                     key = call._next_key(task.required_capabilities[0], request_of(task))
                     lineage: dict[str, Plain] = {"parent": [call.task_id, call.epoch], "once_key": key, **protection}
-                    task.constraints = lineage | task.constraints
+                    task.constraints = ({"once_key": key} if is_elsewhere else lineage) | task.constraints
         if self._exit_pid != os.getpid():
             self._exit_pid = os.getpid()
             at_exit(self._exit)
         sender = self._sender()
         for task in tasks:
-            task.submitted_by = sender
+            object.__setattr__(task, "submitted_by", sender)  # it has no converter for attrs to look for
 
     def _submit_in_background(self, tasks: Sequence[Task]) -> None:
         from converge.coordination._tasks.record import pack_request  # as above
@@ -247,19 +259,19 @@ class Client:
 
     def abandon(self, task: Task, write: Write | None) -> None:
         """Cancel a task that is no longer awaited, unless the program was interrupted."""
-        agent = current_agent.get()
+        agent = self.job_agent()
         if agent is not None and agent._context is None:  # a wait that has outlasted the stop was protected from it
             return
         if not self.keeps_tasks or agent is not None:  # work that is done again submits its tasks again
             self.cancel(task, write, "cancelled, as nobody waits for it any more")
 
     def _would_block(self) -> bool:
-        if not in_event_loop() or (has_green_threads() and current_agent.get() is None):
+        if not in_event_loop() or (has_green_threads() and self.job_agent() is None):
             return False
-        return (self._tasks is None and current_agent.get() is None) or self._tasks_here().blocking
+        return (self._tasks is None and self.job_agent() is None) or self._tasks_here().blocking
 
     def _route(self) -> Route:
-        if (agent := current_agent.get()) is None:
+        if (agent := self.job_agent()) is None:
             return self._background_route
         node, tasks = agent.context.node, self._tasks_here()
         start = partial(asyncio.run_coroutine_threadsafe, loop=node.loop)
@@ -278,7 +290,7 @@ class Client:
 
     async def wait(self, task: Task, write: Write | None) -> Task:
         """Wait for the task to end, and return it. Raises `NotStored` if its `write` fails."""
-        agent, parent = current_agent.get(), _own_parent(task)
+        agent, parent = self.job_agent(), _own_parent(task)
         is_protected = parent is not None and is_shielded()
         if parent is not None and is_protected:
             await self.stored(write)
@@ -293,15 +305,17 @@ class Client:
         return await waiting()
 
     async def _wait_in_job(self, task: Task, *, is_tied: bool) -> Task:
-        if is_tied and (attempt := current_attempt.get()) is not None:
+        if is_tied and (attempt := Attempt.current()) is not None:
             attempt.note_awaited(task)
-        with awaiting(task):
+        job = AgentJob.current()
+        assert job is not None  # the caller has found it
+        with job.awaiting(task):
             return await self._ended(task)
 
     async def _protect(self, parent: Parent, task: Task) -> None:
-        if (attempt := current_attempt.get()) is not None:
+        if (attempt := Attempt.current()) is not None:
             attempt.forget_awaited(task)
-        agent, tasks = current_agent.get(), self._tasks_here()
+        agent, tasks = self.job_agent(), self._tasks_here()
         is_on_node = agent is not None and running_loop() is agent.context.node.loop
         call = agent.context.node.caller(tasks) if agent is not None and is_on_node else call_here
         await outlast_outage(parent.id, lambda: call(tasks._dependents.protect, parent, task.id))
@@ -341,18 +355,17 @@ class Client:
         return ended.result()
 
     async def _ended(self, task: Task, write: Write | None = None, *, watches: bool = False) -> Task:
-        from converge.app._results import Results  # as above
+        from converge.coordination._tasks.waiting import TaskWaits  # as above
 
         await self.stored(write)
-        agent, tasks = current_agent.get(), self._tasks_here()
-        node = None if agent is None else agent.context.node
-        key = running_loop(), tasks, node
-        if (results := self._results.get(key)) is None:
+        agent, tasks = self.job_agent(), self._tasks_here()
+        key = running_loop(), tasks
+        results = self._results.get(key) if agent is None else agent.context.node.tasks(tasks).waits
+        if results is None:
             for other, unused in self._results.copy().items():
                 if unused.is_idle:
                     self._results.pop(other, None)
-            call = call_here if node is None else node.caller(tasks)
-            results = self._results[key] = Results(tasks, call, watches=watches)
+            results = self._results[key] = TaskWaits(tasks, call_here, watches=watches)
         with suppress(TimeoutError):
             async with asyncio.timeout(_UNCLAIMED_SEC):
                 return await results.wait(task.id)
@@ -385,7 +398,7 @@ class Client:
             first = _UNCLAIMED_SEC if left is None else min(left, _UNCLAIMED_SEC)
             with suppress(TimeoutError):
                 return tasks.wait(task.id, first)
-            self._warn_if_unclaimable(current_agent.get(), task)
+            self._warn_if_unclaimable(self.job_agent(), task)
             return tasks.wait(task.id, None if left is None else left - first)
         except TimeoutError:
             if tied_to is not None:  # it is no longer awaited, and goes on if this error fails its parent
@@ -400,7 +413,7 @@ class Client:
         return task.state
 
     def _lacks_workers(self) -> bool:
-        return current_agent.get() is None and not self._workers and not self.is_shared
+        return self.job_agent() is None and not self._workers and not self.is_shared
 
     def _ended_without_workers(self, task: Task) -> Task:
         found = self.tasks.get_task(task.id)
@@ -485,14 +498,33 @@ class Client:
 
     # -- who is calling
 
+    def job_agent(self) -> Agent | None:
+        """Return the agent of the running job, unless that job belongs to another store than this app."""
+        job = AgentJob.current()
+        if job is None:
+            return None
+        context = job.agent._context
+        if context is None or context.tasks is None or context.tasks is self._tasks or not self._names_store():
+            return job.agent
+        if (is_own := self._is_own.get(context.tasks)) is None:
+            is_own = self._is_own[context.tasks] = is_same_store(self.store, context.tasks.store, context.node.id)
+        return job.agent if is_own else None
+
+    def note_worker_on(self, tasks: TaskManager) -> None:
+        """Note that a worker of this app runs on `tasks`, as a config may say, whichever store the app names."""
+        self._is_own[tasks] = True
+
+    def _is_in_other_store(self) -> bool:
+        return AgentJob.current() is not None and self.job_agent() is None
+
     def check_can_await(self, call: str) -> None:
         """Raise `RuntimeError` inside a synchronous job, which would mistake the coroutine for the answer."""
-        if not in_event_loop() and (current_agent.get() is not None or _in_tool()):
+        if not in_event_loop() and (AgentJob.current() is not None or _in_tool()):
             raise RuntimeError(f"a plain function cannot wait for {call}(…); write `async def`, and `await {call}(…)`")
 
     def require_agent(self) -> Agent:
         """Return the agent that sends messages from this context and event loop. Raises `NotOpen` if there is none."""
-        loop, job = running_loop(), current_agent.get()
+        loop, job = running_loop(), self.job_agent()
         if job is not None and job.context.node.loop is loop:
             return job
         here = [agent for agent, its_loop in self._agents.copy().items() if its_loop is loop]
@@ -506,11 +538,11 @@ class Client:
         return next((agent for agent in here if agent is block_agent.get()), here[0])
 
     def _sender(self) -> str:
-        agent = current_agent.get() or next(iter(self._agents.copy()), None)
+        agent = self.job_agent() or next(iter(self._agents.copy()), None)
         return current_user() if agent is None else agent.id
 
     def _tasks_here(self) -> TaskManager:
-        agent = current_agent.get()
+        agent = self.job_agent()
         if agent is None:
             return self.tasks
         if agent.context.tasks is None:
@@ -533,8 +565,10 @@ _clients: weakref.WeakSet[Client] = weakref.WeakSet()
 def _after_fork() -> None:
     for client in [*_clients]:
         client._start_in_child()
-    for of_parent in (block_agent, current_agent, current_attempt, current_replay):
+    for of_parent in (block_agent, current_replay):
         of_parent.set(None)
+    if not isinstance(current_job.get(), RemoteJob):  # that one refuses a fork itself
+        current_job.set(None)
 
 
 if hasattr(os, "register_at_fork"):  # not on Windows

@@ -6,7 +6,9 @@ import asyncio
 import logging
 import math
 import os
+from contextlib import suppress
 from datetime import timedelta
+from itertools import islice
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -25,13 +27,13 @@ from typing import (
 
 from attrs import field, frozen, validators
 
-from converge.app._attempt import current_attempt, current_replay
 from converge.app._endings import GiveUp
 from converge.app._handle import Batch, Handle, LookedUp
 from converge.app._hooks import TaskHooks
 from converge.app._limits import Limit, limit_constraints
 from converge.app._options import CallOptions, checked, with_options
-from converge.app._processes import NotImportable, begin_in, call_in_process, reference_of
+from converge.app._processes import NotBegun, NotImportable, ProcessBatch, begin_in, call_in_process, reference_of
+from converge.app._replaying import current_replay
 from converge.app._schedule import Timetable
 from converge.app._typed_function import AppFunction, TypedFunction
 from converge.app._worker import Worker
@@ -46,6 +48,8 @@ from converge.core.capability import Capability
 from converge.core.plain import MAX_INT, check, check_text
 from converge.core.task import Task
 from converge.core.tools import ToolCall, calling, current_call
+from converge.observability.tracing import get_current_traceparent, is_tracing, parse_traceparent
+from converge.runtime._work.job import Attempt, current_job
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -55,7 +59,8 @@ if TYPE_CHECKING:
     from converge.core.agent import Agent
     from converge.core.identity import Identity
     from converge.core.plain import Plain
-    from converge.runtime._agent.process_share import ProcessShare
+    from converge.runtime._work.process_share import ProcessShare
+    from converge.runtime._work.slots import Slot
     from converge.runtime.context import AgentContext
 
 __all__ = ["FunctionWorker", "TaskFunction", "TaskOptions"]
@@ -337,6 +342,7 @@ class FunctionWorker(Worker):
         self.name = self._task_name = function.function.__name__ if own is None else own.name
         self.capabilities = [Capability(self.name, constraints={PARAMETERS: function.describe()})]
         self._function = function
+        self._client = None if own is None else own._client
         self._hooks, self._isolation = (TaskHooks(), None) if own is None else (own._hooks, own._isolation)
         self._reference = None if function.is_async or self._isolation == "thread" else reference_of(source)
         if self._reference is None and self._isolation == "process":
@@ -364,6 +370,8 @@ class FunctionWorker(Worker):
 
     async def on_start(self) -> None:
         """Start submitting scheduled tasks."""
+        if self._client is not None and self._context is not None and self._context.tasks is not None:
+            self._client.note_worker_on(self._context.tasks)
         if self._subscribe is not None:
             self._following = await self._subscribe(self.context)
         if self._timetable is not None:
@@ -377,20 +385,37 @@ class FunctionWorker(Worker):
 
     async def work(self, task: Task) -> Plain:
         """Call the function with the inputs of `task`, and return its result."""
-        if current_attempt.get() is None:  # called without a runtime
-            with calling(self._call_for(task)):
-                return await self._call_function(task)
-        return await self._call_function(task)
+        if not isinstance(job := current_job.get(), Attempt):  # called without a runtime
+            with calling(self._call_for(task, get_current_traceparent())):
+                return await self._call_function(task, None)
+        return await self._call_function(task, job.slot if job.task is task else None)
 
-    def _call_for(self, task: Task, name: str | None = None) -> ToolCall:
-        return super()._call_for(task, self._task_name)
+    def _takes_batches(self) -> bool:
+        return self._reference is not None and not is_tracing()  # the span of a job begins with the job
 
-    async def _call_function(self, task: Task) -> Plain:
+    def _calls_behind(self, slot: Slot) -> list[tuple[ToolCall, dict[str, Plain]]]:
+        """Return the calls of the later jobs in a slot, up to one that needs more than its inputs."""
+        calls = []
+        for job in islice(slot.jobs, 1, None):
+            task = job.task
+            if "session" in task.constraints or DIGITS in task.constraints:
+                break
+            span = task.traceparent and parse_traceparent(task.traceparent)
+            calls.append((self._call_for(task, span.traceparent if span else None), task.inputs))
+        return calls
+
+    async def _call_function(self, task: Task, slot: Slot | None) -> Plain:
         function, hooks = self._function, self._hooks
+        if slot is not None and isinstance(slot.sent, ProcessBatch):
+            with suppress(NotBegun):
+                return await slot.sent.result(current_call())
         inputs = function.inputs_with_digits(task) if DIGITS in task.constraints else task.inputs
         if self._reference is not None:
             try:
-                return await call_in_process(self._reference, inputs, current_call(), self.context, hooks)
+                call = current_call()
+                return await call_in_process(
+                    self._reference, inputs, call, self.context, hooks, slot, self._calls_behind
+                )
             except NotImportable as error:
                 if self._isolation == "process":
                     raise GiveUp(

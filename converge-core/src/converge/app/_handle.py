@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from converge.app import _streams
 from converge.app._background import running_loop
-from converge.app._blocking_waits import blocked_on, note_wait
 from converge.coordination.errors import UnknownTask
 from converge.core._user_code import call_in_thread
 from converge.core.errors import ConvergeError
 from converge.core.plain import check_text
 from converge.core.task import Task, TaskState
+from converge.runtime._work.job import blocked_on, note_wait
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Generator, Iterable

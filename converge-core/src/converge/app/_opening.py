@@ -7,7 +7,6 @@ from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from converge.app._client import block_agent
-from converge.app._worker import current_agent
 from converge.application._store_wait import open_when_ready
 
 if TYPE_CHECKING:
@@ -94,7 +93,7 @@ class Opening:
         self, *, works: bool, ended: asyncio.Event | None = None, request: StopRequest | None = None
     ) -> AsyncIterator[None]:
         """Keep the app open during the block. See `embedded`. Raises `NotStored` at its end for unwritten tasks."""
-        client, loop, job = self._client, asyncio.get_running_loop(), current_agent.get()
+        client, loop, job = self._client, asyncio.get_running_loop(), self._client.job_agent()
         if not works and job is not None and job.context.node.loop is loop:  # a job must not keep its workers running
             yield
             await client.flush_own()
@@ -128,7 +127,7 @@ class Opening:
         """Return whether `async with app:` joins the workers of this loop, or has to start some."""
         if (run := self._runs.get((loop, True))) is not None and run.blocks:
             return True
-        return not self._client.is_shared and not self._worker_blocks and current_agent.get() is None
+        return not self._client.is_shared and not self._worker_blocks and self._client.job_agent() is None
 
     async def _release(self, key: tuple[asyncio.AbstractEventLoop, bool], run: _Run) -> None:
         run.blocks -= 1

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 from attrs import field, frozen
 
-from converge.app._attempt import current_replay
 from converge.app._durable.journal import recorded
 from converge.app._handle import AnswerFailed
+from converge.app._replaying import current_replay
 from converge.application._registry import Program, Registered
 from converge.core.plain import check
 

@@ -6,29 +6,31 @@ import asyncio
 import logging
 import sys
 from contextlib import suppress
+from functools import partial
 from io import TextIOWrapper
 from typing import TYPE_CHECKING, Any, cast
 
 from attrs import astuple
 
-from converge.app._blocking_waits import report_to_runtime
 from converge.app._endings import GiveUp, Retry, details_of, reason_of, types_of, with_types
 from converge.app._hooks import TaskHooks
-from converge.app._streams import attempt_writer
 from converge.app._typed_function import AppFunction, TypedFunction
 from converge.core._user_code import as_exception, describe
 from converge.core.errors import ToolFailed, ToolNotImportable
-from converge.runtime._emitting import current_writer
+from converge.runtime._tools.frames import MAX_CALLS
 from converge.runtime._tools.limits import ToolLimits
 from converge.runtime._tools.reference import ToolReference, _origin, can_isolate
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from converge.core.plain import Plain
     from converge.core.tools import ToolCall
-    from converge.runtime._tools.pool import ToolWorker
+    from converge.runtime._tools.pool import ToolPool, ToolWorker
+    from converge.runtime._work.slots import Slot
     from converge.runtime.context import AgentContext
 
-__all__ = ["NotImportable", "begin_in", "call_in_process", "reference_of"]
+__all__ = ["NotBegun", "NotImportable", "ProcessBatch", "begin_in", "call_in_process", "reference_of"]
 
 _MAX_RESULT_BYTES = 2**28
 _RUNNER = ToolReference("module", __name__, "_runner", is_class=False)
@@ -38,6 +40,47 @@ _NO_LIMITS = ToolLimits(memory_mb=None, cpu_sec=None, open_files=None, file_mb=N
 
 class NotImportable(Exception):
     """The process could not import the function, so it was not called."""
+
+
+class NotBegun(Exception):
+    """The process that was sent a call has ended before it began that call."""
+
+
+class ProcessBatch:
+    """The calls of the later jobs of `slot`, which `worker` was sent together with the first. See `SentCalls`."""
+
+    def __init__(self, pool: ToolPool, worker: ToolWorker, slot: Slot, calls: list[ToolCall]) -> None:
+        self._pool = pool
+        self._worker = worker
+        self._slot = slot
+        self._calls = {call.task_id: call for call in calls}
+
+    async def result(self, call: ToolCall) -> Plain:
+        """Like `call_in_process`, for the next of the calls. Raises `NotBegun` if it has to be sent again."""
+        worker = self._worker
+        try:
+            return _result_of(await worker.next_result(call, _MAX_RESULT_BYTES))
+        except ToolFailed as error:
+            from converge.runtime._tools.pool import NotStarted  # these processes import this module, too
+
+            if isinstance(error, NotStarted):
+                raise NotBegun from error
+            raise
+        finally:
+            if not worker.behind:
+                self._slot.sent = None
+                await self._pool.release(worker)
+
+    def revoke(self) -> int:
+        """See `SentCalls`."""
+        self._worker.revoke()
+        return len(self._worker.behind)
+
+    def close(self) -> None:
+        """See `SentCalls`."""
+        self._slot.sent = None
+        if self._worker.behind:
+            self._pool.abandon(self._worker, self._calls[self._worker.behind[-1]])
 
 
 def reference_of(function: object) -> ToolReference | None:
@@ -61,11 +104,18 @@ def _through_app(function: AppFunction[Any, Any]) -> ToolReference | None:
 
 
 async def call_in_process(
-    reference: ToolReference, inputs: dict[str, Plain], call: ToolCall, context: AgentContext, hooks: TaskHooks
+    reference: ToolReference,
+    inputs: dict[str, Plain],
+    call: ToolCall,
+    context: AgentContext,
+    hooks: TaskHooks,
+    slot: Slot | None,
+    calls_behind: Callable[[Slot], list[tuple[ToolCall, dict[str, Plain]]]],
 ) -> Plain:
     """Call the function in a process and return its result as plain data. Cancellation interrupts, then kills it.
 
     Importing the module and the start hooks, which may load a model, do not count towards the timeout of the task.
+    The process is also sent the `calls_behind` this one in its `slot`, as a `ProcessBatch`.
 
     Raises `NotImportable`, `GiveUp` and `Retry` as the function did, and for any other error, or the death of the
     process, a `ToolFailed` that names it.
@@ -76,21 +126,26 @@ async def call_in_process(
         number = worker.functions.get(reference)
         if number is None:
             number = worker.functions[reference] = await _import(worker, reference, call, context, hooks)
-        return await worker.call(_RUNNER, call, (number, inputs), timeout=None, max_result_bytes=_MAX_RESULT_BYTES)
+        send = partial(worker.call, _RUNNER, call, (number, inputs), timeout=None, max_result_bytes=_MAX_RESULT_BYTES)
+        if slot is None or len(slot.jobs) == 1 or not (more := calls_behind(slot)[: MAX_CALLS - 1]):
+            return await send()
+        slot.sent = ProcessBatch(pool, worker, slot, [each for each, _ in more])
+        try:
+            return await send(more=[(each, (number, its_inputs)) for each, its_inputs in more])
+        finally:
+            if not worker.behind:
+                slot.sent = None
 
     pool = context.node.tool_pool()
     if cleanups := pool.cleanups(call.task_id):  # of the attempt before
         begin_in(LOAD_TIMEOUT_SEC, call, context)
         await asyncio.wait(cleanups)
         begin_in(0.0, call, context)
-    token = current_writer.set(attempt_writer())
     try:
         return _result_of(await pool.run(_NO_LIMITS, call_in))
     except NotStarted as error:
         _log.warning("task %s is put back, as no process starts: %s", call.task_id, error)
         raise Retry(1.0) from error
-    finally:
-        current_writer.reset(token)
 
 
 async def _import(
@@ -145,14 +200,13 @@ class _Runner:
 
     def run(self, params: list[Any]) -> list[Plain]:
         """Import or call a function, and return the reply for `call_in_process`."""
-        if isinstance(sys.stdout, TextIOWrapper):  # what is printed must not be lost when the process is killed
-            sys.stdout.reconfigure(line_buffering=True)
+        if isinstance(sys.stdout, TextIOWrapper) and not sys.stdout.line_buffering:
+            sys.stdout.reconfigure(line_buffering=True)  # what is printed must not be lost when the process is killed
         named, inputs = params
         try:
             if inputs is None:
                 return self._import(ToolReference(*named[0]), named[1])
             function, hooks = self._functions[named]
-            report_to_runtime()
             return ["done", function.to_result(hooks.call(function.call, inputs))]
         except GiveUp as error:
             return ["give up", str(error), [*types_of(error)]]

@@ -12,9 +12,9 @@ from functools import partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
-from converge.app._attempt import current_attempt
 from converge.app._background import running_loop
 from converge.core.task import TaskState
+from converge.runtime._work.job import Attempt
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -26,8 +26,8 @@ def is_shielded() -> bool:
     """Return whether an `asyncio.shield` stands between the running job and the calling code."""
     if running_loop() is None or (caller := asyncio.current_task()) is None:
         return False
-    attempt = current_attempt.get()
-    seen: set[object] = {None if attempt is None else attempt.job}
+    attempt = Attempt.current()
+    seen: set[object] = {None if attempt is None else attempt.future}
     left: list[asyncio.Future[Any]] = [caller]
     while left:
         if (future := left.pop()) in seen:
@@ -50,18 +50,18 @@ def is_cleaning_up() -> bool:
 
 def is_interrupted() -> bool:
     """Return whether the calling code runs because its job is cancelled, has timed out or is stopped."""
-    error, attempt = _handled(), current_attempt.get()
+    error, attempt = _handled(), Attempt.current()
     if error is not None and not isinstance(error, Exception):
         return True
     if getattr(error, "state", None) is TaskState.CANCELLED:  # a subtask can learn of a cancel before its parent
         return True
-    if attempt is None or attempt.job is None or not attempt.job.cancelling():
+    if attempt is None or attempt.future is None or not attempt.future.cancelling():
         return False
-    return error is not None or running_loop() is attempt.job.get_loop()  # a thread runs on, and knows nothing
+    return error is not None or running_loop() is attempt.future.get_loop()  # a thread runs on, and knows nothing
 
 
 def _handled() -> BaseException | None:
-    error, attempt = sys.exception(), current_attempt.get()
+    error, attempt = sys.exception(), Attempt.current()
     return None if attempt is not None and error is attempt.outer_error else error
 
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from converge.application._store_names import NamedStore
 
-__all__ = ["open_store", "reopener"]
+__all__ = ["is_same_store", "names_store", "open_store", "reopener"]
 
 
 def open_store(program: Program) -> Store:
@@ -42,6 +42,18 @@ def open_store(program: Program) -> Store:
             if file is not None and file.resolve().parent != program._file.resolve().parent:
                 program._store_notice = _notice(program, file, config.store)
     return named.open(create=True)
+
+
+def names_store(program: Program) -> bool:
+    """Return whether the program was given a store, and no run has replaced that."""
+    return program._store is not None and program._store_of_run is None
+
+
+def is_same_store(own: Store, other: Store, node_id: str) -> bool:
+    """Return whether two objects hold the same data. The node `node_id` runs on `other`. May block."""
+    if own is other or not (getattr(own, "shared", False) and getattr(other, "shared", False)):
+        return own is other
+    return repr(own) == repr(other) or own.get(f"node:{node_id}") is not None  # one store has many addresses
 
 
 def _notice(program: Program, file: Path, table: Mapping[str, object]) -> str | None:

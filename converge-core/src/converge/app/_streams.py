@@ -6,14 +6,16 @@ import asyncio
 import math
 import time
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
-from converge.app._attempt import current_attempt, replay_id
 from converge.app._background import has_green_threads, running_loop
+from converge.app._replaying import replay_id
 from converge.core._typed_values import ValueType, as_plain
 from converge.core._user_code import call_in_thread
 from converge.core.task import Task, TaskState
-from converge.runtime._emitting import NO_TASK, StreamWriter, current_writer, to_runtime
+from converge.runtime._emitting import NO_TASK
+from converge.runtime._tools.remote import RemoteJob
+from converge.runtime._work.job import Attempt, current_job
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
@@ -22,7 +24,7 @@ if TYPE_CHECKING:
     from converge.coordination._streams import TaskStream
     from converge.core.plain import Plain
 
-__all__ = ["Stream", "attempt_writer", "emit", "send", "stream"]
+__all__ = ["Stream", "emit", "send", "stream"]
 
 _UNCLAIMED_SEC = 5.0
 
@@ -52,23 +54,20 @@ def emit(item: object) -> Awaitable[None]:
     256 KiB. Beyond 1,000,000 items or 64 MiB, later calls raise `ValueError` and the attempt fails.
     """
     value = as_plain(item, "the item")
-    if (forward := to_runtime.get()) is not None:
+    job = current_job.get()
+    if isinstance(job, RemoteJob):
         from converge.coordination._streams import checked_size  # most worker processes never need it
 
         checked_size(value, "the item")
-        forward(value)
+        job.request("emit", value)
         return _Done()
-    of_tool, attempt = current_writer.get(), current_attempt.get()
-    if of_tool is not None:
-        loop, once = of_tool.loop, None
-    elif attempt is not None:
-        loop, once = attempt.context.node.loop, replay_id("emit", value)
-    else:
+    if job is None or (loop := job.loop) is None:
         raise RuntimeError(NO_TASK)
+    once = replay_id("emit", value) if isinstance(job, Attempt) else None
 
     def add() -> _Done:
-        writer = of_tool or attempt_writer()
-        assert writer is not None  # there is an attempt
+        writer = job.writer()
+        assert writer is not None  # a job with a loop has a task
         writer.add(value, once)
         return _Done(writer.drain)
 
@@ -79,16 +78,6 @@ def emit(item: object) -> Awaitable[None]:
         return add()
     asyncio.run_coroutine_threadsafe(add_and_drain(), loop).result()
     return _Done()
-
-
-def attempt_writer() -> StreamWriter | None:
-    """Return the writer of the current attempt, if there is an attempt. Call it on its event loop."""
-    attempt = current_attempt.get()
-    if attempt is None or (tasks := attempt.context.tasks) is None:
-        return None
-    if attempt.stream is None:
-        attempt.stream = StreamWriter(tasks, attempt.task.id, attempt.task.attempt, attempt.context.node.caller(tasks))
-    return cast("StreamWriter", attempt.stream)
 
 
 def send(
@@ -159,7 +148,7 @@ class Stream:
         if time.monotonic() >= self._warn_at:
             self._warn_at = math.inf
             task = self._client._tasks_here().get_task(self._task_id)
-            if task is not None and task.state is TaskState.PENDING and current_attempt.get() is None:
+            if task is not None and task.state is TaskState.PENDING and Attempt.current() is None:
                 self._client._warn_if_unclaimable(None, task)
         return items
 

@@ -7,11 +7,10 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeVar, overload
 
-from converge.app._attempt import current_replay
 from converge.app._callables import Callee
 from converge.app._durable.journal import recorded
 from converge.app._functions import TaskFunction
-from converge.app._worker import current_agent
+from converge.app._replaying import current_replay
 from converge.application._registry import Registered
 from converge.coordination._subscriptions import Subscription, subscriptions_in
 from converge.core._exact_form import plain_part
@@ -23,6 +22,7 @@ from converge.core.store import versioned
 from converge.core.tools import current_call
 from converge.core.topic import Topic
 from converge.observability.tracing import continuing
+from converge.runtime._work.job import AgentJob, current_job
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -197,7 +197,7 @@ class _Subscriber(Agent):
         return "unable"
 
     async def decide(self, messages: list[Message], tasks: list[Task]) -> list[Decision]:
-        current_agent.set(self)
+        current_job.set(AgentJob(self, None))
         for message in messages:
             is_event = message.is_signed and any(self.topics[0].matches(each) for each in message.topics)
             if is_event and (message.sender, message.id) not in self._handled:

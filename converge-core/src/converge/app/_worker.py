@@ -6,38 +6,31 @@ import asyncio
 import inspect
 import logging
 import math
-from contextlib import contextmanager
-from contextvars import ContextVar
+from contextlib import nullcontext
 from functools import partial
-from itertools import islice
 from numbers import Integral
 from typing import TYPE_CHECKING, Any, cast
 
-from converge.app._attempt import Attempt, current_attempt
 from converge.app._endings import GiveUp, Parked, Retry, details_of, reason_of, types_of
 from converge.app._writes import may_pass
 from converge.core._budgets import budgets_of
 from converge.core._lineage import once_key_of
 from converge.core._user_code import call_in_thread, call_user_code, cancel_all
 from converge.core.agent import Agent
-from converge.core.clock import backoff
 from converge.core.decisions import ClaimTask, Decision, FailTask, ReleaseTask, ReportTask, SubmitBid, Vote
-from converge.core.task import Task, TaskState
-from converge.core.tools import ToolCall, calling
+from converge.core.tools import ToolCall, _current
 from converge.observability.tracing import continuing, get_current_traceparent, is_tracing, trace
-from converge.runtime._agent.slots import CLEANUP_SEC, Slots
-from converge.runtime._emitting import on_wait
+from converge.runtime._work.job import AgentJob, Attempt, current_job
+from converge.runtime._work.slots import CLEANUP_SEC, Slots
 
 if TYPE_CHECKING:
     from collections.abc import (
         Awaitable,
         Callable,
         Collection,
-        Container,
         Coroutine,
         Hashable,
         Iterable,
-        Iterator,
         Sequence,
     )
     from contextlib import AbstractContextManager
@@ -48,23 +41,14 @@ if TYPE_CHECKING:
     from converge.core.identity import Identity
     from converge.core.message import Message
     from converge.core.plain import Plain
-    from converge.runtime._agent.process_share import ProcessShare
+    from converge.core.task import Task
+    from converge.runtime._work.process_share import ProcessShare
+    from converge.runtime._work.source import TaskSource
     from converge.runtime.context import AgentContext
 
-__all__ = [
-    "BackgroundAgent",
-    "Worker",
-    "awaiting",
-    "current_agent",
-]
+__all__ = ["BackgroundAgent", "Worker"]
 
-current_agent: ContextVar[Agent | None] = ContextVar("converge_current_agent", default=None)
-"""The agent running the current job. Tasks and questions from the job are sent on its behalf."""
-
-_current_job: ContextVar[asyncio.Task[Any] | None] = ContextVar("converge_current_job", default=None)
-
-_AWAITED_SEC = 0.25  # how often a worker with waiting jobs looks for awaited tasks
-_FIRST_READ_SEC, _MAX_READ_SEC = 0.1, 1.0  # between reads of a task that a plain function waits for
+_UNTRACED = nullcontext()
 _log = logging.getLogger(__name__)
 
 
@@ -91,10 +75,22 @@ class BackgroundAgent(Agent):
             del self._jobs[key]
         return ended
 
+    def cancel_jobs(self) -> None:
+        """Cancel all running work without waiting for it, as `on_stop` does before it waits."""
+        for job in self._running_jobs():
+            job.cancel()
+
     async def on_stop(self) -> None:
         """Cancel the jobs. An override should await this one."""
-        if self._jobs:
-            await cancel_all(self._jobs.values(), CLEANUP_SEC)
+        if jobs := self._running_jobs():
+            await cancel_all(jobs, CLEANUP_SEC)
+
+    @property
+    def _cleanup_sec(self) -> float:
+        return CLEANUP_SEC if self._running_jobs() else 0.0
+
+    def _running_jobs(self) -> list[asyncio.Task[Any]]:
+        return [*self._jobs.values()]
 
     def bind(self, context: AgentContext | None) -> None:
         """Set the context like `Agent.bind`. Removing it cancels all jobs."""
@@ -109,8 +105,7 @@ class BackgroundAgent(Agent):
         return await job
 
     def _enter_job(self) -> None:
-        current_agent.set(self)
-        _current_job.set(asyncio.current_task())
+        current_job.set(AgentJob(self, asyncio.current_task()))
 
     def _wake(self, job: asyncio.Task[Decision]) -> None:
         if not job.cancelled() and self._context is not None:
@@ -150,7 +145,16 @@ class Worker(BackgroundAgent):
     Its pools then ask it by such tasks, and make the decision from the result. Read at startup.
     """
 
+    chooses_tasks: bool | None = None
+    """Whether `decide` is shown lists of pending tasks, and not just the next ones for which the worker has room.
+
+    By default it is if the class overrides `decide`. Set it to False for a `decide` that passes its tasks on to the
+    inherited one, so that many processes do not race for the same tasks. Read at startup.
+    """
+
     _project: Project | None = None
+    _task_name = ""  # what `current_call` names as its tool, if not the worker
+    _async_work: object = None  # `work`, once it is known to be a coroutine function
 
     if TYPE_CHECKING:  # so that a subclass can say `capabilities = ["review"]`
         capabilities: Iterable[Capability | str]  # type: ignore[assignment]  # wider than what an agent returns
@@ -163,6 +167,8 @@ class Worker(BackgroundAgent):
         """Set the context like `Agent.bind`. Removing it cancels all jobs."""
         if self._task_slots is not None:
             self._task_slots.close()
+            for future in self._task_slots.futures if context is None else ():
+                future.cancel()
         if context is not None and self.durable and not inspect.iscoroutinefunction(self.work):
             raise TypeError(f"{type(self).__name__} is durable, so its work must be a coroutine function: async def")
         if context is not None:
@@ -173,10 +179,33 @@ class Worker(BackgroundAgent):
 
             self._project = project_of(self._own_code())
         super().bind(context)
-        takes_offers = self._has_standard_turns()
         self._task_slots = None
         if context is not None:
-            self._task_slots = Slots(self, context, takes_offers=takes_offers, share=self._process_share(context))
+            self._task_slots = Slots(
+                self,
+                context,
+                do=self._do,
+                concurrency=partial(getattr, self, "concurrency"),
+                takes_batches=self._takes_batches,
+                share=self._process_share(context),
+            )
+
+    def _task_source(self, lists: TaskSource) -> TaskSource:
+        from converge.runtime._work.offered import OfferedTasks  # the processes of functions import this module
+        from converge.runtime._work.source import TaskSource
+
+        has_ticks = getattr(self.on_tick, "__func__", None) is not Agent.on_tick
+        chooses = not self._has_standard_turns() if self.chooses_tasks is None else self.chooses_tasks or has_ticks
+        if chooses or self._task_slots is None or lists.parts.tasks is None:
+            return TaskSource(lists.parts, self._task_slots)
+        return OfferedTasks(lists.parts, self._task_slots)
+
+    def _running_jobs(self) -> list[asyncio.Task[Any]]:
+        return super()._running_jobs() + ([] if self._task_slots is None else self._task_slots.futures)
+
+    def _takes_batches(self) -> bool:
+        """Return whether `_do` sends the later jobs of a slot to a process, together with the first."""
+        return False
 
     def _process_share(self, context: AgentContext) -> ProcessShare | None:
         """Return the processes that its jobs share with those of other workers, if they do."""
@@ -198,11 +227,8 @@ class Worker(BackgroundAgent):
         slots, agent_id = self._task_slots, self.id
         if slots is None:  # called without a runtime
             return [*map(ClaimTask, pending[: self.concurrency])]
-        slots.hold(task for task in tasks if task.assigned_to == agent_id)
-        free = slots.reserve(min(slots.room, len(pending)))
-        wanted = [*pending[:free], *(task_id for task_id in pending[free:] if task_id in slots.ahead.ids)]
-        if not slots.room and not slots.is_draining and (waiting := slots.waiting()):
-            wanted = self._lend(slots, self.concurrency + waiting - len(slots.running))
+        slots.hold([task for task in tasks if task.assigned_to == agent_id])
+        wanted = slots.choose(pending)
         return [*slots.results(), *map(ClaimTask, wanted)]
 
     _standard_decide = decide
@@ -232,52 +258,31 @@ class Worker(BackgroundAgent):
         """Return a function that finds the answer to `call` without a task, if it has one."""
         return None
 
-    def _lend(self, slots: Slots, count: int) -> list[str]:
-        """Give `count` slots of waiting jobs to awaited tasks. Return the ids of those that must be claimed first."""
-        self.context.call_again(_AWAITED_SEC)
-        wanted, running = [], {task_id for (task_id, _), _ in slots.running.values()}
-        awaited = (task for task in self._awaited_tasks(slots.ahead.queue) if task.id not in running)
-        tasks = [*islice(awaited, max(0, count))]
-        for task in tasks[: slots.reserve(len(tasks))]:
-            if task.id in slots.ahead.queue:
-                slots.start_queued(task.id, asyncio.get_running_loop().time())
-            else:
-                slots.ahead.ids.discard(task.id)
-                wanted.append(task.id)
-        return wanted
-
-    def _awaited_tasks(self, queued: Container[str]) -> Iterator[Task]:
-        """Yield the tasks awaited in this process that this worker could run, newest first."""
-        for awaited in reversed([*self.context.node.awaited.values()]):
-            for task in awaited.values():
-                if (task.state is TaskState.PENDING or task.id in queued) and all(
-                    name in self.capabilities for name in task.required_capabilities
-                ):
-                    yield task
-
-    async def _do(self, task: Task) -> Decision:
-        self._enter_job()
-        current_attempt.set(attempt := Attempt(task, self.context, _current_job.get()))
-        on_wait.set((waits := _BlockingWaits(attempt.context)).note)
+    async def _do(self, attempt: Attempt) -> Decision:
+        task, number = attempt.task, attempt.task.attempt
+        is_traced = task.traceparent is not None or is_tracing()
         try:
             if "session" in task.constraints:
                 await self._take_turn(task)
-            with _span(task), calling(self._call_for(task)):
+            with _span(task) if is_traced else _UNTRACED:
+                _current.set(self._call_for(task, get_current_traceparent() if is_traced else None))
                 try:
                     result: Any = await self._work_on(attempt)
                 finally:
-                    waits.close()
+                    attempt.end()
                     if attempt.stream is not None:
                         await attempt.stream.flush()
         except Parked as parked:
-            return ReleaseTask(task.id, after_sec=parked.after, waits_for=parked.waits_for)
+            return ReleaseTask(task.id, after_sec=parked.after, waits_for=parked.waits_for, _attempt=number)
         except GiveUp as error:
-            return FailTask(task.id, str(error) or "the worker gave up", retry=False, _error_types=types_of(error))
+            reason = str(error) or "the worker gave up"
+            return FailTask(task.id, reason, retry=False, _error_types=types_of(error), _attempt=number)
         except Retry as error:
-            return ReleaseTask(task.id, after_sec=error.after)
+            return ReleaseTask(task.id, after_sec=error.after, _attempt=number)
         except Exception as error:  # noqa: BLE001  # the task has failed, not the worker
-            return FailTask(task.id, reason_of(error), details=details_of(error), _error_types=types_of(error))
-        return ReportTask(task.id, result)  # the runtime fails the task if this cannot be stored
+            reason, details = reason_of(error), details_of(error)
+            return FailTask(task.id, reason, details=details, _error_types=types_of(error), _attempt=number)
+        return ReportTask(task.id, result, _attempt=number)  # the runtime fails the task if this cannot be stored
 
     async def _take_turn(self, task: Task) -> None:
         """Park `task` until the earlier tasks of its session have ended."""
@@ -300,13 +305,14 @@ class Worker(BackgroundAgent):
             from converge.app._durable.running import Run  # as above
             from converge.app._durable.source import project_of
 
-            slots, project = self._task_slots, self._project or project_of(self._own_code())
-            run = Run(attempt, project, lambda: slots is not None and slots.is_draining, self._kind_for(attempt.task))
-            if slots is not None:
-                slots.only_waits[asyncio.current_task()] = run.only_waits
+            project, context = self._project or project_of(self._own_code()), attempt.context
+            run = Run(attempt, project, lambda: context.is_draining, self._kind_for(attempt.task))
+            attempt.slot.only_waits = run.only_waits
             return call_user_code(run.run, self.work)
-        if inspect.iscoroutinefunction(self.work):
-            return call_user_code(self.work, attempt.task)
+        function = getattr(work := self.work, "__func__", work)
+        if function is self._async_work or inspect.iscoroutinefunction(work):
+            self._async_work = function
+            return call_user_code(work, attempt.task)
         return call_in_thread(f"converge-work-{self.name}", self.work, attempt.task)
 
     def _own_code(self) -> Callable[..., object]:
@@ -323,77 +329,10 @@ class Worker(BackgroundAgent):
         """Return the kind to keep `task` for once it has a journal, or None if it needs none."""
         return self._journal_kind
 
-    def _call_for(self, task: Task, name: str | None = None) -> ToolCall:
-        return ToolCall(
-            name or self.name,
-            self.id,
-            f"{task.id}:{task.attempt}",
-            task.id,
-            task.attempt,
-            traceparent=get_current_traceparent(),
-            budgets=budgets_of(task.id, task.constraints),
-            once_key=once_key_of(task.id, task.constraints),
-        )
-
-
-class _BlockingWaits:
-    """Marks a job as `awaiting` the tasks that its threads or its process wait for. Use it in the job's context."""
-
-    def __init__(self, context: AgentContext) -> None:
-        self._context, self._is_closed = context, False
-        self._following: dict[str, asyncio.Task[None]] = {}
-
-    def note(self, task_id: str, is_waiting: bool) -> None:
-        if not is_waiting and task_id in self._following:
-            self._following.pop(task_id).cancel()
-        elif is_waiting and task_id not in self._following and not self._is_closed:
-            self._following[task_id] = asyncio.create_task(self._follow(task_id))
-
-    def close(self) -> None:
-        self._is_closed = True
-        while self._following:
-            self._following.popitem()[1].cancel()
-
-    async def _follow(self, task_id: str) -> None:
-        tasks, reads = self._context.tasks, 0
-        task = Task(task_id, state=TaskState.ASSIGNED)  # until it is read
-        with awaiting(task):
-            while tasks is not None and not task.state.is_final:
-                if reads:
-                    await asyncio.sleep(backoff(reads, _MAX_READ_SEC, first=_FIRST_READ_SEC))
-                reads += 1
-                try:
-                    found = await self._context.node.caller(tasks)(tasks.get_task, task_id) or task
-                except Exception as error:  # noqa: BLE001  # the store may be down; retry
-                    _log.debug("cannot read the awaited task %s: %s", task_id, error)
-                    continue
-                task.state, task.required_capabilities = found.state, found.required_capabilities
-                if task.state is TaskState.PENDING:
-                    self._context.wake()
-
-
-@contextmanager
-def awaiting(task: Task) -> Iterator[None]:
-    """Mark the current job, if any, as waiting for `task` during the block."""
-    agent, job = current_agent.get(), _current_job.get()
-    if agent is None or job is None:
-        yield
-        return
-    awaited, wait = agent.context.node.awaited, object()
-    awaited.setdefault(job, {})[wait] = task
-    slots = agent._task_slots if isinstance(agent, Worker) else None
-    if isinstance(agent, Worker) and len(agent._jobs) >= agent.concurrency:
-        agent.context.wake()
-    if slots is not None:
-        slots.count_processes()
-    try:
-        yield
-    finally:
-        del awaited[job][wait]
-        if not awaited[job]:
-            del awaited[job]
-        if slots is not None:
-            slots.count_processes()
+    def _call_for(self, task: Task, traceparent: str | None) -> ToolCall:
+        budgets, once_key = budgets_of(task.id, task.constraints), once_key_of(task.id, task.constraints)
+        name, key = self._task_name or self.name, f"{task.id}:{task.attempt}"
+        return ToolCall(name, self.id, key, task.id, task.attempt, None, traceparent, budgets, once_key)
 
 
 def _check_concurrency(worker: Worker) -> None:

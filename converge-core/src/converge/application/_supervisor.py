@@ -15,7 +15,6 @@ from typing import Any
 
 from attrs import define, field
 
-from converge.application._blocked import BLOCKED_CHECKS, CHECK_INTERVAL_SEC, place_in, watch_loop
 from converge.application._child import EXIT_CONFIG, EXIT_NOT_STARTED, OPTIONS_VARIABLE, STACK_SIGNAL, ChildOptions
 from converge.application._health import Report, ReportClient, merge_reports, serve_health
 from converge.application._keys import members, run_lock
@@ -28,6 +27,7 @@ from converge.application.config import Config
 from converge.coordination.task_manager import TaskManager
 from converge.core._user_code import backoff, call_in_thread
 from converge.observability.metrics import MetricsCollector
+from converge.runtime._work.watch import place_in, watch_loop
 from converge.runtime.errors import ConfigError, ProcessFailed
 
 __all__ = ["OnOutput", "run"]
@@ -44,6 +44,8 @@ _STACK_TIMEOUT_SEC = 0.5
 _DRAIN_OUTPUT_SEC = 0.5  # for output that is not read yet when a process has ended
 _MAX_LINE_BYTES = 1024 * 1024
 _MAX_LAST_LINE = 300
+CHECK_INTERVAL_SEC = 5.0
+BLOCKED_CHECKS = 2  # missed ones until a warning; they are counted, as time also passes on a suspended machine
 _log = logging.getLogger(__name__)
 
 
@@ -87,7 +89,7 @@ async def run(
             )
             application._grace_sec = grace_sec
             application._plugins = plugins  # they have the store of the lease, in case the server is full
-            with watch_loop():
+            with watch_loop() as application._loop_watch:
                 return await application.run(on_progress, stop)
         members(config)  # creates the keys, so that the children only read them
         async with AsyncExitStack() as stack:

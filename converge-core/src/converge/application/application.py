@@ -42,6 +42,7 @@ from converge.runtime.errors import AgentFailed, ConfigError
 if TYPE_CHECKING:
     from converge.application.config import Config
     from converge.plugins import PluginManager
+    from converge.runtime._work.watch import LoopWatch
     from converge.runtime.loop import AgentRuntime
 
 __all__ = [
@@ -117,6 +118,8 @@ class Application:
     folder.
     """
 
+    _loop_watch: LoopWatch | None = None  # of the run, which the node then shares
+
     def __init__(
         self,
         config: Config,
@@ -166,6 +169,7 @@ class Application:
     async def _started(self, builder: RuntimeBuilder, stop: asyncio.Event) -> AsyncIterator[bool]:
         """Run the agents during the block. Yields False when `stop` is set before all have started."""
         config = self._config
+        builder._node._loop_watch = builder._node._loop_watch or self._loop_watch
         if config.run.processes > 1:
             builder._node._place_in_run = self._process, config.run.processes
         if self._process == 0:

@@ -40,12 +40,14 @@ from converge.coordination._tasks.ready import ANYTHING, AgentFilter, Filter
 from converge.coordination._tasks.record import OPEN, Claim, FailedAttempt, TaskEvent, TaskRecord, retry_id
 from converge.coordination._tasks.store import TaskStore, id_of
 from converge.coordination._tasks.terms import Terms
+from converge.coordination._tasks.waiting import TaskWaits
 from converge.coordination._tasks.writer import Change, Changed, TaskWriter, raised
 from converge.coordination.errors import ClaimLost, InvalidTransition, UnknownTask
 from converge.core._deprecated import keep_old_names
 from converge.core._lineage import first_id, journal_id
 from converge.core._store.memory import MemoryStore
 from converge.core._store.task_layout import EVENTS, HELD, JOURNAL, LIMITED, PREFIX, held_lane, milliseconds, owned
+from converge.core._user_code import call_directly
 from converge.core.clock import AwakeClock, Clock, SystemClock
 from converge.core.task import Task, TaskState
 from converge.observability.metrics import Sample
@@ -547,25 +549,10 @@ class TaskManager:
 
     async def wait_async(self, task_id: str, timeout: float | None = None) -> Task:  # as in `wait`
         """Like `wait`, for an event loop; a blocking store is read in a thread."""
-        pauses = self._pauses(task_id, timeout)
-        loop, changed = asyncio.get_running_loop(), asyncio.Event()
-
-        def wake() -> None:
-            loop.call_soon_threadsafe(changed.set)
-
-        remove = self.add_listener(wake)
-        try:
-            while True:
-                changed.clear()
-                task = await asyncio.to_thread(self._ended, task_id) if self.blocking else self._ended(task_id)
-                if task is not None:
-                    return task
-                pause = next(pauses)
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(pause):
-                        await changed.wait()
-        finally:
-            remove()
+        call = asyncio.to_thread if self.blocking else call_directly
+        with suppress(UnknownTask):  # reading it says what is wrong
+            await TaskWaits(self, call, pauses=self._pauses(task_id, timeout)).wait(task_id, is_patient=False)
+        return await call(self.wait, task_id, 0.0)
 
     def list_dead(self, pool_id: str | None = None) -> list[Task]:
         """Return the FAILED tasks, optionally of one pool, in the order they ended. `error` says why each failed.
@@ -936,6 +923,16 @@ class TaskManager:
         found = self._tasks.read_many(task_ids)
         ended = {task_id: record.to_task() for task_id, (record, _) in found.items() if not record.is_open}
         return {task_id: ended.get(task_id) for task_id in task_ids if task_id in ended or task_id not in found}
+
+    def _keep_up_to_date(self, task: Task) -> None:
+        """Treat `task`, of which only the id counts, like an object that was submitted here. Raises `UnknownTask`."""
+        stored: dict[str, Changed] = {}
+        self._cache.mirror.begin_submit([task])
+        try:
+            stored[task.id] = Changed(*self._tasks.read_existing(task.id))
+            task.required_capabilities = stored[task.id].record.required_capabilities
+        finally:
+            self._cache.mirror.end_submit([task], stored)
 
     def _refresh_submitted(self) -> bool:
         """Update the submitted Task objects without following the store. Return whether any were open."""

@@ -13,6 +13,7 @@ import threading
 from contextlib import suppress
 from functools import cache
 from traceback import FrameSummary, TracebackException, extract_tb
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
 import converge
@@ -72,7 +73,7 @@ async def call_user_code(call: Callable[_P, object], *args: _P.args, **kwargs: _
     try:
         try:
             value = call(*args, **kwargs)
-            if value is None or not inspect.isawaitable(value):
+            if value is None or not (type(value) is CoroutineType or inspect.isawaitable(value)):
                 return value
             task = asyncio.current_task()
             return await value

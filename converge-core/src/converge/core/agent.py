@@ -12,7 +12,7 @@ from converge.core.decisions import Decision
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Awaitable, Iterable, Sequence
+    from collections.abc import Awaitable, Iterable, Mapping, Sequence
 
     from converge.coordination._calls import Call
     from converge.core.capability import Capability
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from converge.core.task import Task
     from converge.core.tools import Tool
     from converge.core.topic import Topic
+    from converge.runtime._work.source import TaskSource
     from converge.runtime.context import AgentContext
 
 __all__ = ["Agent", "AgentState", "Outcome"]
@@ -163,6 +164,20 @@ class Agent:
     def on_tick(self, messages: list[Message], tasks: list[Task]) -> Awaitable[None] | None:
         """Called each time the runtime checks for work, even if `decide` is not called afterwards."""
         return None
+
+    def _task_source(self, lists: TaskSource) -> TaskSource:
+        """Return how it gets its tasks in the run to which it is bound. Most agents are shown `lists`."""
+        return lists
+
+    @property
+    def _cleanup_sec(self) -> float:
+        """How much longer than usual `on_stop` may take, for the jobs that it cancels."""
+        return 0.0
+
+    @property
+    def _message_jobs(self) -> Mapping[Any, asyncio.Task[Any]]:
+        """The jobs in which it goes on with messages after `decide`. The runtime does not acknowledge those yet."""
+        return {}
 
     def _way_to_answer(self, kind: str) -> str:
         """Return how it answers its pool's call for a "vote" or a "bid": "message", "own" or "unable"."""

@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 from converge.core.errors import VersionConflict
 from converge.core.store import versioned
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from converge.core.plain import Plain
     from converge.core.store import Store
 
-__all__ = ["access", "through_runtime"]
-
-through_runtime: ContextVar[Callable[..., Any] | None] = ContextVar("converge_budget_access", default=None)
-"""In a worker process: calls `access` on the store of its runtime."""
+__all__ = ["access"]
 
 
 def access(store: Store, task_id: str, value: Plain = None, version: int | None = None) -> Any:  # noqa: ANN401  # plain data

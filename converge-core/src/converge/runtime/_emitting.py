@@ -1,12 +1,12 @@
-"""Where emitted items go: to a writer that stores them in batches or, in a worker process, to its runtime."""
+"""The writer that stores emitted items in batches."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 from collections import deque
-from contextlib import asynccontextmanager, suppress
-from contextvars import Context, ContextVar
+from contextlib import suppress
+from contextvars import Context
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
@@ -14,29 +14,18 @@ from uuid import uuid4
 from converge.core.errors import OutcomeUnknown, StoreUnavailable
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
+    from collections.abc import Awaitable, Callable
 
     from converge.coordination._streams import Appender, Item
     from converge.coordination.task_manager import TaskManager
     from converge.core.plain import Plain
 
-__all__ = ["NO_TASK", "WAIT_NOTICE", "StreamWriter", "current_writer", "emitting", "on_wait", "to_runtime"]
+__all__ = ["NO_TASK", "StreamWriter"]
 
 NO_TASK = (
     "emit() needs a running task; call it in a submitted task, or in one of its steps or tools. "
     "Start a thread with asyncio.to_thread or contextvars.copy_context().run"
 )
-
-current_writer: ContextVar[StreamWriter | None] = ContextVar("converge_stream_writer", default=None)
-"""The writer for the tool or the worker process that is being called."""
-
-to_runtime: ContextVar[Callable[[Plain], None] | None] = ContextVar("converge_to_runtime", default=None)
-"""In a worker process: passes an item to the `current_writer` of its caller."""
-
-WAIT_NOTICE = b"\0converge: waiting"
-"""Begins an item that is not stored: `[WAIT_NOTICE, task id, whether the process waits for it]` goes to `on_wait`."""
-
-on_wait: ContextVar[Callable[..., None]] = ContextVar("converge_on_wait", default=lambda *_: None)
 
 _BATCH_SEC = 0.05
 _BATCH_ITEMS = 1_000
@@ -53,7 +42,7 @@ class StreamWriter:
 
     def __init__(self, tasks: TaskManager, task_id: str, attempt: int, run: Callable[..., Awaitable[Any]]) -> None:
         self.loop = asyncio.get_running_loop()
-        self._tasks, self._task_id, self._attempt, self._run = tasks, task_id, attempt, run
+        self.tasks, self._task_id, self._attempt, self.run = tasks, task_id, attempt, run
         self._items: deque[Item] = deque()
         self._bytes = 0
         self._is_due = asyncio.Event()
@@ -64,15 +53,12 @@ class StreamWriter:
     def _appender(self) -> Appender:
         from converge.coordination._streams import Appender  # worker processes import this module, too
 
-        return Appender(self._tasks, self._task_id, self._attempt)
+        return Appender(self.tasks, self._task_id, self._attempt)
 
     def add(self, value: Plain, replay_id: str | None = None) -> None:
         """Queue an item. Raises `ValueError` if it is too large."""
         from converge.coordination._streams import Item, checked_size  # as above
 
-        if isinstance(value, list) and value[:1] == [WAIT_NOTICE]:
-            on_wait.get()(*value[1:])
-            return
         if self._error is not None:
             raise self._error.with_traceback(None)
         size = checked_size(value, "the item")
@@ -123,23 +109,9 @@ class StreamWriter:
         batch = uuid4().hex
         while True:
             try:
-                await self._run(self._appender.append, batch, items)
+                await self.run(self._appender.append, batch, items)
             except (OutcomeUnknown, StoreUnavailable) as error:
                 _log.debug("emitted items wait for the store: %s", error)
                 await asyncio.sleep(_RETRY_SEC)
             else:
                 return
-
-
-@asynccontextmanager
-async def emitting(writer: StreamWriter) -> AsyncIterator[None]:
-    """Give `writer` what is emitted during the block, and flush it unless the block is cancelled."""
-    token = current_writer.set(writer)
-    try:
-        yield
-    except Exception:
-        await writer.flush()
-        raise
-    finally:
-        current_writer.reset(token)
-    await writer.flush()

@@ -9,8 +9,10 @@ import math
 import threading
 from collections import deque
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
+from converge.coordination._tasks.waiting import TaskWaits
 from converge.coordination.retention import Retention, Sweeper
 from converge.coordination.task_manager import TaskBatcher
 from converge.core._store.notices import POLL_INTERVAL_SEC, Pace, as_of_now
@@ -18,8 +20,8 @@ from converge.core._store.task_layout import READY
 from converge.core._user_code import FailureStreak, as_exception, describe
 from converge.core.clock import backoff
 from converge.observability.logging import logged_agent
-from converge.runtime._blocked_loop import BlockedLoopWatch
 from converge.runtime._poll_budget import PollBudget
+from converge.runtime._work.watch import keep_claims
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -28,7 +30,9 @@ if TYPE_CHECKING:
     from converge.coordination.task_manager import TaskChanges, TaskManager
     from converge.core.agent import Agent
     from converge.core.store import Notices
-    from converge.runtime._agent.slots import Slots
+    from converge.runtime._work.slots import Slots
+    from converge.runtime._work.source import TaskSource
+    from converge.runtime._work.watch import LoopWatch
 
 _CLAIM_CHECK_SEC = 30.0  # for claims that an agent made by itself, in a `decide` that goes on
 _FLOOD_WRITES = 200  # between two polls
@@ -46,33 +50,44 @@ _log = logging.getLogger("converge.runtime.node")  # the public name that users 
 
 class _Member(NamedTuple):
     agent: Agent
-    wake: Callable[[], None]
+    wake: Callable[..., None]
     renewal_failed: Callable[[], None]
+    source: TaskSource | None = None
+
+    @property
+    def takes_offers(self) -> bool:
+        return self.source is not None and self.source.takes_offers
 
 
 class TaskService:
     """Serves the agents of one node that share `tasks`, from `open` to `close`.
 
     It wakes the agents affected by task changes, here or in another process, renews claims at a third of the TTL, and
-    deletes what `retention` does not keep. `on_store` makes a call that may wait for the store.
+    deletes what `retention` does not keep. `on_store` makes a call that may wait for the store. With `loop_watch`, the
+    claims of workers outlast a blocked event loop.
     """
 
     def __init__(
-        self, tasks: TaskManager, on_store: Callable[..., Awaitable[Any]], retention: Retention | None = None
+        self,
+        tasks: TaskManager,
+        on_store: Callable[..., Awaitable[Any]],
+        retention: Retention | None = None,
+        *,
+        loop_watch: Callable[[], LoopWatch] | None = None,
     ) -> None:
         self._sweeper = Sweeper(tasks.store, retention, tasks=tasks)
         self.batcher = TaskBatcher(tasks, on_store)
         self._worker_batcher = TaskBatcher(tasks, self._commit_for_workers)
         self._tasks, self._on_store = tasks, on_store
-        self._workers: dict[str, Callable[[bool, bool], None]] = {}  # the members that take offers
+        self.waits = TaskWaits(tasks, on_store)
         self._budget = PollBudget()
         self._committed = asyncio.Event()  # by workers, since the last poll
         self._has_woken_lister = False  # the last poll concerned an agent that is shown lists
         self._has_woken = False  # somebody for new tasks, since the last poll began
         self._has_exact_notices = False
         self._members: dict[str, _Member] = {}
-        self._slots: dict[str, Slots] = {}  # of the members that are workers
-        self._blocked_loop: BlockedLoopWatch | None = None
+        self._loop_watch = loop_watch
+        self._stop_keeping: Callable[[], None] | None = None  # the claims while the loop is blocked
         self._loop, self._thread_id = asyncio.get_running_loop(), threading.get_ident()
         self._changes: deque[tuple[TaskChanges, set[str]]] = deque()  # not passed on yet; with the awarded workers
         self._place = 0  # of the latest of them
@@ -114,8 +129,8 @@ class TaskService:
         if self._remove_listener is not None:
             self._remove_listener()
         self._pace.close()
-        if self._blocked_loop is not None:
-            self._blocked_loop.close()
+        if self._stop_keeping is not None:
+            self._stop_keeping()
         for job in self._jobs:
             job.cancel()
         if self._jobs:
@@ -125,37 +140,42 @@ class TaskService:
 
     def add(self, agent: Agent, wake: Callable[[], None], renewal_failed: Callable[[], None]) -> None:
         """Serve an agent until `remove`: `wake` is called when its tasks may have changed, on the event loop."""
-        self._members[agent.id] = _Member(agent, wake, renewal_failed)
-        if (slots := getattr(agent, "_task_slots", None)) is not None and not hasattr(self._loop, "simulate_thread"):
-            self._slots[agent.id] = slots
-            self._blocked_loop = self._blocked_loop or BlockedLoopWatch(self._tasks, self._slots)
+        self._members[agent.id] = _Member(agent, lambda **_: wake(), renewal_failed)
         self.look_at_claims(agent.id)
+
+    def _add(self, source: TaskSource, renewal_failed: Callable[[], None]) -> None:
+        """Like `add`, for the agent of a runtime."""
+        agent = source.parts.agent
+        self._members[agent.id] = _Member(agent, source.tasks_changed, renewal_failed, source)
+        self.look_at_claims(agent.id)
+        is_real = not hasattr(self._loop, "simulate_thread")
+        if source.slots is not None and self._stop_keeping is None and self._loop_watch is not None and is_real:
+            watch = self._loop_watch()
+            self._stop_keeping = watch.add(partial(keep_claims, watch, self._tasks, self._slots))
 
     def remove(self, agent_id: str) -> None:
         """Undo `add`; an unknown id is ignored."""
         self._members.pop(agent_id, None)
-        self._workers.pop(agent_id, None)
-        self._slots.pop(agent_id, None)
         self._due.pop(agent_id, None)
 
-    def look_at_claims(self, agent_id: str) -> None:
-        """Check the agent's claims soon, because it may hold a new task. Call it on the event loop."""
-        self._due[agent_id] = 0.0
-        self._claimed.set()
-
-    # -- workers that take offers
-
-    def _add_worker(self, agent_id: str, notice: Callable[[bool, bool], None]) -> None:
-        """Before this member is woken, tell `notice` whether tasks may be ready, and whether it was awarded one."""
-        self._workers[agent_id] = notice
-
-    def _look_at_claims_in(self, agent_id: str, seconds: float) -> None:
-        if (when := self._loop.time() + seconds) < self._due.get(agent_id, math.inf):
+    def look_at_claims(self, agent_id: str, after_sec: float = 0.0) -> None:
+        """Check the agent's claims within `after_sec`, because it may hold a new task. Call it on the event loop."""
+        if (when := self._loop.time() + after_sec) < self._due.get(agent_id, math.inf):
             self._due[agent_id] = when
             self._claimed.set()
 
+    def _slots(self) -> dict[str, Slots]:
+        """Return the slots of the members that are workers, by id. For any thread."""
+        sources = {agent_id: each.source for agent_id, each in self._members.copy().items()}
+        return {agent_id: each.slots for agent_id, each in sources.items() if each and each.slots}
+
+    # -- workers that take offers
+
+    def _takes_offers(self, agent_id: str) -> bool:
+        return (member := self._members.get(agent_id)) is not None and member.takes_offers
+
     def _batcher_of(self, agent_id: str) -> TaskBatcher:
-        return self._worker_batcher if agent_id in self._workers else self.batcher
+        return self._worker_batcher if self._takes_offers(agent_id) else self.batcher
 
     async def _commit_for_workers(self, commit: Callable[..., object], *args: object) -> object:
         """Commit without reading the changes back: workers know what they wrote, and the next poll tells others."""
@@ -179,7 +199,7 @@ class TaskService:
         if _is_worker_commit.get():
             return
         changes, place = self._tasks.changes_after(self._place)
-        awarded = {each for each in changes.holders if each in self._workers and self._tasks._holds_unclaimed(each)}
+        awarded = {each for each in changes.holders if self._takes_offers(each) and self._tasks._holds_unclaimed(each)}
         self._place = place
         self._changes.append((changes, awarded))
         if self._thread_id == threading.get_ident():
@@ -193,16 +213,14 @@ class TaskService:
         self._told = False
         while self._changes:
             changes, awarded = self._changes.popleft()
-            for agent, wake, _ in [*self._members.values()]:
+            for member in [*self._members.values()]:
+                agent = member.agent
                 if changes.concern(agent.id, agent.capabilities):
-                    if (notice := self._workers.get(agent.id)) is None:
-                        self._has_woken = self._has_woken_lister = True
-                    else:
-                        is_ready = changes.concern("", agent.capabilities)
-                        self._has_woken |= is_ready
-                        notice(is_ready, agent.id in awarded)
+                    is_ready = not member.takes_offers or changes.concern("", agent.capabilities)
+                    self._has_woken |= is_ready
+                    self._has_woken_lister |= not member.takes_offers
                     try:
-                        wake()
+                        member.wake(is_ready=is_ready, is_awarded=agent.id in awarded)
                     except Exception:  # noqa: BLE001  # the scheduler may be the user's own; the others are woken
                         _log.exception("%s could not be woken", agent.name)
 

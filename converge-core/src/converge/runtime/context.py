@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from typing import TYPE_CHECKING, ParamSpec, TypeVar
 
-from converge.core._store.notices import as_of_now
 from converge.network.discovery import DiscoveryQuery
 
 if TYPE_CHECKING:
@@ -109,18 +107,5 @@ class AgentContext:
         if tasks is None:
             raise RuntimeError("this runtime has no task manager")
         ids = list(task_ids)
-        changed = asyncio.Event()
-        loop = asyncio.get_running_loop()
-
-        def wake() -> None:
-            loop.call_soon_threadsafe(changed.set)
-
-        remove = tasks.add_listener(wake)
-        try:
-            waiting = set(ids)
-            while waiting := await self.run(as_of_now(tasks.open_among), waiting):
-                await changed.wait()
-                changed.clear()
-        finally:
-            remove()
+        await self.node.tasks(tasks).waits.wait_for_all(ids, is_patient=False)
         return await self.run(tasks.get_tasks, ids)

@@ -36,13 +36,13 @@ from converge.observability.logging import log_with_details, logged_agent
 from converge.runtime._agent.agent_tools import AgentTools
 from converge.runtime._agent.approvals import gate_of
 from converge.runtime._agent.decisions import DecisionRunner, has_outcome
-from converge.runtime._agent.held_tasks import HeldTasks, TaskView, WorkLost
 from converge.runtime._agent.intake import Intake
 from converge.runtime._agent.reporter import Reporter
 from converge.runtime._agent.run_state import RunState
-from converge.runtime._agent.slots import CLEANUP_SEC
 from converge.runtime._agent.tracing import TurnTrace
 from converge.runtime._inbox import MAX_FAILURES, Attempt, Inbox, loop_time
+from converge.runtime._work.source import SourceParts, TaskSource, WorkLost
+from converge.runtime._work.view import TaskView
 from converge.runtime.context import AgentContext
 from converge.runtime.dead_letters import DeadLetter, DeadLetterQueue
 from converge.runtime.executor import Executor, StandardExecutor
@@ -259,7 +259,7 @@ class AgentRuntime:
             on_store=self._on_store,
             tell_agent=view.refresh,
         )
-        self._held = HeldTasks(
+        parts = SourceParts(
             self.agent,
             tasks=self._tasks,
             pools=self._options.pools,
@@ -271,6 +271,7 @@ class AgentRuntime:
             on_store=self._on_store,
             idle_timeout=self._options.idle_timeout,
         )
+        self._source = TaskSource(parts)  # until the agent is bound, and can be asked for its own
         self._trace = TurnTrace(self.agent)
         self.agent.outcomes = ()
         self._registered: AgentDescriptor | None = None  # what discovery says of it
@@ -304,21 +305,21 @@ class AgentRuntime:
 
     def is_ready(self) -> bool:
         """Return whether the agent accepts work and `ready_check` agrees. A check that raises counts as False."""
-        return self.is_receiving and not self._held.is_draining and self._agrees(self._options.ready_check)
+        return self.is_receiving and not self._source.is_draining and self._agrees(self._options.ready_check)
 
     def status(self) -> AgentStatus:
         """Return the agent's current status. Call it on the event loop."""
-        task = self._held.oldest()
+        task = self._source.oldest()
         idle_sec = 0.0
         is_busy = self.agent.state is AgentState.BUSY or (self._gate is not None and self._gate.is_executing)
         if task is not None and not is_busy:
-            idle_sec = self._held.idle_sec(task)
+            idle_sec = self._source.idle_sec(task)
         return AgentStatus(
             id=self.agent.id,
             name=self.agent.name,
             class_name=type(self.agent).__name__,
             capabilities=tuple(sorted(self.agent.capabilities.names())),
-            pools=tuple(self._held.pool_ids),
+            pools=tuple(self._source.pool_ids),
             task_id=None if task is None else task.id,
             since=None if task is None else task.claimed_at,
             idle_since=time.time() - idle_sec if idle_sec > _WORKING_SEC else None,
@@ -402,9 +403,9 @@ class AgentRuntime:
 
     def _drain(self) -> bool:
         """Claim no more tasks, and return whether the agent still works on one."""
-        self._held.drain()
+        self._source.drain()
         is_in_turn = self.agent.state is AgentState.BUSY or self._is_executing or self._has_tool_results()
-        return self.running and self._held.is_working(is_in_turn=is_in_turn)
+        return self.running and self._source.is_working(is_in_turn=is_in_turn)
 
     async def wait_stopped(self) -> None:
         """Wait until the agent has stopped, by `stop` or by itself. Raises the error that ended it, if any."""
@@ -492,6 +493,7 @@ class AgentRuntime:
             )
         )
         agent.context._gate, agent.context._decisions = self._gate, self._decisions
+        self._source = agent._task_source(self._source)
         if (seat_id := node._seat_ids.get(agent.id)) is not None:
             agent.context._seat_id = seat_id
 
@@ -499,9 +501,9 @@ class AgentRuntime:
             service = node.tasks(self._tasks)
             await call_user_code(service.watch)
             undo.append((self._leave_tasks, self._tasks, service))
-            service.add(agent, self._held.tasks_changed, self._reporter.renewal_failed)
-            self._held.open()
-            undo.append((self._step, "storing what is left", self._held.save_at_last))
+            service._add(self._source, self._reporter.renewal_failed)
+            self._source.open()
+            undo.append((self._step, "storing what is left", self._source.save_at_last))
             if not self._options.keep_claims:
                 await self._on_store(as_of_now(self._tasks.release_orphans), agent.id)
         self._dead_letters.adopt(await self._on_store(self._dead_letters.stored))
@@ -529,8 +531,7 @@ class AgentRuntime:
         await self._reporter.emit("agent_started")
 
     async def _leave(self) -> None:
-        cleanup_sec = CLEANUP_SEC if getattr(self.agent, "_jobs", None) else 0.0
-        await self._step("on_stop", self.agent.on_stop, seconds=_STEP_SEC + cleanup_sec)
+        await self._step("on_stop", self.agent.on_stop, seconds=_STEP_SEC + self.agent._cleanup_sec)
         await self._reporter.emit("agent_stopped")
 
     async def _leave_tasks(self, tasks: TaskManager, service: TaskService) -> None:
@@ -540,12 +541,12 @@ class AgentRuntime:
 
     async def _end_jobs(self) -> None:
         """Cancel the loop and the background jobs, after a moment for running decisions to finish."""
-        has_returned = not self._held.cancel_work()  # at once, or `decide` could return in between
+        has_returned = not self._source.cancel_work()  # at once, or `decide` could return in between
         if self._is_executing or has_returned:
             await asyncio.wait(self._run.jobs[:1], timeout=_FINISH_SEC)
         await cancel_all(self._run.jobs, _LOOP_END_SEC)
         self._run.jobs = []
-        self._held.close()
+        await self._source.close()
         self._intake.close()
 
     async def _step(self, what: str, call: Callable[..., object], *args: object, seconds: float = _STEP_SEC) -> None:
@@ -614,15 +615,15 @@ class AgentRuntime:
 
     def _has_more(self) -> bool:
         """Return whether there is something to do at once, without a notice."""
-        return self._intake.backlog.has_due or self._has_tool_results() or self._held.view.has_more
+        return self._intake.backlog.has_due or self._has_tool_results() or self._source.view.has_more
 
     def _patience(self) -> float:
         """Return how many seconds to wait for work before the next turn."""
         patience = self._options.receive_timeout
-        for due_in in (self._intake.backlog.due_in(), self._held.view.due_in()):
+        for due_in in (self._intake.backlog.due_in(), self._source.view.due_in()):
             if due_in is not None:
                 patience = min(patience, due_in)
-        for at in (self._decisions.save_at, self._wished_at, self._held.idle_at(), self._held.offers_due_at()):
+        for at in (self._decisions.save_at, self._wished_at, self._source.idle_at(), self._source.due_at()):
             if at is not None:
                 patience = min(patience, at - loop_time())
         return max(patience, 0.0)
@@ -631,7 +632,7 @@ class AgentRuntime:
         """Schedule `decide` in `after_sec` seconds, even if nothing is new. The earliest request wins."""
         at = loop.time() + max(after_sec, 0.0)  # a blocking agent's thread has no running loop
         self._wished_at = at if self._wished_at is None else min(at, self._wished_at)
-        self._held.note_activity(at)
+        self._source.note_activity(at)
 
     def _wake(self) -> None:
         """Schedule `decide` now, even if nothing is new. Thread-safe."""
@@ -642,17 +643,17 @@ class AgentRuntime:
         """Look at the work, call `decide` if there is something new, and execute what it returns."""
         if self._wished_at is not None and (now := loop_time()) >= self._wished_at:
             self._wished_at = None
-            self._held.restart_idle_time(now)
-            self._held.view.refresh()
+            self._source.restart_idle_time(now)
+            self._source.view.refresh()
         if self._decisions.save_at is not None and loop_time() >= self._decisions.save_at:
             await self._decisions.save_again()
-        answered = self._gate is not None and await self._decisions.settle_approvals(self._held.note_activity)
+        answered = self._gate is not None and await self._decisions.settle_approvals(self._source.note_activity)
         tasks: list[Task] = []
         messages: list[Message] = []
         attempt, changed = None, False
         try:
-            tasks, changed = await self._held.look()
-            if not self._held.view.is_trial:
+            tasks, changed = await self._source.look()
+            if not self._source.view.is_trial:
                 messages, attempt = self._intake.backlog.next()
             if attempt is not None and attempt.failures:
                 self._reporter.count("converge_messages_retried_total")
@@ -664,7 +665,7 @@ class AgentRuntime:
                 await self._show(messages, tasks, changed=changed or answered)
         except WorkLost as lost:
             self._intake.backlog.put_back(messages, attempt)
-            await self._held.log_lost(lost.claims)
+            await self._source.log_lost(lost.claims)
             if self.agent.state is AgentState.BUSY:
                 self.agent.state = AgentState.IDLE
         except Exception as error:  # noqa: BLE001  # user code; reported, counted, backed off
@@ -696,7 +697,7 @@ class AgentRuntime:
             agent.state = AgentState.BUSY
         if self._reporter.lifecycle is not None:
             await self._reporter.emit("decide_starting", messages=messages, tasks=tasks)
-        began = loop_time() if self._held.worked_at else 0.0
+        began = loop_time() if self._source.worked_at else 0.0
         try:
             decisions = _as_list(await self._run.call(self._ask, list(messages), tasks))
         except Exception as error:
@@ -709,18 +710,15 @@ class AgentRuntime:
         self._intake.backlog.succeeded()
         if decisions:
             self._last_error = None
-        if self._held.worked_at:
-            self._held.note_work(decisions, loop_time() - began)
+        if self._source.worked_at:
+            self._source.note_work(decisions, loop_time() - began)
         if agent.state is not AgentState.OFFLINE:
             agent.state = AgentState.IDLE
 
         agent.outcomes = ()
         agent.outcomes = await self._decisions.carry_out(decisions)
         if tasks:
-            self._held.view.decided(tasks, decisions)
-            self._held.claimed(tasks, agent.outcomes)
-            if self._takes_turns():
-                self._held.start_claimed()
+            self._source.decided(tasks, decisions, goes_on=self._takes_turns())
         if self._tasks is not None and has_outcome(agent.outcomes, JoinPool):
             self._scheduler.notify()  # the pool may have tasks, and nothing about them has changed
 
@@ -732,8 +730,8 @@ class AgentRuntime:
             answer = call_in_thread(f"converge-decide-{agent.name}", agent.decide, messages, tasks)
         if not inspect.isawaitable(answer):
             return answer
-        if tasks and (claims := self._held.claims_among(tasks)):
-            return await self._held.work_on(answer, claims)
+        if tasks and (claims := self._source.claims_among(tasks)):
+            return await self._source.work_on(answer, claims)
         return await answer
 
     def _approval_answered(self) -> None:
@@ -758,19 +756,19 @@ class AgentRuntime:
         agent, again = self.agent, attempt is not None and attempt.failures > 0
         self._last_error, details = describe(error), traceback_of(error)
         is_recorded = False  # and logged, as the failure of a task
-        suspects = self._held.view.suspects(tasks, with_messages=bool(messages))
+        suspects = self._source.view.suspects(tasks, with_messages=bool(messages))
         pause = self._intake.backlog.failed(messages, again=again, of_task=bool(suspects))
         if suspects and messages:
             self._intake.backlog.put_back(messages, attempt)
         elif len(suspects) == 1:
             agent.outcomes = ()
-            is_recorded = await self._held.task_failed(suspects[0], error, details)
+            is_recorded = await self._source.task_failed(suspects[0], error, details)
         elif messages:
             await self._intake.failed(messages, attempt, error)
         else:
             agent.outcomes = ()  # they may be the reason
         if changed or not messages:
-            self._held.view.refresh()  # what there was to see has not been dealt with
+            self._source.view.refresh()  # what there was to see has not been dealt with
         self._reporter.count("converge_decide_failures_total")
         await self._reporter.emit("agent_failed", error=error)
         if not is_recorded:

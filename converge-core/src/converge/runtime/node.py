@@ -17,11 +17,12 @@ from uuid import uuid4
 from converge.core._user_code import as_exception, call_directly
 from converge.core.clock import backoff
 from converge.network.nodes import AgentStatus, NodeRecord
-from converge.runtime._agent.process_share import ProcessShare
 from converge.runtime._cpus import usable_cpus
 from converge.runtime._main_guard import check_main_guard
 from converge.runtime._services import ApprovalService, TaskService, start_job
 from converge.runtime._tools.settings import TaskProcesses
+from converge.runtime._work.process_share import ProcessShare
+from converge.runtime._work.watch import LoopWatch
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -88,6 +89,7 @@ class Node:
         self._seat_ids: dict[str, str] = {}  # of the agents that have names, by id
         self._heartbeat_sec = ttl_sec / _HEARTBEATS_PER_TTL
         self._tool_pool: ToolPool | None = None
+        self._loop_watch: LoopWatch | None = None  # `converge run` brings its own
         self._task_processes = TaskProcesses()
         self._place_in_run = 0, 1  # the number of this process, and how many the run has
         self._discoveries: list[DiscoveryService] = []
@@ -122,7 +124,7 @@ class Node:
             for discovery in self._discoveries:
                 await self._remove_record(discovery)
         finally:
-            self._heartbeat = self._tool_pool = None
+            self._heartbeat = self._tool_pool = self._loop_watch = None
             self._tasks, self._approvals, self._discoveries = {}, {}, []
             self._calls = {}
             thread, self._thread = self._thread, None
@@ -168,10 +170,14 @@ class Node:
         """Return the shared service that follows the store of `manager`, renews claims and commits moves."""
         service = self._tasks.get(manager)
         if service is None:
-            service = TaskService(manager, self.caller(manager), self._retention)
+            service = TaskService(manager, self.caller(manager), self._retention, loop_watch=self._watch_loop)
             service.open()
             self._tasks[manager] = service
         return service
+
+    def _watch_loop(self) -> LoopWatch:
+        self._loop_watch = self._loop_watch or LoopWatch()
+        return self._loop_watch
 
     def approvals(self, approvals: Approvals) -> ApprovalService:
         """Return the shared service that wakes agents when their approvals are answered."""

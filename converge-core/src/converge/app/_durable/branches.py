@@ -7,8 +7,8 @@ import inspect
 from collections import Counter
 from typing import TYPE_CHECKING, Any, cast
 
-from converge.app._attempt import current_replay
 from converge.app._durable.syntax import checksum
+from converge.app._replaying import current_replay
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine

@@ -12,7 +12,7 @@ import gc
 import inspect
 from typing import TYPE_CHECKING, Any
 
-from converge.app._attempt import current_replay
+from converge.app._replaying import current_replay
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable

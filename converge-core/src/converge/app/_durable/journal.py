@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
 
 from attrs import evolve
 
-from converge.app._attempt import current_replay
 from converge.app._durable.body import Wait
 from converge.app._durable.decisions import execute
 from converge.app._durable.identity import Request
@@ -18,7 +17,8 @@ from converge.app._durable.tries import Tries
 from converge.app._endings import GiveUp, Restart, Retry, details_of, reason_of, types_of
 from converge.app._handle import StepFailed
 from converge.app._options import seconds_of
-from converge.app._worker import Worker, current_agent
+from converge.app._replaying import current_replay
+from converge.app._worker import Worker
 from converge.core._typed_values import ValueType
 from converge.core.agent import Outcome
 from converge.core.decisions import InvokeTool, SendMessage, SubmitTask
@@ -294,7 +294,8 @@ def restart(*args: object, **kwargs: object) -> Coroutine[Any, Any, NoReturn]:
     The task keeps its id, handles, stream and the events that it has not received, and gets new `once_key`s and all its
     retries. In a `Worker`, the keywords are the new inputs. Raises `TypeError` at once for an invalid argument.
     """
-    replay, agent = current_journal()._replay, current_agent.get()
+    replay = current_journal()._replay
+    agent = replay.attempt.agent
     assert isinstance(agent, Worker)  # only a worker has a journal
     if "session" in replay.attempt.task.constraints:
         raise GiveUp("a task of a session cannot restart, as the next task would wait for it; submit another task")

@@ -6,13 +6,13 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from converge.app._attempt import outside_replay
 from converge.app._durable.branches import Branch, holding_end, is_call
 from converge.app._durable.facts import SEEN
 from converge.app._durable.failures import end_of
 from converge.app._durable.idleness import error_of
 from converge.app._durable.order import CANCEL
 from converge.app._durable.timers import Timeout, Timer
+from converge.app._replaying import outside_replay
 from converge.coordination._journal import MARK
 
 if TYPE_CHECKING:

@@ -7,9 +7,9 @@ import heapq
 import time
 from typing import TYPE_CHECKING
 
-from converge.app._attempt import outside_replay
 from converge.app._durable.facts import MADE, SEEN
 from converge.app._durable.held import Held, Turn, finish
+from converge.app._replaying import outside_replay
 
 if TYPE_CHECKING:
     from collections.abc import Callable

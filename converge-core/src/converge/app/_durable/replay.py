@@ -9,7 +9,6 @@ from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
-from converge.app._attempt import Attempt, current_replay, outside_replay
 from converge.app._background import running_loop
 from converge.app._durable.body import Body, Wait, this_task
 from converge.app._durable.changes import Changes
@@ -25,6 +24,7 @@ from converge.app._durable.sites import Site, Sites, site_of
 from converge.app._durable.timers import Timers
 from converge.app._durable.undos import Begun
 from converge.app._endings import GiveUp, Retry
+from converge.app._replaying import current_replay, outside_replay
 from converge.core._lineage import digest, once_key_of
 from converge.core.plain import Plain, copied
 
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from converge.app._durable.source import Project, Stack
     from converge.app._durable.writer import JournalWriter
     from converge.coordination._journal import Entry
+    from converge.runtime._work.job import Attempt
 
 __all__ = ["Replay"]
 

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 
 from attrs import evolve
 
-from converge.app._attempt import Attempt, current_replay
 from converge.app._durable.body import Wait, this_task
 from converge.app._durable.branches import follow_branches
 from converge.app._durable.identity import Call, divergence
@@ -21,6 +20,7 @@ from converge.app._durable.replay import Replay
 from converge.app._durable.timers import follow_timers
 from converge.app._durable.writer import JournalWriter
 from converge.app._endings import GiveUp, Parked, Restart, Retry, reason_of, types_of, with_types
+from converge.app._replaying import current_replay
 from converge.coordination._journal import WARNING
 from converge.core._digits import DIGITS
 from converge.core._user_code import call_user_code
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from converge.app._durable.source import Project
     from converge.coordination._journal import Entry
     from converge.core.task import Task
+    from converge.runtime._work.job import Attempt
 
 __all__ = ["Run"]
 

@@ -10,19 +10,20 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, cast
 
 from attrs import evolve
 
-from converge.app._attempt import current_attempt, current_replay
 from converge.app._durable.defaults import earlier_forms
 from converge.app._durable.identity import Request
 from converge.app._durable.journal import current_journal
 from converge.app._durable.tries import Tries
 from converge.app._endings import GiveUp, reason_of
 from converge.app._functions import TaskFunction
+from converge.app._replaying import current_replay
 from converge.app._typed_function import TypedFunction
 from converge.core._exact_form import plain_inputs
 from converge.core._user_code import call_in_thread
 from converge.core.decisions import InvokeTool
 from converge.core.plain import check_text
 from converge.core.tools import calling, current_call
+from converge.runtime._work.job import Attempt
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -107,12 +108,12 @@ class Step(Generic[P, R_co]):
         if typed.is_async:
             return typed.to_result(await typed.call(inputs))
         call = typed.call
-        if self._hooks is not None and current_attempt.get() is not None:
+        if self._hooks is not None and Attempt.current() is not None:
             call = functools.partial(self._hooks.call, call)
         return typed.to_result(await call_in_thread(f"converge-{self.name}", call, inputs))
 
     async def _run_unrecorded(self, inputs: dict[str, Plain]) -> Plain:
-        attempt = current_attempt.get()
+        attempt = Attempt.current()
         gate = None if attempt is None else attempt.context._gate
         if self._approval or (gate is not None and gate.needs(InvokeTool.__name__, InvokeTool(self.name, inputs))):
             raise GiveUp(f"{self.name} needs approval; call it from the body of a task with durable=True")

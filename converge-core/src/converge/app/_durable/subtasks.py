@@ -11,7 +11,6 @@ from uuid import UUID
 
 from attrs import evolve
 
-from converge.app._attempt import outside_replay
 from converge.app._durable.body import Wait
 from converge.app._durable.defaults import earlier_forms
 from converge.app._durable.identity import Request
@@ -20,6 +19,7 @@ from converge.app._endings import GiveUp
 from converge.app._handle import Handle, TaskFailed
 from converge.app._options import request_of
 from converge.app._protection import is_cleaning_up, is_shielded
+from converge.app._replaying import outside_replay
 from converge.coordination._journal import IF_CANCELLED
 from converge.core._exact_form import plain_inputs
 from converge.core._lineage import Parent, digest, parent_of

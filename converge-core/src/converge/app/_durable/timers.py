@@ -8,7 +8,7 @@ from contextvars import Context, copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from converge.app._attempt import current_replay, outside_replay
+from converge.app._replaying import current_replay, outside_replay
 
 if TYPE_CHECKING:
     from collections.abc import Callable

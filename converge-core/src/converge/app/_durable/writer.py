@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar, cast
 
-from converge.app._attempt import outside_replay
+from converge.app._replaying import outside_replay
 from converge.app._writes import outlast_outage
 from converge.coordination._journal import MARK, Entry, JournalLog
 from converge.coordination._tasks.record import TaskRecord
@@ -21,9 +21,9 @@ from converge.core._lineage import journal_id
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from converge.app._attempt import Attempt
     from converge.core.plain import Plain
     from converge.core.task import Task
+    from converge.runtime._work.job import Attempt
 
 __all__ = ["JournalWriter"]
 

@@ -545,7 +545,7 @@ class TaskRecord(_WithRules):
     def claim(self, agent_id: str, now: float) -> TaskRecord:
         """Assign the task to `agent_id` under the next attempt. The task must be PENDING."""
         attempt = self.attempt + 1
-        claimed = {
+        claimed: dict[str, Plain] = {
             "state": ASSIGNED,
             "assigned_to": agent_id,
             "attempt": attempt,

@@ -132,7 +132,7 @@ class Intake:
     @property
     def _jobs(self) -> Mapping[Message, asyncio.Future[Any]]:
         """The jobs in which the agent goes on with messages after `decide` has returned."""
-        return getattr(self._agent, "_message_jobs", {})
+        return self._agent._message_jobs
 
     async def show_recorded(self, messages: list[Message], show: Callable[[], Awaitable[None]]) -> None:
         """Call `show` so that a crash is counted. Give up on a message that has caused too many."""

@@ -15,9 +15,9 @@ from converge.core.errors import ToolFailed, ToolNotImportable
 from converge.core.plain import pack
 from converge.core.tools import ISOLATIONS, ToolCall, calling, current_call
 from converge.observability.tracing import get_current_traceparent
-from converge.runtime._emitting import StreamWriter, emitting
 from converge.runtime._tools.limits import MAX_RESULT_BYTES, ToolLimits
 from converge.runtime._tools.reference import ToolReference, can_isolate
+from converge.runtime._work.job import ToolJob
 from converge.runtime.errors import Refused
 
 if TYPE_CHECKING:
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from converge.coordination.task_manager import Claim
     from converge.core.decisions import InvokeTool
     from converge.core.tools import Isolation, Tool, ToolRegistry
+    from converge.runtime._emitting import StreamWriter
     from converge.runtime._tools.pool import ToolPool
 
 __all__ = ["DEFAULT_TOOL_TIMEOUT_SEC", "ToolCalls"]
@@ -89,7 +90,7 @@ class ToolCalls:
         call = self._call(decision, timeout)
         if self._writer is None or call.task_id is None or call.epoch is None:
             return await self._run(tool, call, decision)
-        async with emitting(self._writer(call.task_id, call.epoch)):
+        async with ToolJob(self._writer(call.task_id, call.epoch)).running():
             return await self._run(tool, call, decision)
 
     async def _run(self, tool: Tool, call: ToolCall, decision: InvokeTool) -> object:

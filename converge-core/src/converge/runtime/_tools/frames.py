@@ -1,13 +1,16 @@
 """The frames between a runtime and its workers: four bytes of length (big-endian), then plain data as msgpack.
 
-runtime → worker   [tool, fields of the call, params, maximum size of the result in bytes, is an import, loggers], one
-                   at a time; `tool` is [origin, module, path, is_class] until it is loaded, then its number in the
-                   order of loading; `loggers` is None while they have not changed
+runtime → worker   [tool, fields of the call, params, maximum size of the result in bytes, is an import, loggers, more],
+                   one at a time; `tool` is [origin, module, path, is_class] until it is loaded, then its number in the
+                   order of loading; `loggers` is None while they have not changed; `more` is None, or the packed
+                   [fields, params] of further calls of that tool
 worker → runtime   ["loaded"] when the tool is imported and `run` begins (at its first call in this process only),
-                   then ["done", packed value, reusable] or ["failed", text, reusable]
-                   before those, any number of ["emit", item] or ["budget", …], answered by ["ok", …] or [error, text]
+                   then for each call ["done", packed value, reusable, goes on] or ["failed", text, reusable, goes on]
+                   before those, any number of `REQUESTS`, each answered by ["ok", …] or [error, text]
 
-The two also share flags in memory, which cost no system call and outlive the worker.
+The two also share flags in memory, which cost no system call and outlive the worker, and a pipe of tickets. The runtime
+writes a byte to that pipe for each further call, and the worker reads one before it says that it goes on. So the
+runtime takes calls back by reading the rest, and no call is both begun and taken back.
 """
 
 from __future__ import annotations
@@ -28,7 +31,8 @@ MAX_FRAME_BYTES: Final = 2**30
 """The maximum length of a frame. Results have a limit of their own, far below this one."""
 FLAG_BYTES: Final = 2
 STARTED: Final = 0
-"""The flag that the worker sets when it has read a request."""
+"""How many calls of the present request the worker has begun."""
+MAX_CALLS: Final = 255  # in one request, as a flag is one byte
 CANCELLED: Final = 1
 """The flag that the runtime sets when it has given up the call."""
 
@@ -45,9 +49,9 @@ def encode(value: object) -> bytes:
     return _LENGTH.pack(len(body)) + body
 
 
-def encode_result(packed: bytes, *, is_reusable: bool) -> bytes:
-    """Return the frame of a result that was checked when it was packed."""
-    body = repack(("done", packed, is_reusable))
+def encode_answer(*answer: object) -> bytes:
+    """Return the frame of an answer. Its result was checked when it was packed."""
+    body = repack(answer)
     return _LENGTH.pack(len(body)) + body
 
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 _MAX_MESSAGE = 65_536
-_DESCRIPTORS = 4
+_DESCRIPTORS = 5
 
 
 def main(control: int) -> None:

@@ -51,6 +51,8 @@ class LogSender(logging.Handler):
 
     def __init__(self, pipe: int) -> None:
         super().__init__()
+        self.call: ToolCall | None = None
+        """The call that runs, whose task and trace each record names."""
         self._pipe = pipe
         self._theirs: dict[str, tuple[int, list[str]]] = {}
         self._root: tuple[list[logging.Handler], int] = [], logging.root.level
@@ -71,7 +73,8 @@ class LogSender(logging.Handler):
         self._root = [*logging.root.handlers], logging.root.level
 
     def restore(self) -> None:
-        """Undo a call's `basicConfig(force=True)`, or its change of the root level."""
+        """End a call, and undo its `basicConfig(force=True)` or its change of the root level."""
+        self.call = None
         handlers, level = self._root
         if self not in logging.root.handlers:
             logging.root.handlers = [*handlers]
@@ -80,7 +83,11 @@ class LogSender(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write one record."""
-        data, size = json.dumps(_portable(record)).encode(), select.PIPE_BUF - _HEADER.size
+        fields, call = _portable(record), self.call
+        if call is not None and call.task_id is not None:
+            fields.setdefault("task_id", call.task_id)
+        data = json.dumps([fields, (call and call.traceparent) or ""]).encode()
+        size = select.PIPE_BUF - _HEADER.size
         with suppress(OSError):  # the runtime has ended
             for start in range(0, len(data), size):
                 piece = data[start : start + size]
@@ -90,10 +97,9 @@ class LogSender(logging.Handler):
 
 
 class LogReceiver:
-    """In the runtime: logs what arrives from one worker, also between calls, as part of `call` and `agent`."""
+    """In the runtime: logs what arrives from one worker, also between calls, as part of `agent`."""
 
     def __init__(self, pipe: int) -> None:
-        self.call: ToolCall | None = None
         self.agent: str | None = None
         self._pipe = pipe
         self._received = bytearray()
@@ -127,12 +133,10 @@ class LogReceiver:
                 self._records[pid] = record
                 continue
             with suppress(json.JSONDecodeError):  # a signal handler has logged in the middle of it
-                Context().run(self._log, json.loads(record))
+                Context().run(self._log, *json.loads(record))
 
-    def _log(self, fields: dict[str, Any]) -> None:
-        call, record = self.call, logging.makeLogRecord(fields)
-        if call is not None and call.task_id is not None:
-            vars(record).setdefault("task_id", call.task_id)
+    def _log(self, fields: dict[str, Any], traceparent: str) -> None:
+        record = logging.makeLogRecord(fields)
         logged_agent.set(self.agent)
-        with continuing((call and call.traceparent) or ""):
+        with continuing(traceparent):
             logging.getLogger(record.name).handle(record)

@@ -130,7 +130,12 @@ class ToolPool:
         return worker
 
     async def release(self, worker: ToolWorker) -> None:
-        """Keep a reserved process for later calls or, if it is not reusable, end it and wait for that."""
+        """Keep a reserved process for later calls or, if it is not reusable, end it and wait for that.
+
+        One that has calls `behind` stays reserved, until it is released again or abandoned.
+        """
+        if worker.behind:
+            return
         is_ours = worker in self._reserved  # not after `close`
         self._reserved.discard(worker)
         if worker.reusable and is_ours:
@@ -141,6 +146,13 @@ class ToolPool:
             self._sweep_later()
         else:
             await asyncio.shield(self._end(worker))
+
+    def abandon(self, worker: ToolWorker, call: ToolCall) -> None:
+        """End a reserved process that makes `call`, as if that had been cancelled."""
+        worker.behind.clear()
+        worker.running = call
+        self._reserved.discard(worker)
+        self._end(worker)
 
     def _start(self, limits: ToolLimits) -> ToolWorker:
         name = self._settings.backend or ("fork" if sys.platform == "linux" else "spawn")

@@ -14,37 +14,41 @@ import os
 import signal
 import socket
 import sys
+import time
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from converge.core._typed_values import as_plain
 from converge.core._user_code import _end_fork, as_exception, describe
-from converge.core.plain import pack
-from converge.core.tools import FunctionTool, ToolCall, calling
-from converge.runtime._tools.emitting import ItemSender
-from converge.runtime._tools.frames import CANCELLED, FLAG_BYTES, STARTED, encode, encode_result, receive
+from converge.core.plain import pack, unpack_own
+from converge.core.tools import FunctionTool, ToolCall, _current
+from converge.runtime._tools.frames import CANCELLED, FLAG_BYTES, STARTED, encode, encode_answer, receive
 from converge.runtime._tools.leftovers import Children, ProcessState, resident_mb
 from converge.runtime._tools.limits import ToolLimits
 from converge.runtime._tools.logs import LogSender
 from converge.runtime._tools.reference import ToolReference
+from converge.runtime._tools.remote import RemoteJob
 from converge.runtime._tools.settings import TaskProcesses
 
 if TYPE_CHECKING:
     from converge.core.tools import Tool
 
 _MAX_ERROR = 10_000
+_BATCH_SEC = 0.1  # no call begins later than this after its request: a frozen runtime cannot take it back
+_Answer = tuple[str, str | bytes]
 _NO_SPAN = nullcontext()
 
 
-def main(options: str, channel: int, log: int, flags: int) -> NoReturn:
+def main(options: str, channel: int, log: int, flags: int, tickets: int) -> NoReturn:
     """Run the calls that arrive on `channel`, then end the process. `options`: its limits and settings as JSON."""
     try:
-        for descriptor in (channel, log):
+        for descriptor in (channel, log, tickets):
             os.set_inheritable(descriptor, False)
         shared = mmap.mmap(flags, FLAG_BYTES)
         os.close(flags)
         limits, settings = json.loads(options)
-        server = _Server(socket.socket(fileno=channel), shared, log, ToolLimits(**limits), TaskProcesses(**settings))
+        connection = socket.socket(fileno=channel)
+        server = _Server(connection, shared, log, tickets, ToolLimits(**limits), TaskProcesses(**settings))
         with suppress(KeyboardInterrupt, ConnectionError):  # cancelled just before or after a call
             server.run()
         signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -59,10 +63,17 @@ def main(options: str, channel: int, log: int, flags: int) -> NoReturn:
 
 class _Server:
     def __init__(
-        self, channel: socket.socket, flags: mmap.mmap, log: int, limits: ToolLimits, settings: TaskProcesses
+        self,
+        channel: socket.socket,
+        flags: mmap.mmap,
+        log: int,
+        tickets: int,
+        limits: ToolLimits,
+        settings: TaskProcesses,
     ) -> None:
         limits.apply()
         self._channel, self._flags, self._limits, self._settings = channel, flags, limits, settings
+        self._tickets = tickets
         self._pid = os.getpid()
         self._log = LogSender(log)
         self._tools: list[Tool] = []
@@ -75,16 +86,31 @@ class _Server:
     def run(self) -> None:
         """Serve until the channel is closed, a call is cancelled, or one leaves the process unfit for the next."""
         while (request := receive(self._channel)) is not None:
-            self._flags[STARTED] = True
-            answer = b"" if self._flags[CANCELLED] else self._answer(*request)
-            if self._flags[CANCELLED]:
-                return
-            self._channel.sendall(answer)
-            try:  # after the answer, so that no caller waits for it
-                self._state.restore()
-            except (OSError, ValueError):
-                return
-            self._log.restore()
+            named, fields, params, max_bytes, is_import, loggers, more = request
+            options = max_bytes, is_import
+            calls = [(fields, params)] if more is None else [(fields, params), *unpack_own(more)]
+            until = time.monotonic() + _BATCH_SEC
+            for number, (fields, params) in enumerate(calls, 1):
+                self._flags[STARTED] = number
+                answer = () if self._flags[CANCELLED] else self._answer(named, fields, params, *options, loggers)
+                if self._flags[CANCELLED]:
+                    return
+                is_reusable, loggers = self._is_reusable(), None
+                goes_on = number < len(calls) and is_reusable and time.monotonic() < until and self._take_ticket()
+                self._channel.sendall(encode_answer(*answer, is_reusable, goes_on))
+                try:  # after the answer, so that no caller waits for it
+                    self._state.restore()
+                except (OSError, ValueError):
+                    return
+                self._log.restore()
+                if not goes_on:
+                    break
+
+    def _take_ticket(self) -> bool:
+        try:
+            return bool(os.read(self._tickets, 1))
+        except OSError:  # none is left, or the call has closed the pipe
+            return False
 
     def _answer(
         self,
@@ -94,22 +120,25 @@ class _Server:
         max_bytes: int,
         is_import: bool,
         loggers: dict[str, Any] | None,
-    ) -> bytes:
-        call = ToolCall(*fields)
+    ) -> _Answer:
+        call = self._log.call = ToolCall(*fields)
         self._calls += not is_import
         try:
             if loggers is not None:
                 self._log.follow(loggers)
             self._limits.begin_call()
             tool = self._tools[named] if isinstance(named, int) else self._load(ToolReference(*named))
+            job, token = RemoteJob(self._channel, self._flags, self._pid), _current.set(call)
             try:
-                with calling(call), _span_of(call), ItemSender(self._channel, self._flags):
+                with _span_of(call):
                     value = tool.run(params)
                     if type(value) is not list and inspect.isawaitable(value):  # task functions skip the slow test
                         value = asyncio.run(_awaited(value))
             finally:
                 if os.getpid() != self._pid:
                     _end_fork(sys.exception())
+                job.end()
+                _current.reset(token)
             if is_import:
                 self._keep_imported()
             return self._result(value, max_bytes)
@@ -132,7 +161,7 @@ class _Server:
         self._children.keep()
         self._log.follow()
 
-    def _result(self, value: object, max_bytes: int) -> bytes:
+    def _result(self, value: object, max_bytes: int) -> _Answer:
         try:
             try:
                 packed = pack(value, "the result")
@@ -143,10 +172,10 @@ class _Server:
         if len(packed) > max_bytes:
             size = f"the result takes {len(packed)} bytes, and at most {max_bytes} are allowed"
             return self._failure(f"ValueError: {size}; store it, and return its key")
-        return encode_result(packed, is_reusable=self._is_reusable())
+        return "done", packed
 
-    def _failure(self, text: str) -> bytes:
-        return encode(["failed", text[:_MAX_ERROR], self._is_reusable()])
+    def _failure(self, text: str) -> _Answer:
+        return "failed", text[:_MAX_ERROR].encode(errors="backslashreplace").decode()
 
     def _is_reusable(self) -> bool:
         max_tasks, max_memory_mb = self._settings.max_tasks, self._settings.max_memory_mb

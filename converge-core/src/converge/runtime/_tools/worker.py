@@ -9,6 +9,7 @@ import os
 import signal
 import socket
 import tempfile
+from collections import deque
 from contextlib import ExitStack, suppress
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
@@ -17,16 +18,27 @@ from attrs import astuple, fields_dict
 
 from converge.core._user_code import GRACE_SEC
 from converge.core.errors import ToolFailed
-from converge.core.plain import unpack
+from converge.core.plain import repack, unpack
 from converge.core.tools import ToolCall
 from converge.observability.logging import logged_agent
 from converge.plugins._reaper import signal_group
 from converge.runtime._tools.backends import END_TIMEOUT_SEC
-from converge.runtime._tools.emitting import accept_item
-from converge.runtime._tools.frames import CANCELLED, FLAG_BYTES, READ_BYTES, STARTED, FrameError, encode, take_frame
+from converge.runtime._tools.frames import (
+    CANCELLED,
+    FLAG_BYTES,
+    MAX_CALLS,
+    READ_BYTES,
+    STARTED,
+    FrameError,
+    encode,
+    take_frame,
+)
 from converge.runtime._tools.logs import LogReceiver, describe_loggers
+from converge.runtime._tools.remote import REQUESTS, serve_request
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Sequence
+
     from converge.runtime._tools.backends import Backend
     from converge.runtime._tools.limits import ToolLimits
     from converge.runtime._tools.reference import ToolReference
@@ -39,6 +51,9 @@ CLEANUP_SEC = 2.0
 """How long a cancelled call has for its `finally` blocks. At its own timeout a tool has `GRACE_SEC`, as on the loop."""
 
 _call_fields = attrgetter(*(name for name, each in fields_dict(ToolCall).items() if each.init))
+_FEW = 8
+_GATHER_SEC = 0.001
+_GATHERED_BYTES = 4 * READ_BYTES
 _MAX_OVERHEAD = 320 * 1024  # bytes of a frame besides the result: the text of an error, or an emitted item
 
 
@@ -65,7 +80,11 @@ class ToolWorker:
             theirs.callback(os.close, flags)
             os.ftruncate(flags, FLAG_BYTES)
             self._flags = ours.enter_context(mmap.mmap(flags, FLAG_BYTES))
-            backend.start(options, self._lifeline.far_end.fileno(), [channel.fileno(), log, flags])
+            self._tickets, self._new_tickets = os.pipe()
+            ours.callback(os.close, self._tickets)
+            ours.callback(os.close, self._new_tickets)
+            os.set_blocking(self._tickets, False)
+            backend.start(options, self._lifeline.far_end.fileno(), [channel.fileno(), log, flags, self._tickets])
             self._resources = ours.pop_all()
         self._channel.setblocking(False)
         self.loop = asyncio.get_running_loop()
@@ -79,6 +98,9 @@ class ToolWorker:
         self.idle_since = 0.0
         self.reusable = True  # until a call ends abnormally
         self.running: ToolCall | None = None  # until it is answered
+        self.behind: deque[str | None] = deque()
+        """The task ids of the calls that were sent after the running one, and have not been taken back."""
+        self._number = 0  # of the running call in its request
         self._log_level: int | None = None  # of the root logger, when the worker was last told the levels
         self._cleanup_sec = CLEANUP_SEC
         self._stopping: asyncio.Task[None] | None = None
@@ -92,6 +114,7 @@ class ToolWorker:
         max_result_bytes: int,
         timeout: float | None,
         is_import: bool = False,
+        more: Sequence[tuple[ToolCall, object]] = (),
     ) -> object:
         """Return the tool's result. Raises `ToolFailed`, which describes its exception or how its process died.
 
@@ -99,18 +122,51 @@ class ToolWorker:
         before. After those, a failure of the process or a cancellation it is not `reusable`, and has to be ended.
 
         What a call with `is_import` sets up stays for later calls, and it does not count towards `max_tasks`.
+
+        `more` are further calls of a loaded tool, with parameters that are known to be plain data. The process makes
+        those that stay `behind`, and `next_result` returns their results.
         """
         self.reusable = False
         number, level = self._loaded.get(reference), logging.root.level
         loggers = describe_loggers() if number is None or is_import or level != self._log_level else None
         tool = astuple(reference) if number is None else number
-        request = encode([tool, _call_fields(call), params, max_result_bytes, is_import, loggers])
+        others = repack([(_call_fields(each), its_params) for each, its_params in more]) if more else None
+        request = encode([tool, _call_fields(call), params, max_result_bytes, is_import, loggers, others])
         self._log_level, self._log.agent = level, logged_agent.get()
-        self.running = self._log.call = call
-        self._flags[STARTED] = False
+        self._number = self._flags[STARTED] = 0
+        if more:
+            self.behind.extend([each.task_id for each, _ in more])
+            os.write(self._new_tickets, bytes(len(more)))
+        return await self._result_of(call, max_result_bytes, request, reference if number is None else None, timeout)
+
+    def next_result(self, call: ToolCall, max_result_bytes: int) -> Awaitable[object]:
+        """Like `call`, for the first of those that are `behind`."""
+        if self.behind.popleft() != call.task_id:
+            raise RuntimeError(f"task {call.task_id} is not the next one that its process was sent")
+        return self._result_of(call, max_result_bytes)
+
+    def revoke(self) -> None:
+        """Take back the calls `behind` that the process has not got to."""
+        if self.behind:
+            with suppress(BlockingIOError):
+                for _ in os.read(self._tickets, MAX_CALLS):
+                    self.behind.pop()
+
+    async def _result_of(
+        self,
+        call: ToolCall,
+        max_result_bytes: int,
+        request: bytes = b"",
+        unloaded: ToolReference | None = None,
+        timeout: float | None = None,
+    ) -> object:
+        self.reusable, self.running = False, call
+        self._number += 1
+        answer: list[Any] = []
         try:
-            await self.loop.sock_sendall(self._channel, request)
-            if number is None and (failure := await self._load(reference, max_result_bytes)):
+            if request:
+                await self.loop.sock_sendall(self._channel, request)
+            if unloaded is not None and (failure := await self._load(unloaded, max_result_bytes)):
                 answer = failure
             elif timeout is None:
                 answer = await self._answer(max_result_bytes)
@@ -122,10 +178,24 @@ class ToolWorker:
             raise
         except (OSError, EOFError, FrameError) as error:
             self._cleanup_sec = 0.0
+            self.behind.clear()  # before the wait, so that they can go to other processes
             reason = await self._why_it_ended(error)
-            raise (ToolFailed if self._flags[STARTED] or self._stopping else NotStarted)(reason) from error
-        self.running = self._log.call = None
-        return self._result(answer)
+            has_begun = self._flags[STARTED] >= self._number
+            raise (ToolFailed if has_begun or self._stopping else NotStarted)(reason) from error
+        finally:
+            if self.behind and answer[3:] != [True]:  # the process does not go on
+                self.revoke()
+                self.behind.clear()
+        self.running = None
+        match answer:
+            case ["done", bytes(packed), bool(is_reusable), bool()]:
+                self.reusable = is_reusable
+                return unpack(packed)
+            case ["failed", str(text), bool(is_reusable), bool()]:
+                self.reusable = is_reusable
+                raise ToolFailed(text)
+        self.behind.clear()
+        raise ToolFailed("its process sent an invalid answer and was killed")
 
     async def stop(self) -> None:
         """Interrupt the running call, let it clean up, then kill the process with everything it has started."""
@@ -165,29 +235,33 @@ class ToolWorker:
         self._loaded[reference] = len(self._loaded)
         return None
 
-    def _result(self, answer: list[Any]) -> object:
-        match answer:
-            case ["done", bytes(packed), bool(is_reusable)]:
-                self.reusable = is_reusable
-                return unpack(packed)
-            case ["failed", str(text), bool(is_reusable)]:
-                self.reusable = is_reusable
-                raise ToolFailed(text)
-        raise ToolFailed("its process sent an invalid answer and was killed")
-
     async def _answer(self, max_result_bytes: int) -> list[Any]:
-        while (frame := await self._frame(max_result_bytes))[0] in ("emit", "budget"):
-            await self.loop.sock_sendall(self._channel, await accept_item(*frame))
-        return frame
+        """Return the next frame that is no request, and serve those before it."""
+        gathers = len(self.behind) > _FEW
+        while True:
+            frame = take_frame(self._received, max_result_bytes + _MAX_OVERHEAD) if self._received else None
+            if frame is None:
+                await self._receive(gathers=gathers)
+            elif frame[0] in REQUESTS:
+                gathers = False
+                await self.loop.sock_sendall(self._channel, await serve_request(*frame))
+            else:
+                return frame
 
-    async def _frame(self, max_result_bytes: int) -> list[Any]:
-        while (answer := take_frame(self._received, max_result_bytes + _MAX_OVERHEAD)) is None:
-            if not self._is_watched:
-                self.loop.add_reader(self._channel.fileno(), self._read)
-                self._is_watched = True
-            self._readable = self.loop.create_future()
-            await self._readable
-        return answer
+    async def _receive(self, *, gathers: bool) -> None:
+        """Wait for more data. If it `gathers`, for several answers: waking for each costs more than a short call."""
+        if gathers:
+            self._stop_watching()
+            await asyncio.sleep(_GATHER_SEC)
+            with suppress(OSError):  # seen again below
+                if part := self._channel.recv(_GATHERED_BYTES):
+                    self._received += part
+                    return
+        if not self._is_watched:
+            self.loop.add_reader(self._channel.fileno(), self._read)
+            self._is_watched = True
+        self._readable = self.loop.create_future()
+        await self._readable
 
     def _read(self) -> None:
         if self._readable is None or self._readable.done():  # what nobody waits for stays in the socket

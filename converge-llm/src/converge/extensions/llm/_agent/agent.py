@@ -162,6 +162,7 @@ class LLMAgent(Host):
         self._check_arguments()
         if self._overrides_decide:  # it reads no journal, so it must not claim what another agent has begun
             self.durable = False
+        self.chooses_tasks = self._overrides_decide or "ClaimTask" in self.rules.offered
         clock = SystemClock() if clock is None else clock
         if budget is None or budget is _DEFAULT_BUDGET:
             budget = Budget(requests_per_minute=(_DEFAULT_BUDGET.requests_per_minute or 1) * self.concurrency)
@@ -231,8 +232,7 @@ class LLMAgent(Host):
 
     def on_stop(self) -> None:  # type: ignore[override]  # subclasses call it without awaiting
         """Cancel the conversations about tasks."""
-        for job in self._jobs.values():
-            job.cancel()
+        self.cancel_jobs()
 
     # -- deciding
 

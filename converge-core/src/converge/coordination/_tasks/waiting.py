@@ -1,4 +1,4 @@
-"""Waiting for tasks by their ids, without reading any other task."""
+"""The wait of coroutines for tasks to end. It reads no other task."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from converge.core._user_code import FailureStreak
 from converge.core.store import versioned
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 
     from converge.coordination.task_manager import TaskManager
     from converge.core.task import Task
 
-__all__ = ["Results"]
+__all__ = ["TaskWaits"]
 
 _MANY = 100  # with more awaited tasks, reads are spaced out so that they leave time for the work
 _FEW = 8
@@ -29,15 +29,25 @@ _IDLE_SEC = 3600.0  # a loop holds its tasks weakly; the timer keeps the reader 
 _log = logging.getLogger(__name__)
 
 
-class Results:
+class TaskWaits:
     """Waits for many tasks with one read of their versions per change. For the event loop in which it is created.
 
-    `call` runs a function that uses the store. If it `watches`, it looks for the writes of other processes itself, and
-    keeps the store's notices until the loop ends. Otherwise it relies on the listeners of `tasks`.
+    `call` runs a function that uses the store. It reads when the listeners of `tasks` are called, and after each of
+    `pauses`. If it `watches`, it looks for the writes of other processes itself, and keeps the store's notices until
+    the loop ends.
     """
 
-    def __init__(self, tasks: TaskManager, call: Callable[..., Awaitable[Any]], *, watches: bool) -> None:
+    def __init__(
+        self,
+        tasks: TaskManager,
+        call: Callable[..., Awaitable[Any]],
+        *,
+        watches: bool = False,
+        pauses: Iterator[float] | None = None,
+    ) -> None:
         self._tasks, self._call, self._watches = tasks, call, watches
+        self._pauses = pauses
+        self._impatient: set[asyncio.Future[Task | None]] = set()  # they get the errors of the store
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[str, set[asyncio.Future[Task | None]]] = {}
         self._open: dict[str, int] = {}  # the versions at which tasks were seen open
@@ -50,26 +60,39 @@ class Results:
         """Whether it holds nothing, and can be dropped."""
         return self._loop.is_closed() or (self._job is not None and self._job.done())
 
-    async def wait(self, task_id: str) -> Task:
-        """Return the task once it has ended. Raises `UnknownTask`."""
-        ended: asyncio.Future[Task | None] = self._loop.create_future()
-        waiters = self._waiting.setdefault(task_id, set())
-        waiters.add(ended)
+    async def wait(self, task_id: str, *, is_patient: bool = True) -> Task:
+        """Return the task once it has ended, without its large inputs. Raises `UnknownTask`.
+
+        Unless it `is_patient`, it also raises the errors of the store.
+        """
+        (task,) = await self.wait_for_all([task_id], is_patient=is_patient)
+        if task is None:
+            raise UnknownTask(task_id)
+        return task
+
+    async def wait_for_all(self, task_ids: Iterable[str], *, is_patient: bool = True) -> list[Task | None]:
+        """Like `wait` for each task, with None for one that does not exist."""
+        own = [(task_id, self._loop.create_future()) for task_id in task_ids]
+        for task_id, ended in own:
+            self._waiting.setdefault(task_id, set()).add(ended)
+            if not is_patient:
+                self._impatient.add(ended)
         self._direct_reads = _DIRECT_READS
         self._changed.set()
         if self._job is None or self._job.done():
             self._job = asyncio.create_task(self._follow(), name="converge-results")
         try:
-            task = await ended
+            return [await ended for _, ended in own]
         finally:
-            waiters.remove(ended)
-            if not waiters:
-                del self._waiting[task_id]
+            for task_id, ended in own:
+                self._impatient.discard(ended)
+                self._waiting[task_id].remove(ended)
+                if not self._waiting[task_id]:
+                    del self._waiting[task_id]
+                if ended.done() and not ended.cancelled():
+                    ended.exception()  # retrieved, so that asyncio does not report it as lost
             if not self._waiting:
                 self._changed.set()
-        if task is None:
-            raise UnknownTask(task_id)
-        return task
 
     async def _follow(self) -> None:
         streak, pace = FailureStreak(), None
@@ -84,8 +107,11 @@ class Results:
                             pace = Pace(self._loop, self._tasks.notices(), self._changed.set)
                             stack.callback(pace.close)
                         await self._deliver()
-                        pause = None if pace is None else pace.pause(changed=False)
+                        pause = self._pause(pace)
                 except Exception as error:  # noqa: BLE001  # the store may be down; retry
+                    if self._fail_impatient(error):
+                        await asyncio.sleep(0)
+                        continue
                     streak.failed()
                     _log.warning("reading results failed (%d in a row): %s", streak.failures, error)
                     await asyncio.sleep(streak.pause)
@@ -95,6 +121,21 @@ class Results:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(pause):
                         await self._changed.wait()
+
+    def _pause(self, pace: Pace | None) -> float | None:
+        if pace is not None:
+            return pace.pause(changed=False)
+        return next(self._pauses) if self._pauses is not None and self._open_ids() else None
+
+    def _open_ids(self) -> list[str]:
+        return [task_id for task_id, waiters in self._waiting.items() if not all(each.done() for each in waiters)]
+
+    def _fail_impatient(self, error: Exception) -> bool:
+        """Raise `error` in the waits that are not patient. Return whether no others are left."""
+        for waiter in self._impatient:
+            if not waiter.done():
+                waiter.set_exception(error)
+        return not self._open_ids()
 
     def _wake(self) -> None:
         if self._waiting and not self._changed.is_set():
@@ -106,9 +147,9 @@ class Results:
         if self._direct_reads and len(self._waiting) <= _FEW:
             self._direct_reads -= 1
             self._open = {}
-            ended = await self._call(self._tasks._ended_tasks, [*self._waiting])
+            ended = await self._call(self._tasks._ended_tasks, self._open_ids())
         else:
-            ended = await self._call(self._ended_among, [*self._waiting])
+            ended = await self._call(self._ended_among, self._open_ids())
         for task_id, task in ended.items():
             for waiter in self._waiting.get(task_id, ()):
                 if not waiter.done():

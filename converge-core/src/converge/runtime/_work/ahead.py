@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
+from operator import itemgetter
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -23,6 +24,7 @@ MAX_AHEAD = 100
 _HICCUP_SEC = 0.1  # a busy host delays any job this long now and then, which must not reset the estimate
 _MAX_INPUT_BYTES = 16_384
 _WARM_UP, _MAX_WARM_UP = 16, 4_096  # short jobs before anything is claimed ahead
+_task_of = itemgetter(0)
 
 
 def can_wait(record: TaskRecord) -> bool:
@@ -30,13 +32,14 @@ def can_wait(record: TaskRecord) -> bool:
 
     After a crash nobody knows whether it ran, so it must have an attempt to spare, and is claimed ahead only once.
     """
-    retries = record.constraints.get("max_retries")
+    rules = record.rules
     return (
         not record.attempt
-        and record.max_attempts > 1 + (retries if isinstance(retries, int) else 0)
+        and rules.max_attempts > 1 + rules.max_retries
         and record.queue is None  # a rate counts its claim as its start
-        and record.deadline == math.inf
-        and record.lease_sec >= 2 * MAX_WAIT_SEC
+        and rules.start_by == math.inf
+        and record.finish_by is None
+        and rules.lease_sec >= 2 * MAX_WAIT_SEC
         and record.input_bytes <= _MAX_INPUT_BYTES
     )
 
@@ -82,10 +85,18 @@ class ClaimsAhead:
             self._ends.append(self._busy_sec)
         del self._ends[: max(bisect_left(self._ends, self._busy_sec - AHEAD_SEC), len(self._ends) - MAX_AHEAD)]
 
-    def pop(self, task_id: str) -> Task:
-        """Remove and return a task that starts, or is lost."""
-        self.ids.discard(task_id)
-        return self.queue.pop(task_id)[0]
+    def pop(self, task_ids: list[str]) -> list[Task]:
+        """Remove and return tasks that start, or are lost."""
+        self.ids.difference_update(task_ids)
+        return [*map(_task_of, map(self.queue.pop, task_ids))]
+
+    def put_first(self, tasks: list[Task], overdue_at: float) -> None:
+        """Undo `pop` for tasks that have not started after all."""
+        if tasks:
+            others = self.queue.copy()
+            self.queue.clear()
+            self.queue.update({task.id: (task, overdue_at) for task in tasks} | others)
+            self.ids.update(self.queue)
 
     def give_up(self) -> None:
         """Empty the queue, and wait longer before claiming ahead again: a released task loses its place in line."""

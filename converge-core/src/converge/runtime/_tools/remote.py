@@ -1,0 +1,78 @@
+"""The job of a worker process, which emits, spends and waits through its runtime, over the channel of the call."""
+
+from __future__ import annotations
+
+import os
+import threading
+from typing import TYPE_CHECKING, Any
+
+from converge.runtime._budget_records import access
+from converge.runtime._emitting import NO_TASK
+from converge.runtime._tools.frames import CANCELLED, encode, receive
+from converge.runtime._work.job import Job, current_job
+
+if TYPE_CHECKING:
+    import mmap
+    import socket
+
+    from converge.core.plain import Plain
+
+__all__ = ["REQUESTS", "RemoteJob", "serve_request"]
+
+REQUESTS = ("emit", "budget", "wait")
+
+
+class RemoteJob(Job):
+    """In the worker `process`: the job of one call, until `end`. It raises the runtime's refusals. Thread-safe."""
+
+    def __init__(self, channel: socket.socket, flags: mmap.mmap, process: int) -> None:
+        self._channel = channel
+        self._flags = flags
+        self._process: int | None = process
+        self._lock = threading.Lock()
+        Job.of_process = self
+        current_job.set(self)
+
+    def end(self) -> None:
+        """Refuse further requests."""
+        with self._lock:
+            self._process = None
+
+    def note_wait(self, task_id: str, is_waiting: bool) -> None:
+        """See `Job`."""
+        self.request("wait", task_id, is_waiting)
+
+    def request(self, kind: str, *arguments: Plain) -> Any:  # noqa: ANN401  # plain data
+        """Return the runtime's answer to one of `REQUESTS`."""
+        with self._lock:
+            if self._process != os.getpid():  # a fork, or a thread that outlives its call, would garble the channel
+                raise RuntimeError(NO_TASK)
+            if self._flags[CANCELLED]:  # nobody would answer
+                if kind == "emit":  # an error would cut the clean-up short
+                    return None
+                raise RuntimeError(NO_TASK)
+            self._channel.sendall(encode([kind, *arguments]))
+            match receive(self._channel):
+                case ["ok", answer]:
+                    return answer
+                case [refusal, text]:
+                    raise ValueError(text) if refusal == "invalid" else RuntimeError(text)
+        return None
+
+
+async def serve_request(kind: str, *arguments: Any) -> bytes:
+    """In the runtime: do what a `RemoteJob` asks for the current job, and return the frame of the reply."""
+    job = current_job.get()
+    if job is None or (writer := job.writer()) is None:
+        return encode(["failed", NO_TASK])
+    try:
+        if kind == "budget":
+            return encode(["ok", await writer.run(access, writer.tasks.store, *arguments)])
+        if kind == "wait":
+            job.follow_wait(*arguments)
+        else:
+            writer.add(arguments[0])
+    except Exception as error:  # noqa: BLE001  # raised in the worker
+        return encode(["invalid" if isinstance(error, ValueError) else "failed", str(error)])
+    await writer.drain()
+    return encode(["ok"])

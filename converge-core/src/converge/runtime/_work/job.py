@@ -1,0 +1,258 @@
+"""`Job`: the running work that the calling code belongs to. Task processes import this module, so it imports little."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, ClassVar, Self
+
+from converge.core._user_code import FailureStreak
+from converge.runtime._emitting import StreamWriter
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Iterator
+
+    from converge.coordination.task_manager import TaskManager
+    from converge.core.agent import Agent
+    from converge.core.task import Task
+    from converge.runtime._work.slots import Slot
+    from converge.runtime.context import AgentContext
+
+__all__ = ["SHORT_WAIT_SEC", "AgentJob", "Attempt", "Job", "ToolJob", "blocked_on", "current_job", "note_wait"]
+
+SHORT_WAIT_SEC = 0.05
+"""A subtask that ends within this time is not worth a write that ties it to the attempt which awaits it."""
+
+current_job: ContextVar[Job | None] = ContextVar("converge_job", default=None)
+_log = logging.getLogger(__name__)
+
+
+class Job:
+    """Running work. An `AgentJob` runs on the event loop of its agent, and a `RemoteJob` in a process of its own."""
+
+    outer: Job | None = None
+    """The job that this one is a part of."""
+
+    of_process: ClassVar[Job | None] = None
+    """In a task process, its latest job. Threads that the function starts have no context in which to find it."""
+
+    @classmethod
+    def current(cls) -> Self | None:
+        """Return the innermost job of this class that the calling code belongs to."""
+        job = current_job.get()
+        while job is not None and not isinstance(job, cls):
+            job = job.outer
+        return job
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None:
+        """The event loop in which `writer` and `follow_wait` are called. None for a job that has no stream."""
+        return None
+
+    @property
+    def tasks(self) -> TaskManager | None:
+        """The manager of its task, whose store has the budgets."""
+        return None
+
+    def writer(self) -> StreamWriter | None:
+        """Return the writer of what the job emits, if it belongs to a task."""
+        return None
+
+    def note_wait(self, task_id: str, is_waiting: bool) -> None:
+        """Note that plain code of the job begins or ends a wait for a task. For any thread."""
+        if self.outer is not None:
+            self.outer.note_wait(task_id, is_waiting)
+
+    def follow_wait(self, task_id: str, is_waiting: bool) -> None:
+        """Like `note_wait`, on the event loop, for a thread or a process of the job."""
+        if self.outer is not None:
+            self.outer.follow_wait(task_id, is_waiting)
+
+
+class ToolJob(Job):
+    """The call of a tool for a task. It has a stream of its own, which ends with the call."""
+
+    def __init__(self, stream: StreamWriter) -> None:
+        self.outer = current_job.get()
+        self._stream = stream
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """See `Job`."""
+        return self._stream.loop
+
+    @property
+    def tasks(self) -> TaskManager:
+        """See `Job`."""
+        return self._stream.tasks
+
+    def writer(self) -> StreamWriter:
+        """See `Job`."""
+        return self._stream
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Be the current job during the block, and flush the stream unless the block is cancelled."""
+        token = current_job.set(self)
+        try:
+            yield
+        except Exception:
+            await self._stream.flush()
+            raise
+        finally:
+            current_job.reset(token)
+        await self._stream.flush()
+
+
+class AgentJob(Job):
+    """Work of `agent`, in the asyncio task `future`. Its tasks and questions are sent on behalf of that agent."""
+
+    def __init__(self, agent: Agent, future: asyncio.Task[Any] | None) -> None:
+        self.agent = agent
+        self.future = future
+
+    @contextmanager
+    def awaiting(self, task: Task) -> Iterator[None]:
+        """Mark the job as waiting for `task` during the block, so that it lends its slot and its process."""
+        if (future := self.future) is None:
+            yield
+            return
+        awaited, wait = self.agent.context.node.awaited, object()
+        awaited.setdefault(future, {})[wait] = task
+        self._note_waits(has_more=True)
+        try:
+            yield
+        finally:
+            del awaited[future][wait]
+            if not awaited[future]:
+                del awaited[future]
+            self._note_waits(has_more=False)
+
+    def _note_waits(self, *, has_more: bool) -> None:
+        pass
+
+
+class Attempt(AgentJob):
+    """One attempt of a worker at `task`, in `slot`. What only few attempts need is created on first use."""
+
+    stream: StreamWriter | None = None
+    outer_error: BaseException | None = None
+    """What the code around the event loop is handling, if anything. The job sees it too."""
+    is_lost = False
+    """Whether the worker no longer holds the task."""
+    _subtasks: list[Task] | None = None  # awaited, and not tied to this attempt yet
+    _tying: asyncio.Task[None] | None = None
+    _followed: dict[str, asyncio.Task[None]] | None = None  # by the id of each task that plain code waits for
+    _has_ended = False
+
+    def __init__(self, agent: Agent, context: AgentContext, task: Task, slot: Slot) -> None:
+        self.agent = agent
+        self.context = context
+        self.task = task
+        self.slot = slot
+
+    def begin(self, future: asyncio.Task[Any] | None) -> None:
+        """Become the job of the present context, which is that of `future`."""
+        self.future = future
+        self.outer_error = sys.exception()
+        current_job.set(self)
+
+    def end(self) -> None:
+        """End the waits of its threads, which may outlive it."""
+        self._has_ended = True
+        while self._followed:
+            self._followed.popitem()[1].cancel()
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """See `Job`."""
+        return self.context.node.loop
+
+    @property
+    def tasks(self) -> TaskManager | None:
+        """See `Job`."""
+        return self.context.tasks
+
+    def writer(self) -> StreamWriter | None:
+        """See `Job`."""
+        if self.stream is None and (tasks := self.context.tasks) is not None:
+            self.stream = StreamWriter(tasks, self.task.id, self.task.attempt, self.context.node.caller(tasks))
+        return self.stream
+
+    # -- waiting for other tasks
+
+    def note_wait(self, task_id: str, is_waiting: bool) -> None:
+        """See `Job`. On the event loop this does nothing, as a coroutine uses `awaiting`."""
+        if asyncio._get_running_loop() is not self.loop:
+            self.loop.call_soon_threadsafe(self.follow_wait, task_id, is_waiting)
+
+    def follow_wait(self, task_id: str, is_waiting: bool) -> None:
+        """See `Job`."""
+        followed = self._followed = self._followed or {}
+        if not is_waiting and task_id in followed:
+            followed.pop(task_id).cancel()
+        elif is_waiting and task_id not in followed and not self._has_ended:
+            followed[task_id] = asyncio.create_task(self._follow(task_id))
+
+    def note_awaited(self, subtask: Task) -> None:
+        """Have a subtask cancelled if this attempt does not complete, even if its process dies."""
+        if self._subtasks is None:
+            self._subtasks = []
+            self._tying = asyncio.create_task(self._tie(self._subtasks))
+        self._subtasks.append(subtask)
+
+    def forget_awaited(self, subtask: Task) -> None:
+        """Undo `note_awaited`, as far as the store does not know of it yet."""
+        if self._subtasks:
+            self._subtasks[:] = [each for each in self._subtasks if each is not subtask]
+
+    def _note_waits(self, *, has_more: bool) -> None:
+        self.slot.slots.note_waits(has_more=has_more)
+
+    async def _follow(self, task_id: str) -> None:
+        from converge.core.task import Task, TaskState  # task processes do not get here
+
+        tasks, node, streak = self.context.tasks, self.context.node, FailureStreak()
+        task = Task(task_id, state=TaskState.ASSIGNED)  # until it is read
+        with self.awaiting(task):
+            while tasks is not None:
+                try:
+                    await node.caller(tasks)(tasks._keep_up_to_date, task)
+                    self.context.wake()
+                    await node.tasks(tasks).waits.wait(task_id)
+                except Exception as error:  # noqa: BLE001  # the store may be down, or the task not stored yet
+                    _log.debug("cannot read the awaited task %s: %s", task_id, error)
+                    streak.failed()
+                    await asyncio.sleep(streak.pause)
+                else:
+                    return
+
+    async def _tie(self, subtasks: list[Task]) -> None:
+        await asyncio.sleep(SHORT_WAIT_SEC)
+        self._subtasks, tasks = None, self.context.tasks
+        pairs = [(self.task.id, each.id) for each in subtasks if not each.state.is_final]
+        try:
+            if pairs and tasks is not None:
+                await self.context.node.caller(tasks)(tasks._dependents.add, "abandon", pairs, self.task.attempt)
+        except Exception as error:  # noqa: BLE001  # their replacements still cancel them
+            _log.info("could not record what task %s awaits: %s", self.task.id, error)
+
+
+def note_wait(task_id: str, is_waiting: bool) -> None:
+    """Note that the calling plain function, if any, begins or ends a wait. At the latest, it ends with the task."""
+    if (job := current_job.get() or Job.of_process) is not None:
+        with suppress(RuntimeError):  # the attempt is over
+            job.note_wait(task_id, is_waiting)
+
+
+@contextmanager
+def blocked_on(task_id: str) -> Iterator[None]:
+    """Enclose a wait for a task."""
+    note_wait(task_id, True)
+    try:
+        yield
+    finally:
+        note_wait(task_id, False)

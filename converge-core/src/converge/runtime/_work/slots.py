@@ -1,0 +1,410 @@
+"""The jobs of a worker: one for each task that it holds, started as slots become free."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from contextvars import copy_context
+from itertools import islice
+from typing import TYPE_CHECKING, Protocol
+
+from converge.coordination._tasks.limits import LIMITS
+from converge.core.decisions import Decision, FailTask
+from converge.core.task import TaskState
+from converge.observability.tracing import continuing
+from converge.runtime._work.ahead import AHEAD_SEC, MAX_WAIT_SEC, ClaimsAhead
+from converge.runtime._work.job import Attempt, current_job
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable, Iterator
+
+    from converge.core.agent import Agent
+    from converge.core.task import Task
+    from converge.runtime._work.process_share import ProcessShare
+    from converge.runtime.context import AgentContext
+
+__all__ = ["CLEANUP_SEC", "SentCalls", "Slot", "Slots"]
+
+CLEANUP_SEC = 2.5
+"""How long a stop waits for cancelled jobs: 2 s for their `finally`, and a moment to kill their processes."""
+
+_SIGN_OF_WORK_SEC = 60.0  # how often a busy worker is called, so that its runtime does not consider it idle
+_AWAITED_SEC = 0.25  # how often a worker with waiting jobs looks for awaited tasks
+_BATCH_SEC = 2 * AHEAD_SEC  # after that, the jobs of a slot that have not begun go back to the queue
+_SETTLE_SEC, _SETTLE_CHECKS = 0.005, 100  # how long a stop waits for the answers that a process has sent
+_Key = tuple[str, int]  # the id of a task, and the attempt
+
+
+class SentCalls(Protocol):
+    """The calls of a slot's later jobs, which a process got together with that of an earlier job."""
+
+    def revoke(self) -> int:
+        """Take back those that have not begun, and return how many are left."""
+
+    def close(self) -> None:
+        """Give up those that are left."""
+
+
+class Slot:
+    """An asyncio task that runs `jobs` in order: one, or a batch of short ones for a process."""
+
+    future: asyncio.Task[None]
+    sent: SentCalls | None = None
+    overdue_at = math.inf
+    """When the jobs behind the first will have waited too long since their claim."""
+    only_waits: Callable[[], bool] = bool
+    """Returns whether a stop would interrupt nothing. A durable job replaces it."""
+
+    def __init__(self, slots: Slots) -> None:
+        self.slots = slots
+        self.jobs: deque[Attempt] = deque()
+
+
+class Slots:
+    """Runs the held tasks of one run of a worker, and wakes it for their results. Use it on the event loop.
+
+    `do` runs one job, and `concurrency` returns how many slots there are. While `takes_batches` says so, a slot gets
+    several of the tasks that were claimed ahead, for `do` to send to a process together.
+
+    With a `share`, a slot needs one of its processes too, except while it waits for a task. Processes are reserved
+    before tasks are claimed, so that a task which has to wait for one stays in the store for other workers.
+    """
+
+    def __init__(
+        self,
+        agent: Agent,
+        context: AgentContext,
+        *,
+        do: Callable[[Attempt], Awaitable[Decision]],
+        concurrency: Callable[[], int],
+        takes_batches: Callable[[], bool] = bool,
+        share: ProcessShare | None = None,
+    ) -> None:
+        self._agent = agent
+        self._context = context
+        self._do = do
+        self._concurrency = concurrency
+        self._takes_batches = takes_batches
+        self.share = share
+        self._limited = {each.name for each in agent.capabilities if LIMITS in each.constraints}
+        self.ahead = ClaimsAhead()
+        self.running: dict[Slot, None] = {}
+        self._jobs: dict[_Key, Attempt] = {}  # those in the slots
+        self._ended: dict[_Key, Decision | None] = {}  # None: cancelled, but not by the worker
+        self._reported: set[_Key] = set()  # held until a person or the store has taken the report
+        self._report_timer: asyncio.TimerHandle | None = None
+        self._is_report_due = False
+        self._reserved = 0  # processes of the share
+        self._variables = copy_context()  # which jobs inherit: those of the latest turn, outside its trace
+        self._is_filling = False  # with an eager task factory, a job may end while it is started
+        self._stopped: list[asyncio.Task[None]] = []  # the slots that were running at `close`
+
+    # -- room
+
+    @property
+    def room(self) -> int:
+        """How many more tasks could start now, given processes for them. None can once a stop has begun."""
+        if self._context.is_draining:
+            return 0
+        return max(0, self._concurrency() + self._lent() - len(self.running) - len(self.ahead.queue))
+
+    @property
+    def free(self) -> int:
+        """How many more tasks could start now."""
+        return self.room if self.share is None else min(self.room, self._reserved + self.share.idle_for(self))
+
+    @property
+    def is_working(self) -> bool:
+        """Whether a job does more than wait for its journal, or has a result to report."""
+        return bool(self._ended) or not all(slot.only_waits() for slot in self.running)
+
+    @property
+    def futures(self) -> list[asyncio.Task[None]]:
+        """The asyncio tasks of the slots that are running, also after `close`."""
+        return [each for each in (*self._stopped, *(slot.future for slot in self.running)) if not each.done()]
+
+    def room_ahead(self) -> int:
+        """Return how many tasks to claim beyond the free slots."""
+        if self._is_collecting or self._context.is_draining or self.waiting():
+            return 0
+        return self.ahead.room(asyncio.get_running_loop().time())
+
+    def choose(self, pending: list[str]) -> list[str]:
+        """Return those of the `pending` tasks to claim, or the awaited tasks that get the slots of waiting jobs."""
+        free = self.reserve(min(self.room, len(pending)))
+        if not self.room and not self._context.is_draining and (waiting := self.waiting()):
+            return self._lend(self._concurrency() + waiting - len(self.running))
+        return [*pending[:free], *filter(self.ahead.ids.__contains__, pending[free:])]
+
+    # -- shared processes
+
+    def reserve(self, wanted: int) -> int:
+        """Return how many of `wanted` jobs have a process, until `rest`. If some have none, queue for the next."""
+        if (share := self.share) is None:
+            return wanted
+        if wanted > self._reserved:
+            self._reserved += min(wanted - self._reserved, share.idle_for(self))
+            self._count_processes()
+            if wanted > self._reserved:
+                share.enqueue(self)
+        return min(wanted, self._reserved)
+
+    def rest(self) -> None:
+        """Give back the processes for which no task was found."""
+        if self._reserved:
+            self._reserved = 0
+            self._count_processes()
+
+    def grant(self) -> None:
+        """Take a process for a task that was claimed ahead, or else wake the worker to claim one."""
+        self._reserved += 1
+        self._count_processes()
+        self._fill()
+        if self._reserved:
+            self._context.wake()
+
+    def _count_processes(self) -> None:
+        if self.share is not None:
+            self.share.use(self, len(self.running) - self.waiting() + self._reserved)
+
+    # -- jobs that await other tasks
+
+    def waiting(self) -> int:
+        """Return how many jobs await other tasks."""
+        awaited = self._context.node.awaited
+        return sum(slot.future in awaited for slot in self.running) if awaited else 0
+
+    def note_waits(self, *, has_more: bool) -> None:
+        """Note that a job has begun or ended a wait."""
+        if has_more and len(self._jobs) + len(self._ended) >= self._concurrency():
+            self._context.wake()
+        self._count_processes()
+
+    def _lent(self) -> int:
+        """Return how many jobs await limited tasks of this worker. They lend their slots to whichever is admitted."""
+        if not self._limited or not (awaited := self._context.node.awaited):
+            return 0
+        return sum(
+            any(self._limited.intersection(task.required_capabilities) for task in awaited[slot.future].values())
+            for slot in self.running
+            if slot.future in awaited
+        )
+
+    def _lend(self, count: int) -> list[str]:
+        """Give `count` slots of waiting jobs to awaited tasks. Return the ids of those that must be claimed first."""
+        self._context.call_again(_AWAITED_SEC)
+        wanted, running = [], {task_id for task_id, _ in self._jobs}
+        tasks = [*islice((task for task in self._awaited_tasks() if task.id not in running), max(0, count))]
+        for task in tasks[: self.reserve(len(tasks))]:
+            if task.id in self.ahead.queue:
+                self._start(self.ahead.pop([task.id]))
+            else:
+                self.ahead.ids.discard(task.id)
+                wanted.append(task.id)
+        return wanted
+
+    def _awaited_tasks(self) -> Iterator[Task]:
+        """Yield the tasks awaited in this process that this worker could run, newest first."""
+        for awaited in reversed([*self._context.node.awaited.values()]):
+            for task in awaited.values():
+                if (task.state is TaskState.PENDING or task.id in self.ahead.queue) and all(
+                    name in self._agent.capabilities for name in task.required_capabilities
+                ):
+                    yield task
+
+    # -- starting and ending jobs
+
+    def hold(self, tasks: Iterable[Task]) -> None:
+        """Make `tasks` the held ones: cancel the jobs of others, and start or queue the new ones."""
+        held = {(task.id, task.attempt): task for task in tasks}
+        ahead, overdue_at = self.ahead, asyncio.get_running_loop().time() + MAX_WAIT_SEC
+        for key in [key for key in self._jobs if key not in held]:
+            self._lose(key)
+        ahead.pop([task.id for task, _ in ahead.queue.values() if (task.id, task.attempt) not in held])
+        if not self._ended.keys() <= held.keys():
+            self._ended = {key: each for key, each in self._ended.items() if key in held}
+        self._reported &= held.keys()
+        known = self._reported.union(self._jobs, self._ended)
+        if new := [task for key, task in held.items() if key not in known and task.id not in ahead.queue]:
+            self._variables = copy_context()
+            self._variables.run(continuing(None).__enter__)
+        for task in new:
+            if task.id not in ahead.ids:
+                self._start([task])
+                continue
+            ahead.queue[task.id] = task, overdue_at
+            if "timeout_sec" in task.constraints:
+                self._begin_timeout(task, math.inf)
+        self._fill()
+        if self._jobs or self._ended:
+            self._context.call_again(_SIGN_OF_WORK_SEC)
+
+    def results(self) -> list[Decision]:
+        """Return the decisions of the jobs that have ended, unless more are about to join them in one commit."""
+        if self._is_collecting:
+            return []
+        ended, self._ended, self._is_report_due = self._ended, {}, False
+        if self._report_timer is not None:
+            self._report_timer.cancel()
+            self._report_timer = None
+        self._reported.update(ended)
+        return [
+            decision or FailTask(task_id, "its work was cancelled, but not by a stop", _attempt=attempt)
+            for (task_id, attempt), decision in ended.items()
+        ]
+
+    def take_back(self) -> None:
+        """Return to the queue all jobs that wait behind others in their slots."""
+        for slot in self.running:
+            self._take_back(slot)
+
+    async def settle(self) -> None:
+        """Before `close`: start no more jobs, and wait briefly for the results that processes have sent."""
+        for _ in range(_SETTLE_CHECKS):
+            self.take_back()
+            self.ahead.queue.clear()
+            if not any(slot.sent or len(slot.jobs) > 1 for slot in self.running):
+                return
+            await asyncio.sleep(_SETTLE_SEC)
+
+    def close(self) -> list[Decision]:
+        """Start no more jobs, and return the results that are not reported yet."""
+        self.take_back()
+        self.ahead.queue.clear()
+        self._ended = {key: each for key, each in self._ended.items() if each is not None}
+        self._stopped = self.futures
+        self.running.clear()
+        if (share := self.share) is not None:
+            self.share = None
+            share.remove(self)
+        return self.results()
+
+    @property
+    def _is_collecting(self) -> bool:
+        return not self._is_report_due and self.ahead.is_stocked
+
+    def _fill(self) -> None:
+        """Start tasks that were claimed ahead, while there are slots for them."""
+        queue = self.ahead.queue
+        if not queue or self._is_filling or self._context.is_draining:
+            return
+        self._is_filling = True
+        try:
+            slots, now = self._concurrency(), asyncio.get_running_loop().time()
+            size = math.ceil(len(queue) / slots) if slots and self._takes_batches() else 1
+            while queue and len(self.running) < slots:
+                overdue_at = next(iter(queue.values()))[1]
+                # An overdue task may have lost its lease, if the process was suspended.
+                if now >= overdue_at or (self.share is not None and not self.reserve(1)):
+                    return
+                self._start(self.ahead.pop([*islice(queue, max(1, size))]), overdue_at)
+        finally:
+            self._is_filling = False
+
+    def _start(self, tasks: list[Task], overdue_at: float = math.inf) -> None:
+        slot, loop = Slot(self), asyncio.get_running_loop()
+        for task in tasks:
+            slot.jobs.append(job := Attempt(self._agent, self._context, task, slot))
+            self._jobs[task.id, task.attempt] = job
+        if len(tasks) > 1:
+            slot.overdue_at = overdue_at
+            loop.call_later(_BATCH_SEC, self._pass_on, slot)
+        self.running[slot] = None
+        slot.future = self._variables.copy().run(loop.create_task, self._run(slot))
+        if slot in self.running:
+            slot.future.add_done_callback(self._note_cancelled)  # `_run` may never begin
+        if self.share is not None:
+            self._reserved = max(0, self._reserved - 1)
+            self._count_processes()
+
+    async def _run(self, slot: Slot) -> None:
+        future, jobs, clock = asyncio.current_task(), slot.jobs, asyncio.get_running_loop().time
+        assert future is not None  # `_start` has made it
+        slot.future, began_at = future, clock()
+        try:
+            while jobs and not (jobs[0].is_lost and len(jobs) == 1):
+                job = jobs[0]
+                job.begin(future)
+                if "timeout_sec" in job.task.constraints:
+                    self._begin_timeout(job.task, 0.0)
+                decision = await self._do(job)
+                jobs.popleft()
+                if not job.is_lost and slot in self.running:
+                    del self._jobs[key := (job.task.id, job.task.attempt)]
+                    self._ended[key] = decision
+                self.ahead.note_job(began_at, now := clock())
+                began_at = now
+                if jobs and self._report_timer is None:
+                    self._report_timer = future.get_loop().call_later(AHEAD_SEC, self._report)
+        finally:
+            slot.only_waits = bool  # these two would form cycles, which only the garbage collector frees
+            if asyncio._get_running_loop() is future.get_loop():  # else Python closes this at the end of the loop
+                current_job.set(None)
+            if slot.sent is not None:
+                self._take_back(slot)
+                slot.sent.close()
+        if slot in self.running:
+            future.remove_done_callback(self._note_cancelled)
+            del self.running[slot]
+            if self.share is not None:
+                self._count_processes()
+            self._fill()
+            self._report_soon()
+
+    def _report_soon(self) -> None:
+        if self._is_report_due or not self.ahead.is_stocked:
+            self._context.wake()
+        if self.ahead.ids and self._report_timer is None:
+            self._report_timer = asyncio.get_running_loop().call_later(AHEAD_SEC, self._report)
+
+    def _report(self) -> None:
+        self._is_report_due = True
+        self._context.wake()
+
+    def _note_cancelled(self, future: asyncio.Task[None]) -> None:
+        """Free the slot of an asyncio task that others have cancelled, perhaps with the whole event loop."""
+        for slot in [each for each in self.running if each.future is future]:
+            self._take_back(slot)
+            del self.running[slot]
+            for job in slot.jobs:
+                if not job.is_lost:
+                    del self._jobs[key := (job.task.id, job.task.attempt)]
+                    self._ended[key] = None
+            self._count_processes()
+            self._report()
+
+    def _lose(self, key: _Key) -> None:
+        """Cancel the job of a task that is no longer held. The jobs that a process has got further with go on."""
+        if key in self._jobs:
+            self._take_back(self._jobs[key].slot)
+        if (job := self._jobs.pop(key, None)) is None:  # it had not begun
+            return
+        job.is_lost = True
+        if len(job.slot.jobs) == 1 and job.slot in self.running:
+            del self.running[job.slot]
+            job.slot.future.cancel()
+            self._count_processes()
+
+    def _pass_on(self, slot: Slot) -> None:
+        """Give other slots the jobs that still wait in a slow one."""
+        if slot in self.running and self._take_back(slot):
+            self._fill()
+            self._context.wake()
+
+    def _take_back(self, slot: Slot) -> bool:
+        """Return to the queue the jobs of a slot that have not begun, and whether there were any."""
+        if len(slot.jobs) <= 1:
+            return False
+        begun = 1 if slot.sent is None else 1 + slot.sent.revoke()
+        tasks = [job.task for job in islice(slot.jobs, begun, None) if not job.is_lost]
+        while len(slot.jobs) > begun:
+            slot.jobs.pop()
+        for task in tasks:
+            del self._jobs[task.id, task.attempt]
+        self.ahead.put_first(tasks, slot.overdue_at)
+        return bool(tasks)
+
+    def _begin_timeout(self, task: Task, seconds: float) -> None:
+        if self._context.tasks is not None:
+            self._context.tasks.begin_in(self._agent.id, task.id, seconds)  # a renewal comes before it can run out

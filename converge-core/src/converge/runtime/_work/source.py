@@ -1,0 +1,290 @@
+"""`TaskSource`: the tasks that one agent holds, whether it works on them, and which it is shown next."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from converge.core._store.notices import as_of_now
+from converge.core._user_code import GRACE_SEC, describe, wait_cancelled
+from converge.core.decisions import ClaimTask, Decision
+from converge.runtime._inbox import loop_time
+from converge.runtime._work.view import MAX_TASKS_SHOWN, TaskView
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
+
+    from converge.coordination.pool_manager import PoolManager
+    from converge.coordination.task_manager import TaskManager
+    from converge.core.agent import Agent, Outcome
+    from converge.core.task import Task
+    from converge.runtime._agent.approvals import ApprovalGate
+    from converge.runtime._agent.decisions import DecisionRunner
+    from converge.runtime._work.slots import Slots
+    from converge.runtime.node import Node
+    from converge.runtime.scheduler import Scheduler
+
+_log = logging.getLogger("converge.runtime.loop")  # the public name that users configure
+
+
+class _Work(NamedTuple):
+    """A `call` of `decide` that works on `claims`; `lost` is done when the agent loses one of them."""
+
+    call: asyncio.Future[Any]
+    claims: set[tuple[str, int]]
+    lost: asyncio.Future[None]
+
+
+class WorkLost(Exception):
+    """The agent has lost tasks while `decide` worked on them, so the call was cancelled."""
+
+    def __init__(self, claims: dict[str, int]) -> None:
+        super().__init__(f"cancelled, because the agent no longer holds {', '.join(claims)}")
+        self.claims = claims  # task id -> attempt
+
+
+class SourceParts(NamedTuple):
+    """What a runtime gives to the `TaskSource` of its agent."""
+
+    agent: Agent
+    tasks: TaskManager | None
+    pools: PoolManager | None
+    view: TaskView
+    decisions: DecisionRunner
+    gate: ApprovalGate | None
+    node: Node
+    scheduler: Scheduler
+    on_store: Callable[..., Awaitable[Any]]
+    idle_timeout: float
+
+
+class TaskSource:
+    """All that a runtime knows of how its agent gets tasks, for one run.
+
+    This class shows the agent lists to choose from, fails the tasks that it leaves idle, and cancels its work on those
+    that it loses. A worker has `slots` for its jobs. `OfferedTasks` is for workers that take whatever comes next.
+    """
+
+    takes_offers = False
+    """Whether it needs no notice of its own commits."""
+
+    def __init__(self, parts: SourceParts, slots: Slots | None = None) -> None:
+        self.parts = parts
+        self._agent = parts.agent
+        self._tasks = parts.tasks
+        self.view = parts.view
+        self.slots = slots
+        self._held: list[Task] = []
+        self._working: _Work | None = None
+        self.worked_at: dict[str, float] = {}  # when the agent has last shown that it works on each task it holds
+        self._active_at = 0.0  # when it has last asked to be called, which is such a sign for all of them
+        self.pool_ids: Sequence[str] = ()
+        self._last_results: Sequence[Decision] = ()
+
+    def open(self) -> None:
+        """Begin, once the agent is bound."""
+        if self._tasks is not None:
+            self._tasks._terms.add(self._agent.id, self._agent.capabilities, self._agent._journal_kind)
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether a stop has begun, so that the agent is shown no more pending tasks."""
+        return self._agent._context is not None and self._agent._context.is_draining
+
+    def drain(self) -> None:
+        """Begin to stop."""
+        if self._agent._context is not None:
+            self._agent._context.is_draining = True
+        if self.slots is not None:
+            self.slots.take_back()
+
+    def is_working(self, *, is_in_turn: bool) -> bool:
+        """Return whether a stop would interrupt work on a task."""
+        return (is_in_turn and bool(self._held)) or (self.slots is not None and self.slots.is_working)
+
+    async def close(self) -> None:
+        """Start no more jobs, after the last turn."""
+        if self._tasks is not None:
+            self._tasks._terms.remove(self._agent.id)
+
+    async def save_at_last(self) -> None:
+        """Store the decisions that are left."""
+        await self.parts.decisions.save_at_last(self._last_results)
+
+    async def look(self) -> tuple[list[Task], bool]:
+        """Return the tasks to show, those that the agent holds first; and whether there is something new among them."""
+        if self._tasks is None:
+            return self.view.look([], [])
+        held, pending, place = await self.parts.on_store(as_of_now(self._list_tasks), self._tasks)
+        self._note_listed(self._tasks, held)
+        if held:
+            await self._take_idle_tasks()
+        if self.is_draining:
+            return self.view.look(self._held, [])
+        return self.view.look(self._held, pending, place)
+
+    def decided(self, tasks: Sequence[Task], decisions: Sequence[Decision], *, goes_on: bool) -> None:
+        """Note how the agent has answered `tasks`, and the outcomes. If it `goes_on`, it will have further turns."""
+        self.view.decided(tasks, decisions)
+        claims = [each for each in self._agent.outcomes if isinstance(each.decision, ClaimTask)]
+        waits = self.parts.decisions.claim_waits() if claims else {}
+        if finite := {task_id: wait for task_id, wait in waits.items() if wait < math.inf}:
+            self.view.refresh_in(max(finite.values()))
+        self._hide_refused(tasks, claims, finite)
+
+    def due_at(self) -> float | None:
+        """Return the loop time at which the agent needs a turn without a notice, if any. Call it before each wait."""
+        return None
+
+    def _hide_refused(self, tasks: Sequence[Task], claims: Sequence[Outcome], limited: Container[str]) -> None:
+        """Hide the tasks whose claims were refused. A limit that refuses one says nothing about its task."""
+        refused = [each for each in claims if each.status != "done"]
+        if refused := [each for each in refused if str(getattr(each.decision, "task_id", "")) not in limited]:
+            self.view.claimed(tasks, refused)
+
+    def _note_listed(self, tasks: TaskManager, held: list[Task]) -> None:
+        if not {(task.id, task.attempt) for task in held} <= {(task.id, task.attempt) for task in self._held}:
+            self.parts.node.tasks(tasks).look_at_claims(self._agent.id)
+        self._note_held(held)
+
+    def _note_held(self, held: list[Task]) -> None:
+        if held or self._held:
+            now = loop_time()
+            self._held, self.worked_at = held, {task.id: self.worked_at.get(task.id, now) for task in held}
+            self.parts.node.notice()
+
+    def _list_tasks(self, tasks: TaskManager) -> tuple[list[Task], list[Task], int]:
+        """Return the held tasks, the claimable ones and their list position, in one hop to the store thread."""
+        agent, view = self._agent, self.view
+        pool_ids = None if self.parts.pools is None else self.parts.pools.get_pools_for_agent(agent.id)
+        self.pool_ids = pool_ids or ()
+        wanted = agent.id, pool_ids, agent.capabilities.names(), agent.topics or None, MAX_TASKS_SHOWN
+        pending, place = tasks.list_pending_tasks_for_agent(*wanted), 0
+        if view.has_left(pending):
+            newer, passed = tasks.list_new_tasks(*wanted, after=view.passed)
+            if newer:
+                pending, place = newer, passed
+        return self._list_held(tasks), pending, place
+
+    def _list_held(self, tasks: TaskManager) -> list[Task]:
+        done = self.parts.decisions.unsaved_endings()
+        return [task for task in tasks.list_held_tasks(self._agent.id) if task.id not in done]
+
+    async def task_failed(self, task: Task, error: Exception, details: str) -> bool:
+        """Like `DecisionRunner.fail_task`; a task that the agent does not hold is not shown to it for a while."""
+        if task.assigned_to != self._agent.id:
+            self.view.skip(task)
+            return False
+        return await self.parts.decisions.fail_task(task.id, describe(error), retry=True, details=details)
+
+    def oldest(self) -> Task | None:
+        """Return the task that the agent has held longest, as of the last look."""
+        return min(self._held, key=lambda task: task.claimed_at or 0.0, default=None)
+
+    # -- idle claims
+
+    def idle_sec(self, task: Task) -> float:
+        """Return the seconds since the last sign of work on `task`."""
+        return loop_time() - max(self.worked_at.get(task.id, 0.0), self._active_at)
+
+    def idle_at(self) -> float | None:
+        """Return the loop time at which the first task will have been idle for too long, or None without tasks."""
+        if not self.worked_at:
+            return None
+        return max(min(self.worked_at.values()), self._active_at) + self.parts.idle_timeout
+
+    def note_activity(self, until: float) -> None:
+        """Count the time up to `until` as work on all held tasks."""
+        self._active_at = max(self._active_at, until)
+
+    def restart_idle_time(self, now: float) -> None:
+        """Count idle time from `now`, even if activity was noted for later."""
+        self._active_at = now
+
+    def note_work(self, decisions: Sequence[Decision], seconds: float) -> None:
+        """Record that `decide` ran for `seconds`, and which held tasks it worked on."""
+        about = {getattr(decision, "task_id", None) for decision in decisions}
+        if None in about and len(self.worked_at) == 1:  # a message, say, or a new task
+            about |= self.worked_at.keys()
+        now = loop_time()
+        for task_id, at in self.worked_at.items():
+            self.worked_at[task_id] = now if task_id in about else at + seconds
+
+    async def _take_idle_tasks(self) -> None:
+        """Fail the held tasks that the agent is not working on, unless it is waiting for approval."""
+        since = loop_time() - self.parts.idle_timeout
+        if self._active_at > since:
+            return
+        idle = [task for task in self._held if self.worked_at[task.id] <= since]
+        if not idle:
+            return
+        if self.parts.gate is not None and await self.parts.on_store(self.parts.gate.is_waiting):
+            self._active_at = loop_time()
+            return
+        for task in idle:
+            await self.parts.decisions.fail_task(
+                task.id, f"held for {self.parts.idle_timeout:g} s without a sign of work", retry=True
+            )
+            del self.worked_at[task.id]
+        self._held = [task for task in self._held if task not in idle]
+
+    # -- lost claims
+
+    def claims_among(self, tasks: Iterable[Task]) -> set[tuple[str, int]]:
+        """Return the id and attempt of each of `tasks` that the agent still holds."""
+        claims = {(task.id, task.attempt) for task in tasks if task.assigned_to == self._agent.id}
+        return claims & self._claims() if claims else claims
+
+    async def work_on(self, answer: Awaitable[object], claims: set[tuple[str, int]]) -> object:
+        """Await the `answer` of `decide`. Cancel it and raise `WorkLost` if the agent loses one of `claims`."""
+        call, lost = asyncio.ensure_future(answer), asyncio.get_running_loop().create_future()
+        work = self._working = _Work(call, claims, lost)
+        try:
+            await asyncio.wait({call, lost}, return_when=asyncio.FIRST_COMPLETED)
+            is_lost = not call.done()
+        finally:
+            is_cancelled, self._working = self._working is not work, None
+            if is_cancelled or call.cancel():
+                await wait_cancelled([call], GRACE_SEC)
+        if is_lost:
+            raise WorkLost(dict(claims - self._claims()))
+        return await call
+
+    def cancel_work(self) -> bool:
+        """Cancel the `decide` that works on tasks, if any. Return False if it is too late: it has just returned."""
+        if self._working is not None and self._working.call.cancel():
+            self._working = None
+        return self._working is None
+
+    def tasks_changed(self, *, is_ready: bool, is_awarded: bool) -> None:
+        """Wake the agent, and end its current work if it has lost the task. Called on the event loop.
+
+        A task may have become ready for it, or may have been awarded to it.
+        """
+        self.parts.scheduler.notify()
+        if self._working is not None:
+            _, claims, lost = self._working
+            if not lost.done() and not claims <= self._claims():
+                lost.set_result(None)
+
+    def _claims(self) -> set[tuple[str, int]]:
+        """Return the agent's claims as last seen, without blocking."""
+        assert self._tasks is not None  # only called for an agent that holds something
+        return {(claim.task_id, claim.attempt) for claim in self._tasks.claims_of(self._agent.id)}
+
+    async def log_lost(self, claims: dict[str, int]) -> None:
+        """Log the event that ended each of these attempts. Another agent may have claimed the task since."""
+        assert self._tasks is not None  # it has held them
+        for task_id, attempt in claims.items():
+            try:
+                ends = (
+                    each.reason or each.event
+                    for each in await self.parts.on_store(self._tasks.history, task_id)
+                    if each.attempt == attempt and each.event not in ("claimed", "awarded", "started")
+                )
+                reason = next(ends, "it lost its claim")
+            except Exception as error:  # noqa: BLE001  # the work has ended, whatever the store says
+                reason = describe(error)
+            _log.warning("%s: its work on task %s was cancelled: %s", self._agent.name, task_id, reason)

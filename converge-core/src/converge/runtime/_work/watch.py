@@ -1,0 +1,174 @@
+"""The watchdog of an event loop: while a coroutine blocks the loop, it keeps the claims and says what blocks."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import sys
+import threading
+import time
+import traceback
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, NamedTuple
+
+from converge.coordination.errors import TaskError
+from converge.core._store.notices import as_of_now
+from converge.core._user_code import _is_own, describe
+from converge.core.tools import _current
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from converge.coordination.task_manager import TaskManager
+    from converge.core.tools import ToolCall
+    from converge.runtime._work.slots import Slots
+
+__all__ = ["LoopWatch", "keep_claims", "place_in", "watch_loop"]
+
+CHECK_SEC = 0.5
+REPORT_CHECKS = 10
+_STACK_CHECKS = 20
+MAX_CHECKS = 600
+"""The missed checks until the claims are given up. They are counted, since time also passes on a suspended machine."""
+
+_THREAD = "converge-blocked-loop"
+_ADVICE = "make it a plain `def`, or move the blocking call into `await asyncio.to_thread(…)`"
+_log = logging.getLogger("converge.runtime.node")  # the public name that users configure
+
+
+class _Blocker(NamedTuple):
+    """What runs on the loop: the `call` of a task, if any. With some loops that is not known."""
+
+    call: ToolCall | None
+    is_known: bool
+    place: str
+
+    def text(self, checks: int) -> str:
+        name = "a coroutine" if self.call is None else self.call.tool
+        return f"{name} has blocked the event loop for {checks * CHECK_SEC:.0f} s{self.place}; {_ADVICE}"
+
+
+class LoopWatch:
+    """Checks every `interval_sec` whether the running event loop responds, in a thread, while it has listeners.
+
+    A listener is called in that thread with the number of missed checks and the seconds since the last one, and once
+    with no missed check when the loop responds again.
+    """
+
+    def __init__(self, interval_sec: float | None = None) -> None:
+        self._interval_sec = interval_sec or CHECK_SEC
+        self._loop = asyncio.get_running_loop()
+        self._loop_thread = threading.get_ident()
+        self._listeners: list[Callable[[int, float], None]] = []
+        self._closed = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def add(self, listener: Callable[[int, float], None]) -> Callable[[], None]:
+        """Call `listener` until the returned function is called."""
+        self._listeners = [*self._listeners, listener]
+        if self._thread is None:
+            self._closed = threading.Event()
+            self._thread = threading.Thread(target=self._watch, args=(self._closed,), name=_THREAD, daemon=True)
+            self._thread.start()
+        return lambda: self._remove(listener)
+
+    def stack(self) -> str:
+        """Return what runs on the loop, the innermost frame first."""
+        return "".join(reversed(traceback.format_stack(sys._current_frames().get(self._loop_thread))))
+
+    def _remove(self, listener: Callable[[int, float], None]) -> None:
+        self._listeners = [each for each in self._listeners if each is not listener]
+        if not self._listeners and self._thread is not None:
+            self._closed.set()
+            self._thread.join(0.1)  # it may be waiting for the store
+            self._thread = None
+
+    def _watch(self, closed: threading.Event) -> None:
+        answered, checks, checked_at = threading.Event(), 0, 0.0
+        answered.set()
+        while not closed.wait(self._interval_sec) and not self._loop.is_closed():
+            last, checked_at, before = checked_at, time.monotonic(), checks
+            if answered.is_set():
+                checks = 0
+                answered.clear()
+                with suppress(RuntimeError):  # the loop is closed
+                    self._loop.call_soon_threadsafe(answered.set)
+            elif self._loop.is_running():
+                checks += 1
+            for listener in self._listeners if checks != before else ():
+                listener(checks, checked_at - last)
+
+    def blocker(self) -> _Blocker:
+        """Return the call of a task that runs on the loop, if any."""
+        frames = [*traceback.walk_stack(sys._current_frames()[self._loop_thread])]  # the innermost first
+        stack = traceback.StackSummary.extract(iter(frames), lookup_lines=False)
+        place = next((f" at {each.filename}:{each.lineno}" for each in filter(_is_own, stack)), "")
+        for frame, _ in frames:
+            if frame.f_code is asyncio.Handle._run.__code__:  # Python 3.11 has no other way to the running context
+                return _Blocker(frame.f_locals["self"]._context.get(_current), True, place)
+        get_context = getattr(asyncio.current_task(self._loop), "get_context", None)
+        return _Blocker(get_context and get_context().get(_current), get_context is not None, place)
+
+
+def keep_claims(
+    watch: LoopWatch, tasks: TaskManager, workers: Callable[[], dict[str, Slots]], checks: int, blocked_sec: float
+) -> None:
+    """Listen to `watch`, and renew the claims of `workers`, so that no other process starts their tasks again.
+
+    The timeout of the task that blocks goes on, and those of the others pause. After `MAX_CHECKS` that task fails, and
+    the others are released without a charge.
+    """
+    try:
+        if checks and any(slots.running for slots in workers().values()):
+            as_of_now(_keep_claims)(tasks, workers(), watch.blocker(), checks, blocked_sec)
+    except Exception as error:  # noqa: BLE001  # the store may be down; retried at the next check
+        _log.warning("renewing claims while the event loop is blocked failed: %s", describe(error))
+
+
+def _keep_claims(tasks: TaskManager, workers: dict[str, Slots], blocker: _Blocker, checks: int, seconds: float) -> None:
+    task_id = None if blocker.call is None else blocker.call.task_id
+    if checks == REPORT_CHECKS:
+        _log.warning("%s%s", "" if task_id is None else f"task {task_id}: ", blocker.text(checks))
+    for agent_id, slots in workers.items():
+        for record in tasks._own_records(agent_id):
+            with suppress(TaskError):  # it was cancelled
+                if record.id == task_id:
+                    if checks >= MAX_CHECKS:
+                        tasks.fail_task(record.id, blocker.text(checks), agent_id=agent_id)
+                elif record.id in slots.ahead.queue and checks > 1:  # it is overdue, and will not start here
+                    tasks._put_back(agent_id, [record.id])
+                elif blocker.is_known:
+                    claims = tasks._cache.claims
+                    claims.begin(record.to_claim(), claims.begun_at(record) + seconds)
+        if tasks._own_records(agent_id):
+            (tasks.renew_claims if checks < MAX_CHECKS else tasks.release_claims)(agent_id)
+
+
+@contextmanager
+def watch_loop(interval_sec: float = CHECK_SEC) -> Iterator[LoopWatch]:
+    """While the block runs, log when something blocks the running event loop for long, and what it is."""
+    watch, is_reported = LoopWatch(interval_sec), False
+
+    def report(checks: int, _seconds: float) -> None:
+        nonlocal is_reported
+        if checks == _STACK_CHECKS:
+            stack = watch.stack()
+            text = "all agents of this process wait: its event loop has been blocked for %.0f s%s\n%s"
+            _log.warning(text, checks * interval_sec, place_in(stack), stack)
+        elif not checks and is_reported:
+            _log.warning("the event loop is no longer blocked")
+        is_reported = checks >= _STACK_CHECKS
+
+    remove = watch.add(report)
+    try:
+        yield watch
+    finally:
+        remove()
+
+
+def place_in(stack: str) -> str:
+    """Describe the innermost frame outside libraries. `stack` lists the innermost frame first."""
+    calls = re.findall(r'File "(.+)", line (\d+),? in (.+)', stack)
+    own = [call for call in calls if not call[0].startswith((sys.prefix, sys.base_prefix, "<"))]
+    return "; it is at {}:{} in {}".format(*(own or calls)[0]) if calls else ""
