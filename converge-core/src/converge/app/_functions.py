@@ -6,9 +6,7 @@ import asyncio
 import logging
 import math
 import os
-from contextlib import suppress
 from datetime import timedelta
-from itertools import islice
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -43,19 +41,20 @@ from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC
 from converge.core._budgets import check_budget
 from converge.core._digits import DIGITS
 from converge.core._shapes import PARAMETERS
-from converge.core._user_code import call_in_thread
+from converge.core._user_code import call_in_thread, call_user_code
 from converge.core.capability import Capability
 from converge.core.plain import MAX_INT, check, check_text
 from converge.core.task import Task
-from converge.core.tools import ToolCall, calling, current_call
-from converge.observability.tracing import get_current_traceparent, is_tracing, parse_traceparent
-from converge.runtime._work.job import Attempt, current_job
+from converge.core.tools import calling, current_call
+from converge.observability.tracing import get_current_traceparent, is_tracing
+from converge.runtime._work.job import Attempt, call_for, current_job
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Sequence
 
     from converge.app._client import Client
     from converge.app._schedule import Schedule
+    from converge.coordination._tasks.record import TaskRecord
     from converge.core.agent import Agent
     from converge.core.identity import Identity
     from converge.core.plain import Plain
@@ -385,37 +384,33 @@ class FunctionWorker(Worker):
 
     async def work(self, task: Task) -> Plain:
         """Call the function with the inputs of `task`, and return its result."""
-        if not isinstance(job := current_job.get(), Attempt):  # called without a runtime
-            with calling(self._call_for(task, get_current_traceparent())):
-                return await self._call_function(task, None)
-        return await self._call_function(task, job.slot if job.task is task else None)
+        if isinstance(job := current_job.get(), Attempt):
+            return await self._call_function(task, job.slot if job.task is task else None)
+        with calling(call_for(self, task, get_current_traceparent())):  # called without a runtime
+            return await self._call_function(task, None)
+
+    def _work_on(self, attempt: Attempt) -> Awaitable[object]:
+        if self.durable or getattr(self.work, "__func__", None) is not FunctionWorker.work:
+            return super()._work_on(attempt)
+        return call_user_code(self._call_function, attempt.held, attempt.slot)  # it needs no `Task`
 
     def _takes_batches(self) -> bool:
         return self._reference is not None and not is_tracing()  # the span of a job begins with the job
 
-    def _calls_behind(self, slot: Slot) -> list[tuple[ToolCall, dict[str, Plain]]]:
-        """Return the calls of the later jobs in a slot, up to one that needs more than its inputs."""
-        calls = []
-        for job in islice(slot.jobs, 1, None):
-            task = job.task
-            if "session" in task.constraints or DIGITS in task.constraints:
-                break
-            span = task.traceparent and parse_traceparent(task.traceparent)
-            calls.append((self._call_for(task, span.traceparent if span else None), task.inputs))
-        return calls
-
-    async def _call_function(self, task: Task, slot: Slot | None) -> Plain:
+    async def _call_function(self, task: Task | TaskRecord, slot: Slot | None) -> Plain:
         function, hooks = self._function, self._hooks
         if slot is not None and isinstance(slot.sent, ProcessBatch):
-            with suppress(NotBegun):
-                return await slot.sent.result(current_call())
-        inputs = function.inputs_with_digits(task) if DIGITS in task.constraints else task.inputs
+            try:
+                return await slot.sent.next_result(task.id)
+            except NotBegun:
+                _log.info("task %s moves to another process", task.id)
+        if DIGITS in task.constraints:
+            inputs = function.inputs_with_digits(task if isinstance(task, Task) else task.to_task())
+        else:
+            inputs = task.inputs if isinstance(task, Task) else task.own_inputs()
         if self._reference is not None:
             try:
-                call = current_call()
-                return await call_in_process(
-                    self._reference, inputs, call, self.context, hooks, slot, self._calls_behind
-                )
+                return await call_in_process(self._reference, inputs, current_call(), self.context, hooks, slot)
             except NotImportable as error:
                 if self._isolation == "process":
                     raise GiveUp(

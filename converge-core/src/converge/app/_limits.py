@@ -59,6 +59,6 @@ def _default(name: str, function: TypedFunction, per: str | None) -> dict[str, P
         takes = ", ".join(function._parameters) or "none"
         raise ValueError(f"{name}: Limit(per={per!r}) names no parameter; its parameters are {takes}")
     try:
-        return {"default": function._parameters[per].to_plain(function._signature.parameters[per].default)}
+        return {"default": function._parameters[per].type.to_plain(function._signature.parameters[per].default)}
     except TypeError:  # no call can pass this value
         return {}

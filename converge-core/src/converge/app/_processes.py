@@ -8,6 +8,7 @@ import sys
 from contextlib import suppress
 from functools import partial
 from io import TextIOWrapper
+from itertools import islice
 from typing import TYPE_CHECKING, Any, cast
 
 from attrs import astuple
@@ -15,15 +16,16 @@ from attrs import astuple
 from converge.app._endings import GiveUp, Retry, details_of, reason_of, types_of, with_types
 from converge.app._hooks import TaskHooks
 from converge.app._typed_function import AppFunction, TypedFunction
+from converge.core._digits import DIGITS
 from converge.core._user_code import as_exception, describe
 from converge.core.errors import ToolFailed, ToolNotImportable
+from converge.observability.tracing import parse_traceparent
 from converge.runtime._tools.frames import MAX_CALLS
 from converge.runtime._tools.limits import ToolLimits
 from converge.runtime._tools.reference import ToolReference, _origin, can_isolate
+from converge.runtime._work.job import call_for
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from converge.core.plain import Plain
     from converge.core.tools import ToolCall
     from converge.runtime._tools.pool import ToolPool, ToolWorker
@@ -49,17 +51,16 @@ class NotBegun(Exception):
 class ProcessBatch:
     """The calls of the later jobs of `slot`, which `worker` was sent together with the first. See `SentCalls`."""
 
-    def __init__(self, pool: ToolPool, worker: ToolWorker, slot: Slot, calls: list[ToolCall]) -> None:
+    def __init__(self, pool: ToolPool, worker: ToolWorker, slot: Slot) -> None:
         self._pool = pool
         self._worker = worker
         self._slot = slot
-        self._calls = {call.task_id: call for call in calls}
 
-    async def result(self, call: ToolCall) -> Plain:
+    async def next_result(self, task_id: str) -> Plain:
         """Like `call_in_process`, for the next of the calls. Raises `NotBegun` if it has to be sent again."""
         worker = self._worker
         try:
-            return _result_of(await worker.next_result(call, _MAX_RESULT_BYTES))
+            return _result_of(await worker.next_result(task_id, _MAX_RESULT_BYTES))
         except ToolFailed as error:
             from converge.runtime._tools.pool import NotStarted  # these processes import this module, too
 
@@ -80,7 +81,7 @@ class ProcessBatch:
         """See `SentCalls`."""
         self._slot.sent = None
         if self._worker.behind:
-            self._pool.abandon(self._worker, self._calls[self._worker.behind[-1]])
+            self._pool.abandon(self._worker)
 
 
 def reference_of(function: object) -> ToolReference | None:
@@ -110,12 +111,11 @@ async def call_in_process(
     context: AgentContext,
     hooks: TaskHooks,
     slot: Slot | None,
-    calls_behind: Callable[[Slot], list[tuple[ToolCall, dict[str, Plain]]]],
 ) -> Plain:
     """Call the function in a process and return its result as plain data. Cancellation interrupts, then kills it.
 
     Importing the module and the start hooks, which may load a model, do not count towards the timeout of the task.
-    The process is also sent the `calls_behind` this one in its `slot`, as a `ProcessBatch`.
+    The process is also sent the calls of the later jobs in its `slot`, as a `ProcessBatch`.
 
     Raises `NotImportable`, `GiveUp` and `Retry` as the function did, and for any other error, or the death of the
     process, a `ToolFailed` that names it.
@@ -127,11 +127,11 @@ async def call_in_process(
         if number is None:
             number = worker.functions[reference] = await _import(worker, reference, call, context, hooks)
         send = partial(worker.call, _RUNNER, call, (number, inputs), timeout=None, max_result_bytes=_MAX_RESULT_BYTES)
-        if slot is None or len(slot.jobs) == 1 or not (more := calls_behind(slot)[: MAX_CALLS - 1]):
+        if slot is None or len(slot.jobs) == 1 or not (more := _calls_behind(slot, number)):
             return await send()
-        slot.sent = ProcessBatch(pool, worker, slot, [each for each, _ in more])
+        slot.sent = ProcessBatch(pool, worker, slot)
         try:
-            return await send(more=[(each, (number, its_inputs)) for each, its_inputs in more])
+            return await send(more=more)
         finally:
             if not worker.behind:
                 slot.sent = None
@@ -146,6 +146,19 @@ async def call_in_process(
     except NotStarted as error:
         _log.warning("task %s is put back, as no process starts: %s", call.task_id, error)
         raise Retry(1.0) from error
+
+
+def _calls_behind(slot: Slot, number: int) -> list[tuple[ToolCall, object]]:
+    """Return the calls of the later jobs in a slot, up to one that needs more than its inputs."""
+    calls: list[tuple[ToolCall, object]] = []
+    for job in islice(slot.jobs, 1, MAX_CALLS):
+        task = job.held
+        if "session" in task.constraints or DIGITS in task.constraints:
+            break
+        if task.traceparent is not None and (span := parse_traceparent(task.traceparent)) is not None:
+            job.traceparent = span.traceparent
+        calls.append((call_for(job.agent, task, job.traceparent), (number, task.inputs)))
+    return calls
 
 
 async def _import(

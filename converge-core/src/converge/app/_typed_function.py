@@ -60,9 +60,6 @@ class _Slot:
             what = "the result" if self._parameter is None else f"the parameter {self._name!r}"
             raise TypeError(f"{callee.function.__qualname__}: the type of {what} cannot be stored: {error}") from None
 
-    def to_plain(self, value: object) -> Plain:
-        return self.type.to_plain(value)
-
 
 def _any_class() -> ValueType:
     return ValueType(Any, any_class=True)
@@ -227,7 +224,7 @@ class TypedFunction:
     def to_result(self, value: object) -> Plain:
         """Convert a return value to plain data. Raises `GiveUp` if it cannot be stored."""
         try:
-            return self._result.to_plain(value)
+            return self._result.type.to_plain(value)
         except TypeError as error:
             if self._callee.is_wrapped:  # the hint is that of the function inside
                 with suppress(TypeError):

@@ -6,19 +6,16 @@ import asyncio
 import inspect
 import logging
 import math
-from contextlib import nullcontext
 from functools import partial
 from numbers import Integral
 from typing import TYPE_CHECKING, Any, cast
 
 from converge.app._endings import GiveUp, Parked, Retry, details_of, reason_of, types_of
 from converge.app._writes import may_pass
-from converge.core._budgets import budgets_of
-from converge.core._lineage import once_key_of
 from converge.core._user_code import call_in_thread, call_user_code, cancel_all
 from converge.core.agent import Agent
 from converge.core.decisions import ClaimTask, Decision, FailTask, ReleaseTask, ReportTask, SubmitBid, Vote
-from converge.core.tools import ToolCall, _current
+from converge.core.tools import _current
 from converge.observability.tracing import continuing, get_current_traceparent, is_tracing, trace
 from converge.runtime._work.job import AgentJob, Attempt, current_job
 from converge.runtime._work.slots import CLEANUP_SEC, Slots
@@ -48,7 +45,6 @@ if TYPE_CHECKING:
 
 __all__ = ["BackgroundAgent", "Worker"]
 
-_UNTRACED = nullcontext()
 _log = logging.getLogger(__name__)
 
 
@@ -153,7 +149,6 @@ class Worker(BackgroundAgent):
     """
 
     _project: Project | None = None
-    _task_name = ""  # what `current_call` names as its tool, if not the worker
     _async_work: object = None  # `work`, once it is known to be a coroutine function
 
     if TYPE_CHECKING:  # so that a subclass can say `capabilities = ["review"]`
@@ -198,7 +193,7 @@ class Worker(BackgroundAgent):
         chooses = not self._has_standard_turns() if self.chooses_tasks is None else self.chooses_tasks or has_ticks
         if chooses or self._task_slots is None or lists.parts.tasks is None:
             return TaskSource(lists.parts, self._task_slots)
-        return OfferedTasks(lists.parts, self._task_slots)
+        return OfferedTasks(lists.parts, self._task_slots, is_standard=self._has_standard_turns())
 
     def _running_jobs(self) -> list[asyncio.Task[Any]]:
         return super()._running_jobs() + ([] if self._task_slots is None else self._task_slots.futures)
@@ -227,6 +222,9 @@ class Worker(BackgroundAgent):
         slots, agent_id = self._task_slots, self.id
         if slots is None:  # called without a runtime
             return [*map(ClaimTask, pending[: self.concurrency])]
+        if slots.left is not None:  # nobody would see its claims and reports, so they were made without decisions
+            left, slots.left = slots.left, []
+            return [*left, *map(ClaimTask, slots.choose([]))]
         slots.hold([task for task in tasks if task.assigned_to == agent_id])
         wanted = slots.choose(pending)
         return [*slots.results(), *map(ClaimTask, wanted)]
@@ -259,19 +257,18 @@ class Worker(BackgroundAgent):
         return None
 
     async def _do(self, attempt: Attempt) -> Decision:
-        task, number = attempt.task, attempt.task.attempt
-        is_traced = task.traceparent is not None or is_tracing()
+        task, number = attempt.held, attempt.held.attempt
         try:
             if "session" in task.constraints:
-                await self._take_turn(task)
-            with _span(task) if is_traced else _UNTRACED:
-                _current.set(self._call_for(task, get_current_traceparent() if is_traced else None))
-                try:
-                    result: Any = await self._work_on(attempt)
-                finally:
-                    attempt.end()
-                    if attempt.stream is not None:
-                        await attempt.stream.flush()
+                await self._take_turn(attempt.task)
+            _current.set(attempt)
+            try:
+                is_traced = task.traceparent is not None or is_tracing()
+                result: Any = await (self._work_in_trace(attempt) if is_traced else self._work_on(attempt))
+            finally:
+                attempt.end()
+                if attempt.stream is not None:
+                    await attempt.stream.flush()
         except Parked as parked:
             return ReleaseTask(task.id, after_sec=parked.after, waits_for=parked.waits_for, _attempt=number)
         except GiveUp as error:
@@ -299,6 +296,11 @@ class Worker(BackgroundAgent):
             raise GiveUp("a task cannot ask within its own session, whose turn it has; use another session")
         if before is not None:
             raise Parked(math.inf, f"task {before}, the turn before it in its session")
+
+    async def _work_in_trace(self, attempt: Attempt) -> object:
+        with _span(attempt.task):
+            attempt.traceparent = get_current_traceparent()
+            return await self._work_on(attempt)
 
     def _work_on(self, attempt: Attempt) -> Awaitable[object]:
         if self.durable:
@@ -328,11 +330,6 @@ class Worker(BackgroundAgent):
     def _kind_for(self, task: Task) -> str | None:
         """Return the kind to keep `task` for once it has a journal, or None if it needs none."""
         return self._journal_kind
-
-    def _call_for(self, task: Task, traceparent: str | None) -> ToolCall:
-        budgets, once_key = budgets_of(task.id, task.constraints), once_key_of(task.id, task.constraints)
-        name, key = self._task_name or self.name, f"{task.id}:{task.attempt}"
-        return ToolCall(name, self.id, key, task.id, task.attempt, None, traceparent, budgets, once_key)
 
 
 def _check_concurrency(worker: Worker) -> None:

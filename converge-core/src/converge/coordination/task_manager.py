@@ -14,19 +14,20 @@ import threading
 from collections import Counter
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from itertools import islice, takewhile
-from typing import TYPE_CHECKING, Literal, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 from converge.coordination._journal import accept_changes
 from converge.coordination._tasks.admission import Admission
 from converge.coordination._tasks.batcher import MAX_TOGETHER, TaskBatcher
 from converge.coordination._tasks.cache import TaskCache, TaskChanges
-from converge.coordination._tasks.dependents import Dependents, has_ended_attempt
+from converge.coordination._tasks.dependents import Dependents
 from converge.coordination._tasks.family import Family
 from converge.coordination._tasks.kinds import oldest_by_kind
 from converge.coordination._tasks.maintenance import TaskMaintenance
 from converge.coordination._tasks.moves import (
     CancelMove,
     ClaimMove,
+    Exchange,
     FailMove,
     Move,
     MoveResult,
@@ -37,7 +38,7 @@ from converge.coordination._tasks.moves import (
 from converge.coordination._tasks.planner import MovePlanner, check_agent
 from converge.coordination._tasks.progress import ProgressCounter, TaskProgress
 from converge.coordination._tasks.ready import ANYTHING, AgentFilter, Filter
-from converge.coordination._tasks.record import OPEN, Claim, FailedAttempt, TaskEvent, TaskRecord, retry_id
+from converge.coordination._tasks.record import ASSIGNED, OPEN, Claim, FailedAttempt, TaskEvent, TaskRecord, retry_id
 from converge.coordination._tasks.store import TaskStore, id_of
 from converge.coordination._tasks.terms import Terms
 from converge.coordination._tasks.waiting import TaskWaits
@@ -244,7 +245,7 @@ class TaskManager:
 
         This uses only what the manager has already seen, so it never blocks.
         """
-        return self._cache.claims.of_agent(agent_id)
+        return [record.to_claim() for record in self._own_records(agent_id)]
 
     def open_among(self, task_ids: Collection[str]) -> set[str]:
         """Return those of `task_ids` that are PENDING or ASSIGNED."""
@@ -449,8 +450,7 @@ class TaskManager:
         Use it to exclude setup time, such as loading a model. Nothing is stored. Without a claim made here, this does
         nothing.
         """
-        if (claim := self._cache.claims.get(agent_id, task_id)) is not None:
-            self._cache.claims.begin(claim, self._clock.monotonic() + seconds)
+        self._cache.claims.begin(agent_id, task_id, self._clock.monotonic() + seconds)
 
     def renew_claims(self, agent_id: str) -> float | None:
         """Renew the agent's claims made through this manager after a third of their TTL, and start its awarded tasks.
@@ -782,28 +782,33 @@ class TaskManager:
             raise result
         return result
 
-    def _carry_out(self, moves: Sequence[Move]) -> list[MoveResult]:
+    def _carry_out(self, moves: Sequence[Move | Exchange]) -> list[MoveResult]:
         """Apply moves of distinct tasks, and return their results."""
-        results: list[MoveResult] = [None] * len(moves)
-        places: list[int] = []
+        results: list[Any] = [None] * len(moves)
+        starts: dict[int, int] = {}  # where the changes of each move begin
         changes: list[Change] = []
         submitted: list[Task] = []
         lock: AbstractContextManager[object] = _NO_LOCK
         for place, move in enumerate(moves):
             try:
-                changes.append(self._planner.change_of(move))
+                own = self._planner.changes_of(move) if isinstance(move, Exchange) else [self._planner.change_of(move)]
             except Exception as error:  # noqa: BLE001  # it is the result of this move alone
                 results[place] = error
                 continue
-            places.append(place)
-            if isinstance(move, ClaimMove):
-                lock = self._claiming  # or a second thread of the agent could take over what the first is claiming
-            elif isinstance(move, SubmitMove):
+            starts[place] = len(changes)
+            changes += own
+            if isinstance(move, SubmitMove):
                 submitted.append(move.task)
+            elif isinstance(move, (ClaimMove, Exchange)):
+                lock = self._claiming  # or a second thread of the agent could take over what the first is claiming
         with lock:
-            changed = self._apply(changes, submitted)
-        for place, result in zip(places, changed, strict=True):
-            results[place] = self._planner.result_of(moves[place], result)
+            changed = self._apply(changes, submitted) if changes else []
+        for place, start in starts.items():
+            if isinstance(move := moves[place], Exchange):
+                end = start + len(move.results) + len(move.wanted_ids)
+                results[place] = self._planner.exchanged(move, changed[start:end])
+            else:
+                results[place] = self._planner.result_of(move, changed[start])
         self._finish(changed)
         return results
 
@@ -861,8 +866,8 @@ class TaskManager:
                 record, has_changed = result.record, True
                 if not record.attempt and (parent := record.rules.parent) is not None:
                     ended[parent.id] = None
-                if record.state not in OPEN or (record.attempt and has_ended_attempt(record)):
-                    ended[record.id] = None
+                if record.state not in OPEN or record.attempt > (record.state == ASSIGNED):
+                    ended[record.id] = None  # the task, or one of its attempts
                 elif record.depends_on and not record.attempt:
                     ended |= dict.fromkeys(record.depends_on)
                     may_defer = False
@@ -912,7 +917,7 @@ class TaskManager:
         """Return whether, as of the last `sync`, the agent has a task that it did not claim here, such as an award."""
         cache, lane = self._cache, held_lane(agent_id)
         with cache.lock:
-            own = {claim.task_id for claim in cache.claims.of_agent(agent_id)}
+            own = {record.id for record in cache.claims.records_of(agent_id)}
             others = [entry for entry, _ in cache.heads.first([lane]).get(lane, ()) if id_of(entry) not in own]
         versions = self._tasks.versions(map(id_of, others))  # most have ended since, and results may be large
         return any(versions.get(id_of(entry)) == entry.version for entry in others)

@@ -82,7 +82,7 @@ class ValueType:
         """
         if type(value) is self._scalar:
             check(value)
-            return cast("Plain", value)
+            return value  # type: ignore[no-any-return]  # checked; `cast` is a call for each task
         if self._is_plain:
             try:
                 check(value)

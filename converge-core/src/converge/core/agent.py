@@ -83,6 +83,7 @@ class Agent:
     """
 
     _journal_kind: str | None = None  # of a durable worker, once it is bound; see `Worker.journal_kind`
+    _task_name = ""  # what `current_call` names as the tool of its tasks, if not the agent
     _needs_name = True  # False if nothing of it has to outlive its key, unless it is in a pool
     _step_names: Sequence[str] = ()  # approval rules may name them like tools
     _capabilities_of_class: tuple[Capability, ...] = ()

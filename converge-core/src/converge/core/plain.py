@@ -17,6 +17,7 @@ import re
 import struct
 from collections import Counter
 from decimal import Decimal
+from functools import partial
 from typing import Any, TypeAlias, Union
 
 import msgpack
@@ -65,6 +66,7 @@ MAX_INT = 2**63 - 1
 MAX_TEXT_BYTES = 1024
 """The longest id, name or version, in bytes of UTF-8."""
 
+_SMALL_BYTES = 4096
 _LEAVES = frozenset({type(None), bool, float, bytes})
 _SCALAR_TYPES = _LEAVES | {str, int}
 _CONTAINER_TYPES = frozenset({dict, list, tuple})
@@ -171,6 +173,9 @@ def pack(value: object, where: str = "$") -> bytes:
     return packed
 
 
+_repack = partial(ormsgpack.packb, option=_NATIVE_TYPES_ONLY)  # `repack` without a Python call, for each task
+
+
 def repack(value: object) -> bytes:
     """Like `pack` for values that were checked or decoded before. It checks nothing, and may raise other errors."""
     return ormsgpack.packb(value, option=_NATIVE_TYPES_ONLY)
@@ -178,6 +183,12 @@ def repack(value: object) -> bytes:
 
 def unpack(data: bytes) -> Any:  # noqa: ANN401  # the shape is the writer's
     """Decode `data`. Raises `ValueError` unless it is exactly one msgpack value of plain data."""
+    if len(data) <= _SMALL_BYTES and _are_of_types(_suspicious_bytes(data)):
+        try:  # this decoder is faster, and refuses extensions and other keys than str, but ignores what follows a value
+            if _repack(value := ormsgpack.unpackb(data)) == data:
+                return value
+        except (TypeError, ValueError):  # explained below
+            pass
     try:
         value = msgpack.unpackb(data, raw=False, strict_map_key=True, max_ext_len=0)
     except ValueError:

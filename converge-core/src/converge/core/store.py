@@ -11,6 +11,7 @@ import threading
 import weakref
 from abc import ABC, abstractmethod
 from collections import OrderedDict
+from contextlib import suppress
 from enum import Enum
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Self
 
@@ -26,7 +27,7 @@ from converge.core.errors import (
     StoreError,
     VersionConflict,
 )
-from converge.core.plain import Plain, check, pack, repack
+from converge.core.plain import Plain, check, pack
 
 if TYPE_CHECKING:
     import builtins
@@ -109,14 +110,14 @@ def pack_writes(writes: Iterable[Write]) -> list[tuple[bytes, bytes, int, bytes,
 
     Raises like `check_item`. It is faster than `pack` for the writes of tasks, so pass `writes` on as they came.
     """
+    if type(writes) is CheckedWrites:
+        with suppress(TypeError, UnicodeEncodeError):  # explained below
+            rows = writes.packed()
+            if max([len(row[0]) for row in rows], default=0) <= MAX_KEY_BYTES:
+                return rows
     rows = []
-    encode = repack if type(writes) is CheckedWrites else pack
     for key, value, expected in writes:
-        try:
-            packed = encode(value)
-        except TypeError:
-            packed = pack(value)  # its error has the path
-        lane, rank = lane_of(value) or ("", 0)
+        packed, (lane, rank) = pack(value), lane_of(value) or ("", 0)
         rows.append((check_key(key).encode(), packed, expected, lane.encode(), rank))
     return rows
 

@@ -356,7 +356,11 @@ class ToolCall:
         return digest(self.once_key, call, next(self._made.setdefault(call, count())))
 
 
-_current: ContextVar[ToolCall | None] = ContextVar("converge_tool_call", default=None)
+class _CallOnDemand(Protocol):
+    def _innermost(self) -> ToolCall: ...
+
+
+_current: ContextVar[ToolCall | _CallOnDemand | None] = ContextVar("converge_tool_call", default=None)
 
 
 def current_call() -> ToolCall:

@@ -54,7 +54,6 @@ from converge.core.errors import OutcomeUnknown, StoreError, ToolFailed
 from converge.core.task import Task
 from converge.core.tools import Isolation
 from converge.policy.safety import ActionPolicy, ResourceLimits, validate_safety
-from converge.runtime._agent.decisions import NOT_CLAIMABLE
 from converge.runtime._agent.protocol_handlers import ProtocolHandlers
 from converge.runtime._agent.tracing import MoveTrace, trace_tool_call
 from converge.runtime._emitting import StreamWriter
@@ -89,6 +88,12 @@ __all__ = [
     "StandardExecutorOptions",
     "ToolLimits",
 ]
+
+_NOT_CLAIMABLE = (
+    "cannot be claimed: it is held, has ended or is unknown, belongs to another pool, or needs a capability that this "
+    "agent does not have"
+)
+"""How the error of a claim ends that policies allowed and the task manager refused."""
 
 _ENDINGS = (ReportTask, FailTask, ReleaseTask)  # no limit may keep an agent from ending what it holds
 _log = logging.getLogger(__name__)
@@ -389,6 +394,11 @@ class StandardExecutor:
                 reason = self._rates.refusal(decision, self._metrics)
         return None if reason is None else Outcome(decision, "refused", error=reason)  # type: ignore[arg-type]  # it may not be a Decision
 
+    def _takes_moves_unseen(self) -> bool:
+        """Return whether it would pass any claim and any report on to the task manager as it is."""
+        has_own = any(issubclass(each, tuple(self._custom_handlers)) for each in (ClaimTask, ReportTask))
+        return not (self._has_policies or has_own or self._approvals is not None)
+
     def _forbids(self, decision: Decision) -> bool:
         allowlist = self._tool_calls._allowlist
         if isinstance(decision, InvokeTool) and allowlist is not None and decision.tool_name not in allowlist:
@@ -563,7 +573,7 @@ def _move_outcome(decision: Decision, result: MoveResult) -> Outcome:
     if isinstance(result, Exception):
         return _failure(decision, result, by_store=True)
     if result is False and isinstance(decision, ClaimTask):
-        return Outcome(decision, "refused", error=f"task {decision.task_id} {NOT_CLAIMABLE}")
+        return Outcome(decision, "refused", error=f"task {decision.task_id} {_NOT_CLAIMABLE}")
     if result is False:
         return Outcome(decision, "refused", error=f"task {decision.task_id} has ended or does not exist")  # type: ignore[attr-defined]  # of CancelTask
     return Outcome(decision, "done", result)

@@ -542,7 +542,7 @@ class AgentRuntime:
     async def _end_jobs(self) -> None:
         """Cancel the loop and the background jobs, after a moment for running decisions to finish."""
         has_returned = not self._source.cancel_work()  # at once, or `decide` could return in between
-        if self._is_executing or has_returned:
+        if self._is_executing or self._source.is_committing or has_returned:
             await asyncio.wait(self._run.jobs[:1], timeout=_FINISH_SEC)
         await cancel_all(self._run.jobs, _LOOP_END_SEC)
         self._run.jobs = []
@@ -717,8 +717,8 @@ class AgentRuntime:
 
         agent.outcomes = ()
         agent.outcomes = await self._decisions.carry_out(decisions)
-        if tasks:
-            self._source.decided(tasks, decisions, goes_on=self._takes_turns())
+        if tasks or (decisions and self._source.takes_offers):
+            self._source.decided(tasks, decisions)
         if self._tasks is not None and has_outcome(agent.outcomes, JoinPool):
             self._scheduler.notify()  # the pool may have tasks, and nothing about them has changed
 

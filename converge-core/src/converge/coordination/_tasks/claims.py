@@ -11,11 +11,11 @@ from converge.coordination._tasks.record import OPEN
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from converge.coordination._tasks.record import Claim, TaskRecord
+    from converge.coordination._tasks.record import TaskRecord
 
 __all__ = ["ClaimBook"]
 
-_NO_CLAIMS: Mapping[str, Claim] = {}
+_NO_CLAIMS: Mapping[str, TaskRecord] = {}
 
 
 class ClaimBook:
@@ -26,35 +26,36 @@ class ClaimBook:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._claims: dict[str, dict[str, Claim]] = {}
+        self._claims: dict[str, dict[str, TaskRecord]] = {}  # as of the last claim or renewal, by task and agent
         self._held: dict[str, dict[str, TaskRecord]] = {}  # by agent and task, without those known to be lost
         self._begun: dict[str, tuple[int, float]] = {}  # the latest attempt at each task, and when it began
         self._written: dict[str, int] = {}  # the version of the latest claim or renewal of each task
 
-    def get(self, agent_id: str, task_id: str) -> Claim | None:
-        """Return the latest claim of the agent on the task."""
-        return self._claims.get(task_id, _NO_CLAIMS).get(agent_id)
+    def attempt(self, agent_id: str, task_id: str) -> int | None:
+        """Return the attempt of the agent's latest claim on the task."""
+        record = self._claims.get(task_id, _NO_CLAIMS).get(agent_id)
+        return None if record is None else record.attempt
 
     def remember(self, claimed: Iterable[tuple[TaskRecord, int]], monotonic: float) -> None:
         """Record the claims of ASSIGNED records, with their versions. A later known claim is not replaced."""
         with self._lock:
             for record, version in claimed:
-                claim = record.to_claim()
-                task_id, agent_id = claim.task_id, claim.agent_id
+                task_id, agent_id, attempt = record.id, record.assigned_to or "", record.attempt
                 of_task = self._claims.setdefault(task_id, {})
                 known = of_task.get(agent_id)
-                if known is None or (known.attempt, known.expires_at) < (claim.attempt, claim.expires_at):
-                    of_task[agent_id] = claim
+                if known is None or (known.attempt, known.lease_expires_at) < (attempt, record.lease_expires_at):
+                    of_task[agent_id] = record
                     self._written[task_id] = version
                     self._held.setdefault(agent_id, {})[task_id] = record
-                    if self._begun.get(task_id, (0, 0.0))[0] < claim.attempt:
-                        self._begun[task_id] = claim.attempt, monotonic
+                    if self._begun.get(task_id, (0, 0.0))[0] < attempt:
+                        self._begun[task_id] = attempt, monotonic
 
-    def begin(self, claim: Claim, monotonic: float) -> None:
-        """Set the monotonic start time of a claim's attempt."""
+    def begin(self, agent_id: str, task_id: str, monotonic: float) -> None:
+        """Set the monotonic start time of the agent's attempt at a task, if that is the latest one."""
         with self._lock:
-            if self._begun.get(claim.task_id, (0, 0.0))[0] == claim.attempt:
-                self._begun[claim.task_id] = claim.attempt, monotonic
+            record = self._claims.get(task_id, _NO_CLAIMS).get(agent_id)
+            if record is not None and self._begun[task_id][0] == record.attempt:
+                self._begun[task_id] = record.attempt, monotonic
 
     def begun_at(self, record: TaskRecord) -> float:
         """Return the monotonic time at which this manager made a record's claim, or infinity if another one did."""
@@ -62,13 +63,8 @@ class ClaimBook:
             attempt, begun = self._begun.get(record.id, (0, 0.0))
             return begun if attempt == record.attempt else math.inf
 
-    def of_agent(self, agent_id: str) -> list[Claim]:
-        """Return the claims that the agent still holds, as far as this manager has seen; the oldest first."""
-        with self._lock:
-            return [self._claims[task_id][agent_id] for task_id in self._held.get(agent_id, ())]
-
     def records_of(self, agent_id: str) -> list[TaskRecord]:
-        """Like `of_agent`, but return the records as of their last claim or renewal."""
+        """Return the tasks that the agent still holds, as far as this manager has seen; the oldest claim first."""
         with self._lock:
             return [*self._held.get(agent_id, {}).values()]
 
@@ -78,16 +74,20 @@ class ClaimBook:
         self.forget([record.id for record in known if record.state not in OPEN])
         with self._lock:
             for record in known:
-                for claim in self._claims.get(record.id, _NO_CLAIMS).values():
-                    if record.attempt >= claim.attempt and not _is_of(record, claim):
-                        self._remove_held(claim)
+                for agent_id, claimed in self._claims.get(record.id, _NO_CLAIMS).items():
+                    is_same = record.is_assigned and (record.assigned_to, record.attempt) == (agent_id, claimed.attempt)
+                    if record.attempt >= claimed.attempt and not is_same:
+                        self._held.get(agent_id, {}).pop(record.id, None)
 
     def forget(self, task_ids: Iterable[str]) -> None:
         """Drop the claims on tasks that have ended or were deleted."""
         with self._lock:
             for task_id in task_ids:
-                for claim in self._claims.pop(task_id, _NO_CLAIMS).values():
-                    self._remove_held(claim)
+                for agent_id in self._claims.pop(task_id, _NO_CLAIMS):
+                    if (held := self._held.get(agent_id)) is not None:
+                        held.pop(task_id, None)
+                        if not held:
+                            del self._held[agent_id]
                 self._begun.pop(task_id, None)
                 self._written.pop(task_id, None)
 
@@ -100,22 +100,11 @@ class ClaimBook:
         """Return whether the task has claims, and this version is not the write of the latest."""
         return self._written.get(task_id, version) != version
 
-    def _remove_held(self, claim: Claim) -> None:
-        held = self._held.get(claim.agent_id, {})
-        held.pop(claim.task_id, None)
-        if not held:
-            self._held.pop(claim.agent_id, None)
-
     def holds(self, record: TaskRecord) -> bool:
         """Return whether the claim of an ASSIGNED record was made through this manager."""
-        claim = self.get(record.assigned_to or "", record.id)
-        return claim is not None and claim.attempt == record.attempt
+        return self.attempt(record.assigned_to or "", record.id) == record.attempt
 
     def task_ids(self) -> list[str]:
         """Return the ids of the tasks with claims."""
         with self._lock:
             return [*self._claims]
-
-
-def _is_of(record: TaskRecord, claim: Claim) -> bool:
-    return record.is_assigned and (record.assigned_to, record.attempt) == (claim.agent_id, claim.attempt)

@@ -32,7 +32,8 @@ class EndedTasks:
         for record in records:
             if record.state in OPEN or record.retried:
                 continue
-            kind = _kind(record)
+            objective = record.objective
+            kind = objective if isinstance(objective, str) and objective in self._kinds else _kind(record)
             if kind not in self._kinds:
                 if len(self._kinds) < _MAX_KINDS:
                     self._kinds.add(kind)

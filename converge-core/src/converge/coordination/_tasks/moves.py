@@ -68,6 +68,29 @@ class CancelMove(NamedTuple):
     reason: str | None = None
 
 
+class Exchange(NamedTuple):
+    """The reports and claims of one worker, as a single move. Its result is `Exchanged`."""
+
+    agent_id: str
+    results: Sequence[tuple[str, int | None, Plain]]
+    """The id of each task, the attempt, and its result."""
+    wanted_ids: Sequence[str]
+    wanted: Filter
+
+    @property
+    def task_id(self) -> str:
+        """No id of a task. Those of an exchange may be changed by other moves of its commit, in any order."""
+        return f"\0{self.agent_id}"
+
+
+class Exchanged(NamedTuple):
+    """The places of the reports, and of the claims, that have raised an error; and how many claims were refused."""
+
+    failed_results: list[int]
+    failed_claims: list[int]
+    refused: int
+
+
 Move: TypeAlias = SubmitMove | ClaimMove | ReportMove | FailMove | ReleaseMove | CancelMove
 """A change to a task that `TaskManager.carry_out` can batch with others."""
 MoveResult: TypeAlias = str | Claim | FailedAttempt | bool | Exception | None

@@ -6,12 +6,22 @@ import math
 from functools import partial
 from typing import TYPE_CHECKING
 
-from converge.coordination._tasks.moves import CancelMove, ClaimMove, FailMove, Move, MoveResult, ReportMove, SubmitMove
+from converge.coordination._tasks.moves import (
+    CancelMove,
+    ClaimMove,
+    Exchange,
+    Exchanged,
+    FailMove,
+    Move,
+    MoveResult,
+    ReportMove,
+    SubmitMove,
+)
 from converge.coordination._tasks.ready import ANYTHING, Filter
-from converge.coordination._tasks.record import ASSIGNED, Claim, TaskRecord
-from converge.coordination._tasks.writer import Change, Changed
+from converge.coordination._tasks.record import ASSIGNED, PENDING, Claim, TaskRecord
+from converge.coordination._tasks.writer import Change, Changed, new_change
 from converge.coordination.errors import ClaimLost, InvalidTransition, TaskConflict, UnknownTask
-from converge.core.plain import Plain, check, pack, unpack_own
+from converge.core.plain import MAX_INT, Plain, check, pack, unpack_own
 from converge.core.task import Task, TaskState
 
 if TYPE_CHECKING:
@@ -21,6 +31,8 @@ if TYPE_CHECKING:
     from converge.coordination._tasks.store import TaskStore
     from converge.coordination._tasks.terms import Terms
     from converge.core.clock import AwakeClock
+
+_CONDITIONS = frozenset({"journal_kind", "depends_on", "not_before", "finish_by", "queue"})  # fields that claims check
 
 
 class MovePlanner:
@@ -50,7 +62,7 @@ class MovePlanner:
         agent_id, task_id = move.agent_id, move.task_id
         attempt = self.attempt(agent_id, task_id, move.claim)
         if isinstance(move, ReportMove):
-            return Change(task_id, TaskRecord.report, (agent_id, attempt, _own_copy(move.result)))
+            return Change(task_id, _report, (agent_id, attempt, move.result))
         if isinstance(move, FailMove):
             fail = partial(TaskRecord.fail, retry=move.retry, types=move.error_types)
             return Change(task_id, fail, (agent_id, attempt, move.reason))
@@ -59,6 +71,18 @@ class MovePlanner:
         if move.waits_for:
             return Change(task_id, TaskRecord.park, (agent_id, attempt, move.after_sec, move.waits_for))
         return Change(task_id, TaskRecord.release, (agent_id, attempt, move.after_sec))
+
+    def changes_of(self, exchange: Exchange) -> list[Change]:
+        """Return the changes of its reports, and then those of its claims."""
+        agent_id, claim = exchange.agent_id, (exchange.agent_id, exchange.wanted)
+        reports = [new_change((task_id, _report, (agent_id, *rest), None)) for task_id, *rest in exchange.results]
+        return reports + [new_change((task_id, self._try_claim, claim, None)) for task_id in exchange.wanted_ids]
+
+    def exchanged(self, exchange: Exchange, results: Sequence[Changed | Exception]) -> Exchanged:
+        """Return the result of an exchange, given those of its changes."""
+        reports, claims = results[: len(exchange.results)], results[len(exchange.results) :]
+        answers = [each.record.assigned_to for each in claims if isinstance(each, Changed)]
+        return Exchanged(_failed(reports), _failed(claims), len(answers) - answers.count(exchange.agent_id))
 
     def result_of(self, move: Move, result: Changed | Exception) -> MoveResult:
         """Return what the caller of `move` gets."""
@@ -71,8 +95,7 @@ class MovePlanner:
             is_held = record.assigned_to == move.agent_id and record.state == ASSIGNED
             if not is_held or (not result.stored and self._terms.is_of_other_kind(record, move.agent_id)):
                 return False
-            claim = self._cache.claims.get(move.agent_id, record.id) if result.stored else None
-            return claim if claim is not None and claim.attempt == record.attempt else record.to_claim()
+            return record.to_claim()
         if isinstance(move, SubmitMove):
             return record.id
         if isinstance(move, FailMove):
@@ -92,13 +115,14 @@ class MovePlanner:
         """Return the attempt of the given claim, else of the agent's latest claim made here, or None."""
         if type(agent_id) is not str or not agent_id:
             check_agent(agent_id, task_id)
-        claim = claim or self._cache.claims.get(agent_id, task_id)
-        if claim is not None and (claim.agent_id, claim.task_id) != (agent_id, task_id):
+        if claim is None:
+            return self._cache.claims.attempt(agent_id, task_id)
+        if (claim.agent_id, claim.task_id) != (agent_id, task_id):
             raise ClaimLost(
                 f"the given claim is on task {claim.task_id} by {claim.agent_id}, not on {task_id} by {agent_id}",
                 task_id,
             )
-        return None if claim is None else claim.attempt
+        return claim.attempt
 
     def new_records(
         self, tasks: Sequence[Task], traceparent: str | None, submitted_by: str | None = None
@@ -124,7 +148,7 @@ class MovePlanner:
 
     def submission(self, record: TaskRecord) -> Change:
         """Return the change that stores a new task, unless the same task exists."""
-        return Change(record.id, self._check_same, (record,), record)
+        return new_change((record.id, self._check_same, (record,), record))
 
     def _check_same(self, known: TaskRecord, record: TaskRecord, _now: float) -> TaskRecord:
         """Return `known`. Raises `TaskConflict` when `record` is a different task."""
@@ -136,6 +160,10 @@ class MovePlanner:
         """Return the transition of `claim`, which depends on what this manager holds and on other tasks."""
         if self._cache.unconfirmed:
             self._cache.confirm(record)
+        if record.state == PENDING and not record.rules.has_conditions and _CONDITIONS.isdisjoint(record.__dict__):
+            adopted = self._terms.adopt(record, agent_id)
+            if adopted is record:  # as for most tasks, nothing below applies
+                return record.claim(agent_id, now) if wanted is ANYTHING or wanted.takes(record) else record
         if record.assigned_to == agent_id and self._cache.claims.holds(record):
             return record
         if record.journal_kind is not None and self._terms.is_of_other_kind(record, agent_id):
@@ -179,14 +207,19 @@ class MovePlanner:
         return ordered
 
 
-def _own_copy(result: Plain) -> Plain:
-    """Return a copy of a result. Raises `TypeError` unless it is plain data, also one level deeper, in its record."""
-    try:
-        copy: Plain = unpack_own(pack([result]))[0]
-    except TypeError:
-        check(result, depth=1)  # for a path without the list
-        raise
-    return copy
+def _report(record: TaskRecord, agent_id: str, attempt: int | None, result: Plain, now: float) -> TaskRecord:
+    """Report a copy of `result`. Raises `TypeError` unless it is plain data, also one level deeper, in its record."""
+    if result is not None and not (type(result) is int and abs(result) <= MAX_INT):
+        try:
+            result = unpack_own(pack([result]))[0]
+        except TypeError:
+            check(result, depth=1)  # for a path without the list
+            raise
+    return record.report(agent_id, attempt, result, now)
+
+
+def _failed(results: Sequence[Changed | Exception]) -> list[int]:
+    return [place for place, result in enumerate(results) if isinstance(result, Exception)]
 
 
 def check_agent(agent_id: object, task_id: str) -> None:

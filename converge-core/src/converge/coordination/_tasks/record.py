@@ -76,6 +76,7 @@ _ENDED_BY_REPORT = ("lease_expires_at", "not_before", "waits_for", "error", "jou
 _NUMBER = (int, float)
 OPEN = frozenset({PENDING, ASSIGNED})
 _STATE_NAMED = {state.value: state for state in TaskState}
+_new = object.__new__
 _set = object.__setattr__  # bypasses attrs; none of the fields set this way has a converter
 _IMMUTABLE = (
     *("objective", "inputs", "outputs", "constraints", "evaluator"),
@@ -337,11 +338,11 @@ class TaskRecord(_WithRules):
 
     def to_task(self) -> Task:
         """Return a new Task object that shares nothing with this record."""
-        objective, inputs, constraints = self.objective, self.inputs, self.constraints
+        objective, constraints = self.objective, self.constraints
         task = Task(
             self.id,
             objective if type(objective) is str else copied(objective),
-            inputs.copy() if _SCALARS.issuperset(map(type, inputs.values())) else _copied(inputs),
+            self.own_inputs(),
             None if self.outputs is None else _copied(self.outputs),
             constraints.copy() if _SCALARS.issuperset(map(type, constraints.values())) else _copied(constraints),
             self.evaluator,
@@ -363,6 +364,11 @@ class TaskRecord(_WithRules):
         if self.error_types:
             _set(task, "_stored_error_types", self.error_types)
         return task
+
+    def own_inputs(self) -> dict[str, Plain]:
+        """Return a copy of the inputs that shares nothing with this record."""
+        inputs = self.inputs
+        return inputs.copy() if _SCALARS.issuperset(map(type, inputs.values())) else _copied(inputs)
 
     def to_claim(self) -> Claim:
         """Return the claim of the agent that holds the task."""
@@ -764,7 +770,10 @@ class TaskRecord(_WithRules):
         values = {**self.__dict__, **changes, "history": [*kept, event]}
         for name in cleared:
             values.pop(name, None)
-        return _record(values, self.rules)
+        record = _new(TaskRecord)
+        _set(record, "__dict__", values)
+        _set(record, "rules", self.rules)
+        return record
 
     def _requeue(self, event: str, reason: str | None, now: float, not_before: float | None = None) -> TaskRecord:
         return self._with(
@@ -799,20 +808,15 @@ class TaskRecord(_WithRules):
         raise ClaimLost(f"task {self.id} is not held by {agent_id}: {now}; nothing was stored", self.id)
 
     def _check_shape(self) -> None:
-        shape = (*self.__dict__, *map(type, self.__dict__.values()))
-        if shape in _valid_shapes:  # there are few, and this costs a tenth of checking each field
-            return
         for name, kinds in _SHAPE.items():
             if not isinstance(value := getattr(self, name), kinds):
                 wanted = " or ".join("None" if kind is NoneType else kind.__name__ for kind in kinds)
                 raise ValueError(f"{name} is {wanted}, not {value!r}")
-        if len(_valid_shapes) < _MAX_SHAPES:
-            _valid_shapes.add(shape)
 
 
-def _record(values: dict[str, Any], rules: Rules | None) -> TaskRecord:
+def _record(values: dict[str, Any], rules: Rules) -> TaskRecord:
     """Return a record that owns `values`, unchecked."""
-    record = object.__new__(TaskRecord)
+    record = _new(TaskRecord)
     _set(record, "__dict__", values)
     _set(record, "rules", rules)
     return record
@@ -820,8 +824,12 @@ def _record(values: dict[str, Any], rules: Rules | None) -> TaskRecord:
 
 def _checked(values: dict[str, Any], *, is_new: bool = False) -> TaskRecord:
     """Return a record that owns `values`. Raises `ValueError` unless every field is valid."""
-    record = _record(values, None)
-    record._check_shape()
+    record = _new(TaskRecord)
+    _set(record, "__dict__", values)
+    if (shape := (*values, *map(type, values.values()))) not in _valid_shapes:  # there are few
+        record._check_shape()
+        if len(_valid_shapes) < _MAX_SHAPES:
+            _valid_shapes.add(shape)
     for name in record.required_capabilities:
         if not isinstance(name, str):
             raise ValueError(f"required_capabilities holds names, not {record.required_capabilities!r}")

@@ -10,7 +10,7 @@ from converge.coordination._tasks.limits import LIMITS
 from converge.core._budgets import INHERITED, budgets_of, check_budget
 from converge.core._digits import DIGITS
 from converge.core._lineage import LINEAGE, check_lineage, parent_of
-from converge.core.plain import repack, unpack_own
+from converge.core.plain import _repack, unpack_own
 from converge.core.text import did_you_mean
 
 if TYPE_CHECKING:
@@ -47,6 +47,8 @@ class Rules:
         self.max_attempts = self.number("max_attempts", attempts)
         self.is_award_only = constraints.get("award_only") is True
         self.is_limited = LIMITS in constraints
+        self.has_conditions = self.is_award_only or self.is_limited or self.start_by < math.inf
+        """Whether a claim depends on more than the claimant."""
         self.has_budgets = "budget" in constraints or INHERITED in constraints
         self.parent = parent_of(constraints)
 
@@ -58,7 +60,7 @@ class Rules:
 
 def checked_rules(constraints: Mapping[str, Plain], *, is_new: bool = False) -> Rules:
     """Return the rules of a stored task, or of one that `is_new`. Raises `ValueError` for an invalid constraint."""
-    packed = repack(constraints)
+    packed = _repack(constraints)
     return (_parsed if len(packed) <= _MAX_REMEMBERED_BYTES else _parsed.__wrapped__)(packed, is_new)
 
 

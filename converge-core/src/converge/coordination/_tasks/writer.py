@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar, cast
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
 
-from attrs import define
-
-from converge.coordination._tasks.record import TaskRecord
 from converge.coordination.errors import UnknownTask
 from converge.core.errors import OutcomeUnknown
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from converge.coordination._tasks.cache import TaskCache
+    from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._tasks.store import TaskStore
     from converge.core.clock import AwakeClock
 
@@ -25,8 +23,7 @@ _TOO_LARGE = (errno.ENOSPC, errno.EFBIG)
 _R = TypeVar("_R")
 
 
-@define
-class Change:
+class Change(NamedTuple):
     """A change of one task: `transition(record, *arguments, now)` returns the next record, or the same one for none.
 
     `new` is the record of a task that is being submitted. It is stored when the task does not exist.
@@ -38,13 +35,16 @@ class Change:
     new: TaskRecord | None = None
 
 
-@define(eq=False)
-class Changed:
+class Changed(NamedTuple):
     """The record and its version after a change."""
 
     record: TaskRecord
     version: int
     stored: bool = True  # False when there was nothing to store
+
+
+new_change = partial(tuple.__new__, Change)  # from all four fields, in a third of the time of `Change(…)`
+_new_changed = partial(tuple.__new__, Changed)
 
 
 class TaskWriter:
@@ -85,10 +85,10 @@ class TaskWriter:
         places: list[int] = []
         writes: list[tuple[TaskRecord, int]] = []
         now = self._clock.time()
-        for place, change in enumerate(changes):
+        for place, (task_id, transition, arguments, _) in enumerate(changes):
             try:
-                before, version = found.get(change.task_id) or self._before(change)
-                after = change.transition(before, *change.arguments, now) if version else before
+                before, version = found.get(task_id) or self._before(changes[place])
+                after = transition(before, *arguments, now) if version else before
             except Exception as error:  # noqa: BLE001  # it is the result of this change alone
                 results[place] = None if is_first else error
                 continue
@@ -102,7 +102,7 @@ class TaskWriter:
             if isinstance(new, int):
                 if version:  # nobody holds a new task, and its Task object is handled by the submission
                     changed.append((record, new))
-                results[place] = Changed(record, new)
+                results[place] = _new_changed((record, new, True))
             else:
                 results[place] = new
                 if isinstance(new, OutcomeUnknown) and record.is_assigned and not record.is_awarded:
@@ -131,11 +131,11 @@ class TaskWriter:
     def _records_for(self, changes: Sequence[Change], *, use_known: bool) -> dict[str, tuple[TaskRecord, int]]:
         """Return the records to change and their versions, as far as they are known or can be read together."""
         found: dict[str, tuple[TaskRecord, int]] = {}
-        for change in changes if use_known else ():
-            if (known := self._tasks.last_known(change.task_id)) is not None:
-                found[change.task_id] = known
-            elif change.new is not None:
-                found[change.task_id] = change.new, 0
+        for task_id, _, _, new in changes if use_known else ():
+            if (known := self._tasks.last_known(task_id)) is not None:
+                found[task_id] = known
+            elif new is not None:
+                found[task_id] = new, 0
         if len(changes) > len(found) + 1:
             with suppress(TypeError, ValueError):  # a wrong id or a damaged record: `_before` raises it for that one
                 found |= self._tasks.read_many(each.task_id for each in changes if each.task_id not in found)

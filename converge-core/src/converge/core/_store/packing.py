@@ -1,14 +1,24 @@
-"""Marking writes whose values need no check. Checking a task's record takes eight times as long as packing it."""
+"""Writes whose values need no check. Checking a task's record takes eight times as long as packing it."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Any
 
-if TYPE_CHECKING:
-    from converge.core.store import Write  # named in the base class below
+from converge.core._store.lanes import LANE
+from converge.core.plain import _repack
 
 __all__ = ["CheckedWrites"]
 
+_NO_LANE = ("", 0)
 
-class CheckedWrites(list["Write"]):
-    """Writes whose strings, lists and dicts have all been checked as plain data, or have come from a store."""
+
+class CheckedWrites(list[Any]):
+    """`Write`s of dicts with valid lanes, whose contents have been checked as plain data or have come from a store."""
+
+    def packed(self) -> list[tuple[bytes, bytes, int, bytes, int]]:
+        """Like `pack_writes`, without checking the length of the keys."""
+        return [
+            (key.encode(), _repack(value), expected, lane.encode(), rank)
+            for key, value, expected in self
+            for lane, rank in [value.get(LANE, _NO_LANE)]
+        ]

@@ -37,7 +37,7 @@ from typing import Any, Final
 
 from converge.core._lineage import digest, parent_of
 from converge.core._store.lanes import LANE
-from converge.core.plain import MAX_INT, Plain, repack
+from converge.core.plain import MAX_INT, Plain, _repack, repack
 
 PREFIX: Final = "task"
 TASK, INPUT, DUE, EDGE = "task:", "input:", "task-due:", "task-needs:"
@@ -92,7 +92,7 @@ def route_of(lane: str) -> list[Any] | None:
 def split(task: dict[str, Any], token: str) -> dict[str, Any]:
     """Return the side records of a new task by key, and change `task` to refer to them."""
     sides: dict[str, Any] = {}
-    if len(repack(task)) > MAX_INLINE_BYTES:
+    if len(_repack(task)) > MAX_INLINE_BYTES:
         sizes = {name: len(repack(task[name])) for name in _REQUEST if name in task}
         if large := {name: task.pop(name) for name, size in sizes.items() if size > MAX_INLINE_BYTES}:
             sides[INPUT + token] = {"task": task["id"], "at": task["submitted_at"], **large}

@@ -12,11 +12,13 @@ from attrs import evolve
 from converge.coordination.errors import TaskError
 from converge.coordination.task_manager import Claim, FailedAttempt
 from converge.core._user_code import call_user_code, describe
-from converge.core.agent import Agent, Outcome
+from converge.core.agent import Agent, AgentState, Outcome
 from converge.core.clock import backoff
 from converge.core.decisions import ClaimTask, Decision, FailTask, ReleaseTask, ReportTask, SubmitTask
 from converge.observability.logging import log_with_details
+from converge.observability.tracing import is_tracing
 from converge.runtime._inbox import loop_time
+from converge.runtime.executor import StandardExecutor
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -28,13 +30,11 @@ if TYPE_CHECKING:
     from converge.runtime.executor import Executor
     from converge.runtime.limits import DecisionLimits
 
-NOT_CLAIMABLE = (
-    "cannot be claimed: it is held, has ended or is unknown, belongs to another pool, or needs a capability that this "
-    "agent does not have"
-)
-"""How the error of a claim ends that policies allowed and the task manager refused."""
-
 _MAX_PAUSE_SEC = 30.0  # between retries of a decision that could not be stored
+_TURN_EVENTS = (
+    *("decide_starting", "decide_finished", "task_claimed", "task_reported"),
+    *("decision_executed", "decision_failed", "decision_waiting"),
+)
 _BAD = ("failed", "refused")
 _ENDINGS = (ReportTask, FailTask, ReleaseTask)
 _log = logging.getLogger("converge.runtime.loop")  # the public name that users configure
@@ -92,6 +92,23 @@ class DecisionRunner:
             self._tell_agent()  # tell the agent immediately, but only once
         self._was_told = is_told
         return outcomes
+
+    @property
+    def are_moves_unseen(self) -> bool:
+        """Whether no policy, approval, handler, hook or exporter would see a claim or a report, as of now."""
+        is_plain = type(self._executor) is StandardExecutor and self._executor._takes_moves_unseen()
+        lifecycle = self._reporter.lifecycle
+        return is_plain and not is_tracing() and not (lifecycle and any(map(lifecycle.listens, _TURN_EVENTS)))
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the agent takes no further turn."""
+        return self._run.is_ending or self._agent.state is AgentState.OFFLINE
+
+    def count_unseen(self, done: int, refused: int) -> None:
+        """Count the claims and reports that were made without decisions."""
+        self._reporter.count("converge_decisions_done_total", done)
+        self._reporter.count("converge_decisions_refused_total", refused)
 
     def is_forbidden(self, decision: Decision) -> bool:
         """Return whether the executor is known to refuse `decision`, so that nobody need be asked about it."""
@@ -218,8 +235,7 @@ class DecisionRunner:
         return (self._attempt_at(decision.task_id) or 0) > attempt
 
     def _attempt_at(self, task_id: str) -> int | None:
-        claim = None if self._tasks is None else self._tasks._cache.claims.get(self._agent.id, task_id)
-        return None if claim is None else claim.attempt
+        return None if self._tasks is None else self._tasks._cache.claims.attempt(self._agent.id, task_id)
 
     async def _end_unreported(self, outcomes: Iterable[Outcome]) -> None:
         """Fail the tasks that the agent could not end: the result is not plain data, or somebody does not allow it."""

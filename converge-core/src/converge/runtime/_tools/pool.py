@@ -147,10 +147,10 @@ class ToolPool:
         else:
             await asyncio.shield(self._end(worker))
 
-    def abandon(self, worker: ToolWorker, call: ToolCall) -> None:
-        """End a reserved process that makes `call`, as if that had been cancelled."""
+    def abandon(self, worker: ToolWorker) -> None:
+        """End a reserved process as if the last of its calls `behind` had been cancelled."""
+        worker.running = worker.behind[-1]
         worker.behind.clear()
-        worker.running = call
         self._reserved.discard(worker)
         self._end(worker)
 

@@ -98,8 +98,8 @@ class ToolWorker:
         self.idle_since = 0.0
         self.reusable = True  # until a call ends abnormally
         self.running: ToolCall | None = None  # until it is answered
-        self.behind: deque[str | None] = deque()
-        """The task ids of the calls that were sent after the running one, and have not been taken back."""
+        self.behind: deque[ToolCall] = deque()
+        """The calls that were sent after the running one, and have not been taken back."""
         self._number = 0  # of the running call in its request
         self._log_level: int | None = None  # of the root logger, when the worker was last told the levels
         self._cleanup_sec = CLEANUP_SEC
@@ -135,14 +135,14 @@ class ToolWorker:
         self._log_level, self._log.agent = level, logged_agent.get()
         self._number = self._flags[STARTED] = 0
         if more:
-            self.behind.extend([each.task_id for each, _ in more])
+            self.behind.extend([each for each, _ in more])
             os.write(self._new_tickets, bytes(len(more)))
         return await self._result_of(call, max_result_bytes, request, reference if number is None else None, timeout)
 
-    def next_result(self, call: ToolCall, max_result_bytes: int) -> Awaitable[object]:
+    def next_result(self, task_id: str, max_result_bytes: int) -> Awaitable[object]:
         """Like `call`, for the first of those that are `behind`."""
-        if self.behind.popleft() != call.task_id:
-            raise RuntimeError(f"task {call.task_id} is not the next one that its process was sent")
+        if (call := self.behind.popleft()).task_id != task_id:
+            raise RuntimeError(f"task {task_id} is not the next one that its process was sent")
         return self._result_of(call, max_result_bytes)
 
     def revoke(self) -> None:

@@ -6,13 +6,15 @@ Without them, a worker with two slots pays for a commit every two tasks: see the
 from __future__ import annotations
 
 import math
-from bisect import bisect_left
+from collections import deque
 from operator import itemgetter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeAlias
 
 if TYPE_CHECKING:
     from converge.coordination._tasks.record import TaskRecord
     from converge.core.task import Task
+
+    Held: TypeAlias = Task | TaskRecord
 
 AHEAD_SEC = 0.02
 """How much work is claimed ahead. A job that takes less than this is short."""
@@ -50,10 +52,10 @@ class ClaimsAhead:
     def __init__(self) -> None:
         self.ids: set[str] = set()
         """The tasks that are claimed ahead, or are about to be, and have not started."""
-        self.queue: dict[str, tuple[Task, float]] = {}
+        self.queue: dict[str, tuple[Held, float]] = {}
         """Those whose claim is stored, oldest first, each with the time at which it is overdue."""
         self._busy_sec = 0.0  # a clock that runs only while a job does, so that waits for the store do not count
-        self._ends: list[float] = []  # of the latest short jobs, by that clock
+        self._ends: deque[float] = deque(maxlen=MAX_AHEAD)  # of the latest short jobs, by that clock
         self._ended_at = -math.inf
         self._short_jobs = 0
         self._warm_up = _WARM_UP
@@ -83,14 +85,15 @@ class ClaimsAhead:
         if now - began_at < AHEAD_SEC:
             self._short_jobs += 1
             self._ends.append(self._busy_sec)
-        del self._ends[: max(bisect_left(self._ends, self._busy_sec - AHEAD_SEC), len(self._ends) - MAX_AHEAD)]
+        while self._ends and self._ends[0] < self._busy_sec - AHEAD_SEC:
+            self._ends.popleft()
 
-    def pop(self, task_ids: list[str]) -> list[Task]:
+    def pop(self, task_ids: list[str]) -> list[Held]:
         """Remove and return tasks that start, or are lost."""
         self.ids.difference_update(task_ids)
         return [*map(_task_of, map(self.queue.pop, task_ids))]
 
-    def put_first(self, tasks: list[Task], overdue_at: float) -> None:
+    def put_first(self, tasks: list[Held], overdue_at: float) -> None:
         """Undo `pop` for tasks that have not started after all."""
         if tasks:
             others = self.queue.copy()

@@ -4,24 +4,39 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, ClassVar, Self
+from copy import deepcopy
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
 
+from converge.core._budgets import budgets_of
+from converge.core._lineage import once_key_of
 from converge.core._user_code import FailureStreak
+from converge.core.task import Task, TaskState
+from converge.core.tools import ToolCall
 from converge.runtime._emitting import StreamWriter
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
 
+    from converge.coordination._tasks.record import TaskRecord
     from converge.coordination.task_manager import TaskManager
     from converge.core.agent import Agent
-    from converge.core.task import Task
     from converge.runtime._work.slots import Slot
     from converge.runtime.context import AgentContext
 
-__all__ = ["SHORT_WAIT_SEC", "AgentJob", "Attempt", "Job", "ToolJob", "blocked_on", "current_job", "note_wait"]
+__all__ = [
+    "SHORT_WAIT_SEC",
+    "AgentJob",
+    "Attempt",
+    "Job",
+    "ToolJob",
+    "blocked_on",
+    "call_for",
+    "current_job",
+    "note_wait",
+]
 
 SHORT_WAIT_SEC = 0.05
 """A subtask that ends within this time is not worth a write that ties it to the attempt which awaits it."""
@@ -141,6 +156,8 @@ class Attempt(AgentJob):
     stream: StreamWriter | None = None
     outer_error: BaseException | None = None
     """What the code around the event loop is handling, if anything. The job sees it too."""
+    traceparent: str | None = None
+    """The span of the work."""
     is_lost = False
     """Whether the worker no longer holds the task."""
     _subtasks: list[Task] | None = None  # awaited, and not tied to this attempt yet
@@ -148,17 +165,30 @@ class Attempt(AgentJob):
     _followed: dict[str, asyncio.Task[None]] | None = None  # by the id of each task that plain code waits for
     _has_ended = False
 
-    def __init__(self, agent: Agent, context: AgentContext, task: Task, slot: Slot) -> None:
+    def __init__(self, agent: Agent, context: AgentContext, held: Task | TaskRecord, slot: Slot) -> None:
         self.agent = agent
         self.context = context
-        self.task = task
+        self.held = held
+        """The task as it was claimed. Nothing in it may be changed; `task` is for that."""
         self.slot = slot
 
-    def begin(self, future: asyncio.Task[Any] | None) -> None:
-        """Become the job of the present context, which is that of `future`."""
-        self.future = future
-        self.outer_error = sys.exception()
-        current_job.set(self)
+    @cached_property
+    def task(self) -> Task:
+        """The task, as an object of this attempt's own."""
+        return self.held if isinstance(self.held, Task) else self.held.to_task()
+
+    @property
+    def task_id(self) -> str:
+        """The id of the task, which log records name."""
+        return self.held.id
+
+    def call(self) -> ToolCall:
+        """Return what `current_call` says in this attempt. Thread-safe."""
+        if (call := self.__dict__.get("_call")) is None:
+            call = self.__dict__.setdefault("_call", call_for(self.agent, self.held, self.traceparent))
+        return cast("ToolCall", call)
+
+    _innermost = call  # so that it can stand in for its `ToolCall` until somebody asks
 
     def end(self) -> None:
         """End the waits of its threads, which may outlive it."""
@@ -179,7 +209,7 @@ class Attempt(AgentJob):
     def writer(self) -> StreamWriter | None:
         """See `Job`."""
         if self.stream is None and (tasks := self.context.tasks) is not None:
-            self.stream = StreamWriter(tasks, self.task.id, self.task.attempt, self.context.node.caller(tasks))
+            self.stream = StreamWriter(tasks, self.held.id, self.held.attempt, self.context.node.caller(tasks))
         return self.stream
 
     # -- waiting for other tasks
@@ -213,8 +243,6 @@ class Attempt(AgentJob):
         self.slot.slots.note_waits(has_more=has_more)
 
     async def _follow(self, task_id: str) -> None:
-        from converge.core.task import Task, TaskState  # task processes do not get here
-
         tasks, node, streak = self.context.tasks, self.context.node, FailureStreak()
         task = Task(task_id, state=TaskState.ASSIGNED)  # until it is read
         with self.awaiting(task):
@@ -233,12 +261,21 @@ class Attempt(AgentJob):
     async def _tie(self, subtasks: list[Task]) -> None:
         await asyncio.sleep(SHORT_WAIT_SEC)
         self._subtasks, tasks = None, self.context.tasks
-        pairs = [(self.task.id, each.id) for each in subtasks if not each.state.is_final]
+        pairs = [(self.held.id, each.id) for each in subtasks if not each.state.is_final]
         try:
             if pairs and tasks is not None:
-                await self.context.node.caller(tasks)(tasks._dependents.add, "abandon", pairs, self.task.attempt)
+                await self.context.node.caller(tasks)(tasks._dependents.add, "abandon", pairs, self.held.attempt)
         except Exception as error:  # noqa: BLE001  # their replacements still cancel them
-            _log.info("could not record what task %s awaits: %s", self.task.id, error)
+            _log.info("could not record what task %s awaits: %s", self.held.id, error)
+
+
+def call_for(agent: Agent, task: Task | TaskRecord, traceparent: str | None) -> ToolCall:
+    """Return the call in which `agent` works on `task`."""
+    budgets, once_key = budgets_of(task.id, task.constraints), once_key_of(task.id, task.constraints)
+    name, key = agent._task_name or agent.name, f"{task.id}:{task.attempt}"
+    return ToolCall(
+        name, agent.id, key, task.id, task.attempt, None, traceparent, budgets and deepcopy(budgets), once_key
+    )
 
 
 def note_wait(task_id: str, is_waiting: bool) -> None:

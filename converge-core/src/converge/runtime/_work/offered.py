@@ -5,24 +5,27 @@ from __future__ import annotations
 import logging
 import math
 from itertools import takewhile
-from operator import is_
-from typing import TYPE_CHECKING
+from operator import attrgetter, is_
+from typing import TYPE_CHECKING, Any, cast
 
-from converge.coordination._tasks.ready import HOLD_SEC
+from converge.coordination._tasks.moves import Exchange, Exchanged
+from converge.coordination._tasks.ready import HOLD_SEC, Filter
+from converge.coordination._tasks.writer import raised
 from converge.core._store.notices import as_of_now
-from converge.core.decisions import ClaimTask
-from converge.runtime._agent.decisions import NOT_CLAIMABLE
+from converge.core.decisions import ClaimTask, ReportTask
+from converge.core.task import Task
 from converge.runtime._inbox import loop_time
 from converge.runtime._work.ahead import can_wait
 from converge.runtime._work.source import TaskSource
+from converge.runtime.executor import _NOT_CLAIMABLE
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Container, Mapping, Sequence
 
     from converge.coordination._tasks.record import TaskRecord
-    from converge.coordination.task_manager import Filter, TaskManager
+    from converge.coordination.task_manager import TaskManager
     from converge.core.decisions import Decision
-    from converge.core.task import Task
+    from converge.runtime._work.ahead import Held
     from converge.runtime._work.slots import Slots
     from converge.runtime._work.source import SourceParts
 
@@ -36,14 +39,18 @@ class OfferedTasks(TaskSource):
 
     An offer keeps its task from other workers for a while. So a worker that has left an offer, or may not claim one, is
     shown lists until that has passed.
+
+    Claims and reports are decisions wherever somebody can see or refuse them. If nobody can, and the worker's `decide`
+    `is_standard`, they go to the task manager as one move: see "coroutines" in docs/performance.md.
     """
 
     takes_offers = True
     slots: Slots
     _tasks: TaskManager
 
-    def __init__(self, parts: SourceParts, slots: Slots) -> None:
+    def __init__(self, parts: SourceParts, slots: Slots, *, is_standard: bool) -> None:
         super().__init__(parts, slots)
+        self._is_standard = is_standard
         self._claims_ahead = self._tasks.blocking and parts.gate is None
         self._pool_ids: Sequence[str] | None = None
         self._pools_until = -math.inf
@@ -51,6 +58,8 @@ class OfferedTasks(TaskSource):
         self._is_listing = False  # in the present turn
         self._has_declined = False  # it has left an offer, and has claimed nothing since
         self._is_noticed = True  # tasks may have become ready since the store was last asked
+        self._is_asking = False  # the store, in the present turn, as nothing is spare
+        self._was_idle = True  # before that
         self._has_backlog = False  # the store gave all that it was asked for
         self._asks_again = False  # at `_held_until`: others may not claim what they were offered
         self._held_until = -math.inf  # when the latest offers expire
@@ -82,7 +91,11 @@ class OfferedTasks(TaskSource):
             await self._release_ahead()
             self._needs_listing = True  # those that could not be released are queued again
         self._is_listing = self.view.hides_tasks or self._has_declined
-        if self._is_listing:
+        if self._is_standard and not self._is_listing and self.parts.decisions.are_moves_unseen:
+            self.slots.left = self.slots.left or []
+        elif not self.slots.left:
+            self.slots.left = None
+        if self._is_listing and self.slots.left is None:
             self._is_noticed = self._needs_listing = True
             return await super().look()
         self._start_claimed()
@@ -91,28 +104,69 @@ class OfferedTasks(TaskSource):
         if self.parts.decisions.save_at is None:  # else claims may still be retried
             self.slots.ahead.ids.intersection_update(self.slots.ahead.queue)
         await self._take_idle_tasks()
-        pending = await self._pending()
-        self.pool_ids = self._pool_ids or ()
-        shown, is_new = self.view.look(self._held, pending)
+        wanted = self._wanted_now()
+        if self.slots.left is not None:
+            await self._exchange(self.slots.left, wanted)
+            shown, is_new = self.view.look([], [])
+            return shown, is_new or bool(self.slots.left) or self.slots.waiting() > 0
+        pending = [] if wanted is None else await self.parts.on_store(self._show, *wanted, loop_time())
+        self._note_offers([task.id for task in pending], wanted)
+        shown, is_new = self.view.look([task for task in self._held if isinstance(task, Task)], pending)
         return shown, is_new or bool(pending) or self.slots.waiting() > 0
 
-    def decided(self, tasks: Sequence[Task], decisions: Sequence[Decision], *, goes_on: bool) -> None:
+    async def _exchange(self, left: list[Decision], wanted: tuple[int, int] | None) -> None:
+        """Report the results and claim the next tasks in one commit. What fails, or is no result, goes to `left`."""
+        endings = self.slots.results()
+        reports = [each for each in endings if type(each) is ReportTask]
+        left += [each for each in endings if type(each) is not ReportTask]
+        if not reports and wanted is None:
+            return
+        results, now = [(each.task_id, each._attempt, each.result) for each in reports], loop_time()
+        offered: list[str] = []
+
+        def moves() -> list[Any]:
+            records = [] if wanted is None else self._next(*wanted, now, shown=attrgetter("input_bytes"))
+            offered.extend([record.id for record in records])
+            return [Exchange(self._agent.id, results, offered, self._claim_filter(records))]
+
+        self.is_committing = True
+        try:
+            batcher = self.parts.node.tasks(self._tasks)._batcher_of(self._agent.id)
+            done = cast("Exchanged", raised((await batcher.carry_out(as_of_now(moves)))[0]))
+        except BaseException:
+            left += reports  # reporting a result twice is harmless
+            raise
+        finally:
+            self.is_committing = False
+        failed = [
+            *map(reports.__getitem__, done.failed_results),
+            *(ClaimTask(offered[at]) for at in done.failed_claims),
+        ]
+        left += failed  # the executor tries them again, and knows what each error means
+        self.parts.decisions.count_unseen(len(reports) + len(offered) - len(failed) - done.refused, done.refused)
+        self._note_offers(offered, wanted)
+        if self._needs_listing:
+            self.parts.scheduler.notify()
+        if not self.parts.decisions.is_ending:
+            self._start_claimed()
+
+    def decided(self, tasks: Sequence[Task], decisions: Sequence[Decision]) -> None:
         """See `TaskSource`."""
         outcomes = self._agent.outcomes
         claims = [each for each in outcomes if isinstance(each.decision, ClaimTask)]
         if self._is_listing:
-            super().decided(tasks, decisions, goes_on=goes_on)
+            super().decided(tasks, decisions)
             self._has_declined &= not claims
         else:
             self.view.decided(tasks, decisions)
             limited = self.parts.decisions.claim_waits() if claims else {}
             self._note_limits(len(claims), limited)
-            refused = [each for each in claims if each.error is None or not each.error.endswith(NOT_CLAIMABLE)]
+            refused = [each for each in claims if each.error is None or not each.error.endswith(_NOT_CLAIMABLE)]
             self._hide_refused(tasks, refused, limited)
-            self._has_declined = bool(self._shown) and not claims and self.slots.free > 0
+            self._has_declined = self.slots.left is None and bool(self._shown) and not claims and self.slots.free > 0
         if self._needs_listing and any(each.status == "done" for each in outcomes):
             self.parts.scheduler.notify()  # the commits of workers wake nobody
-        if goes_on:
+        if not self.parts.decisions.is_ending:
             self._start_claimed()
 
     def due_at(self) -> float:
@@ -139,7 +193,7 @@ class OfferedTasks(TaskSource):
         """Give the slots the tasks that the worker holds, if they are known without the store."""
         if self._needs_listing:
             return
-        held = self._claimed(self._held, self.parts.decisions.unsaved_endings())
+        held = self._claimed(self.parts.decisions.unsaved_endings())
         if held is None:
             self._needs_listing = True
             self.parts.scheduler.notify()
@@ -157,35 +211,37 @@ class OfferedTasks(TaskSource):
         self._needs_listing |= len(self.claims_among(self._held)) < len(self._held)
         self.slots.hold(self._held)
 
-    def _claimed(self, known: Iterable[Task], done: Container[str]) -> list[Task] | None:
-        """Return the tasks claimed here and not `done`, reusing `known` objects. None if that needs the store."""
-        by_id = {task.id: task for task in known}
-        held, lease_sec = [], math.inf
-        for record in self._tasks._own_records(self._agent.id):
-            if record.id in done:
-                continue
-            task = by_id.get(record.id)
-            if task is None or task.attempt != record.attempt:
-                offer = self._shown.pop(record.id, None)
-                if offer is not None and offer[0].submitted_at == record.submitted_at:  # else its id was used again
-                    record.mirror_into(task := offer[1])
-                    if record.adopted:
-                        task.constraints = record.to_task().constraints
-                elif record.input_bytes:
+    def _claimed(self, done: Container[str]) -> list[Held] | None:
+        """Return the tasks claimed here and not `done`, reusing known objects. None if that needs the store."""
+        records = [record for record in self._tasks._own_records(self._agent.id) if record.id not in done]
+        held: list[Held] = [*records]
+        is_shown = self.slots.left is None
+        if places := [place for place, record in enumerate(records) if is_shown or record.input_bytes]:
+            known = {task.id: task for task in self._held if isinstance(task, Task)}
+            for place in places:
+                record, task = records[place], known.get(records[place].id)
+                if (task is None or task.attempt != record.attempt) and (task := self._as_task(record)) is None:
                     return None
-                else:
-                    task = record.to_task()
-                lease_sec = min(lease_sec, record.rules.lease_sec)
-            held.append(task)
+                held[place] = task
         self._shown.clear()
-        if lease_sec < math.inf:
+        if records:
+            lease_sec = min([record.rules.lease_sec for record in records])
             self.parts.node.tasks(self._tasks).look_at_claims(self._agent.id, lease_sec / 4)
         return held
 
+    def _as_task(self, record: TaskRecord) -> Task | None:
+        offer = self._shown.pop(record.id, None)
+        if offer is None or offer[0].submitted_at != record.submitted_at:  # else its id was used again
+            return None if record.input_bytes else record.to_task()
+        record.mirror_into(task := offer[1])
+        if record.adopted:
+            task.constraints = record.to_task().constraints
+        return task
+
     # -- the next ones
 
-    async def _pending(self) -> list[Task]:
-        """Return the tasks to claim now, oldest first. Store errors propagate."""
+    def _wanted_now(self) -> tuple[int, int] | None:
+        """Return how many tasks could start now, and how many to claim at most. None if there is no point in asking."""
         now = loop_time()
         is_expired = now >= self._held_until
         if is_expired and self._spare:
@@ -194,14 +250,23 @@ class OfferedTasks(TaskSource):
         may_find = self._is_noticed or self._has_backlog or self._spare or is_expired
         self._asks_again = True
         if not (free or ahead) or not may_find or now < self._limited_until:
-            return []
+            return None
         free = self.slots.reserve(min(free, _MAX_OFFERED))
-        most = int(min(free + ahead, self._allowance))
-        tasks = [] if self._spare else await self._ask(free, most)
-        if self._spare and not tasks:
-            tasks = await self.parts.on_store(self._choose, free, most)
-        self.slots.ahead.ids.update([task.id for task in tasks[free:]])
-        return tasks
+        self._is_asking = not self._spare
+        if self._is_asking:
+            self._was_idle = not self._has_backlog
+            self._is_noticed, self._has_backlog = False, True  # so that it asks again after an error
+        return free, int(min(free + ahead, self._allowance))
+
+    def _note_offers(self, task_ids: list[str], wanted: tuple[int, int] | None) -> None:
+        self.pool_ids = self._pool_ids or ()
+        if wanted is None:
+            return
+        self.slots.ahead.ids.update(task_ids[wanted[0] :])
+        if self._is_asking:
+            self._held_until = loop_time() + HOLD_SEC
+            if task_ids and self._was_idle:
+                self.parts.node.tasks(self._tasks)._budget.refill()
 
     def _note_limits(self, count: int, limited: Mapping[str, float]) -> None:
         """Record that of `count` claims, limits refused those in `limited`, each for so many seconds."""
@@ -223,33 +288,36 @@ class OfferedTasks(TaskSource):
         is_blocked = self._spare and not can_wait(self._spare[0])
         return self.slots.free, self.slots.room_ahead() if self._claims_ahead and not is_blocked else 0
 
-    async def _ask(self, free: int, most: int) -> list[Task]:
-        was_idle = not self._has_backlog
-        self._is_noticed, self._has_backlog = False, True  # so that it asks again after an error
-        tasks: list[Task] = await self.parts.on_store(self._take, free, most, loop_time())
-        self._held_until = loop_time() + HOLD_SEC
-        if tasks and was_idle:
-            self.parts.node.tasks(self._tasks)._budget.refill()
-        return tasks
-
     # -- in the store thread, while the turn waits
 
-    def _take(self, free: int, most: int, now: float) -> list[Task]:
+    def _show(self, free: int, most: int, now: float) -> list[Task]:
+        return [self._shown[record.id][1] for record in self._next(free, most, now, shown=None)]
+
+    def _next(self, free: int, most: int, now: float, shown: Callable[[TaskRecord], object] | None) -> list[TaskRecord]:
+        """Return the tasks to claim, oldest first. Those that are `shown`, by default all, get a `Task` in `_shown`."""
+        if self._is_asking:
+            self._take(most, now)
+        first = self._spare[:most]
+        chosen = [*first[:free], *takewhile(can_wait, first[free:])]
+        del self._spare[: len(chosen)]
+        records = {record.id: record for record in filter(shown, chosen)}
+        self._shown = {task.id: (records[task.id], task) for task in self._tasks._as_tasks(records.values())}
+        return [record for record in chosen if record.id in self._shown or record.id not in records]
+
+    def _take(self, most: int, now: float) -> None:
         if is_fresh := now >= self._pools_until:
             self._read_pools(now)
         self._spare, self._asks_again = self._tasks._offers(self._wanted(), most)
         if not self._spare and not is_fresh and self._read_pools(now):
             self._spare, self._asks_again = self._tasks._offers(self._wanted(), most)
         self._has_backlog = len(self._spare) >= most
-        return self._choose(free, most)
 
-    def _choose(self, free: int, most: int) -> list[Task]:
-        first = self._spare[:most]
-        chosen = {record.id: record for record in (*first[:free], *takewhile(can_wait, first[free:]))}
-        tasks = self._tasks._as_tasks(chosen.values())
-        del self._spare[: len(chosen)]
-        self._shown = {task.id: (chosen[task.id], task) for task in tasks}
-        return tasks
+    def _claim_filter(self, records: list[TaskRecord]) -> Filter:
+        """Return what the worker may claim. Its pools are read only if one of `records` is in a pool."""
+        pools: Sequence[str] | None = None if self.parts.pools is None else ()
+        if self.parts.pools is not None and {record.pool_id for record in records} - {None}:
+            pools = self.parts.pools.get_pools_for_agent(self._agent.id)
+        return Filter(pools, self._agent.capabilities.names())
 
     def _wanted(self) -> Filter:
         if self.parts.pools is not None:  # each claim of a task in a pool has brought them up to date

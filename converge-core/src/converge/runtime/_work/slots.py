@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import deque
+import sys
 from contextvars import copy_context
+from functools import cached_property
 from itertools import islice
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, cast
 
 from converge.coordination._tasks.limits import LIMITS
 from converge.core.decisions import Decision, FailTask
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 
     from converge.core.agent import Agent
     from converge.core.task import Task
+    from converge.runtime._work.ahead import Held
     from converge.runtime._work.process_share import ProcessShare
     from converge.runtime.context import AgentContext
 
@@ -58,7 +60,7 @@ class Slot:
 
     def __init__(self, slots: Slots) -> None:
         self.slots = slots
-        self.jobs: deque[Attempt] = deque()
+        self.jobs: list[Attempt] = []
 
 
 class Slots:
@@ -93,11 +95,13 @@ class Slots:
         self._jobs: dict[_Key, Attempt] = {}  # those in the slots
         self._ended: dict[_Key, Decision | None] = {}  # None: cancelled, but not by the worker
         self._reported: set[_Key] = set()  # held until a person or the store has taken the report
+        self.left: list[Decision] | None = None
+        """While the runtime claims and reports without decisions: those that are left to the worker."""
         self._report_timer: asyncio.TimerHandle | None = None
         self._is_report_due = False
+        self._is_refill_due = False
         self._reserved = 0  # processes of the share
         self._variables = copy_context()  # which jobs inherit: those of the latest turn, outside its trace
-        self._is_filling = False  # with an eager task factory, a job may end while it is started
         self._stopped: list[asyncio.Task[None]] = []  # the slots that were running at `close`
 
     # -- room
@@ -117,7 +121,7 @@ class Slots:
     @property
     def is_working(self) -> bool:
         """Whether a job does more than wait for its journal, or has a result to report."""
-        return bool(self._ended) or not all(slot.only_waits() for slot in self.running)
+        return bool(self._ended or self.left) or not all(slot.only_waits() for slot in self.running)
 
     @property
     def futures(self) -> list[asyncio.Task[None]]:
@@ -215,7 +219,7 @@ class Slots:
 
     # -- starting and ending jobs
 
-    def hold(self, tasks: Iterable[Task]) -> None:
+    def hold(self, tasks: Iterable[Held]) -> None:
         """Make `tasks` the held ones: cancel the jobs of others, and start or queue the new ones."""
         held = {(task.id, task.attempt): task for task in tasks}
         ahead, overdue_at = self.ahead, asyncio.get_running_loop().time() + MAX_WAIT_SEC
@@ -278,31 +282,32 @@ class Slots:
         if (share := self.share) is not None:
             self.share = None
             share.remove(self)
-        return self.results()
+        left, self.left = self.left or [], None
+        return [*left, *self.results()]
 
     @property
     def _is_collecting(self) -> bool:
         return not self._is_report_due and self.ahead.is_stocked
 
+    @cached_property
+    def _clock(self) -> Callable[[], float]:
+        return asyncio.get_running_loop().time
+
     def _fill(self) -> None:
         """Start tasks that were claimed ahead, while there are slots for them."""
         queue = self.ahead.queue
-        if not queue or self._is_filling or self._context.is_draining:
+        if not queue or self._context.is_draining:
             return
-        self._is_filling = True
-        try:
-            slots, now = self._concurrency(), asyncio.get_running_loop().time()
-            size = math.ceil(len(queue) / slots) if slots and self._takes_batches() else 1
-            while queue and len(self.running) < slots:
-                overdue_at = next(iter(queue.values()))[1]
-                # An overdue task may have lost its lease, if the process was suspended.
-                if now >= overdue_at or (self.share is not None and not self.reserve(1)):
-                    return
-                self._start(self.ahead.pop([*islice(queue, max(1, size))]), overdue_at)
-        finally:
-            self._is_filling = False
+        slots, now = self._concurrency(), self._clock()
+        size = max(1, math.ceil(len(queue) / slots)) if slots and self._takes_batches() else 1
+        while queue and len(self.running) < slots:
+            overdue_at = next(iter(queue.values()))[1]
+            # An overdue task may have lost its lease, if the process was suspended.
+            if now >= overdue_at or (self.share is not None and not self.reserve(1)):
+                return
+            self._start(self.ahead.pop([*islice(queue, size)]), overdue_at)
 
-    def _start(self, tasks: list[Task], overdue_at: float = math.inf) -> None:
+    def _start(self, tasks: list[Held], overdue_at: float = math.inf) -> None:
         slot, loop = Slot(self), asyncio.get_running_loop()
         for task in tasks:
             slot.jobs.append(job := Attempt(self._agent, self._context, task, slot))
@@ -319,21 +324,22 @@ class Slots:
             self._count_processes()
 
     async def _run(self, slot: Slot) -> None:
-        future, jobs, clock = asyncio.current_task(), slot.jobs, asyncio.get_running_loop().time
-        assert future is not None  # `_start` has made it
-        slot.future, began_at = future, clock()
+        if not hasattr(slot, "future"):  # an eager task runs before `_start` has it
+            slot.future = cast("asyncio.Task[None]", asyncio.current_task())
+        future, jobs, began_at = slot.future, slot.jobs, self._clock()
         try:
             while jobs and not (jobs[0].is_lost and len(jobs) == 1):
                 job = jobs[0]
-                job.begin(future)
-                if "timeout_sec" in job.task.constraints:
-                    self._begin_timeout(job.task, 0.0)
+                job.future, job.outer_error = future, sys.exception()
+                current_job.set(job)
+                if "timeout_sec" in job.held.constraints:
+                    self._begin_timeout(job.held, 0.0)
                 decision = await self._do(job)
-                jobs.popleft()
+                del jobs[0]
                 if not job.is_lost and slot in self.running:
-                    del self._jobs[key := (job.task.id, job.task.attempt)]
+                    del self._jobs[key := (job.held.id, job.held.attempt)]
                     self._ended[key] = decision
-                self.ahead.note_job(began_at, now := clock())
+                self.ahead.note_job(began_at, now := self._clock())
                 began_at = now
                 if jobs and self._report_timer is None:
                     self._report_timer = future.get_loop().call_later(AHEAD_SEC, self._report)
@@ -347,13 +353,15 @@ class Slots:
         if slot in self.running:
             future.remove_done_callback(self._note_cancelled)
             del self.running[slot]
-            if self.share is not None:
-                self._count_processes()
-            self._fill()
-            self._report_soon()
+            if not self._is_refill_due:  # once for all that end in this turn of the event loop
+                self._is_refill_due = True
+                future.get_loop().call_soon(self._refill)
 
-    def _report_soon(self) -> None:
-        if self._is_report_due or not self.ahead.is_stocked:
+    def _refill(self) -> None:
+        self._is_refill_due = False
+        self._count_processes()
+        self._fill()
+        if not self._is_collecting:
             self._context.wake()
         if self.ahead.ids and self._report_timer is None:
             self._report_timer = asyncio.get_running_loop().call_later(AHEAD_SEC, self._report)
@@ -369,7 +377,7 @@ class Slots:
             del self.running[slot]
             for job in slot.jobs:
                 if not job.is_lost:
-                    del self._jobs[key := (job.task.id, job.task.attempt)]
+                    del self._jobs[key := (job.held.id, job.held.attempt)]
                     self._ended[key] = None
             self._count_processes()
             self._report()
@@ -397,7 +405,7 @@ class Slots:
         if len(slot.jobs) <= 1:
             return False
         begun = 1 if slot.sent is None else 1 + slot.sent.revoke()
-        tasks = [job.task for job in islice(slot.jobs, begun, None) if not job.is_lost]
+        tasks = [job.held for job in islice(slot.jobs, begun, None) if not job.is_lost]
         while len(slot.jobs) > begun:
             slot.jobs.pop()
         for task in tasks:
@@ -405,6 +413,6 @@ class Slots:
         self.ahead.put_first(tasks, slot.overdue_at)
         return bool(tasks)
 
-    def _begin_timeout(self, task: Task, seconds: float) -> None:
+    def _begin_timeout(self, task: Held, seconds: float) -> None:
         if self._context.tasks is not None:
             self._context.tasks.begin_in(self._agent.id, task.id, seconds)  # a renewal comes before it can run out

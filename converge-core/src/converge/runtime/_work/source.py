@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from converge.core.task import Task
     from converge.runtime._agent.approvals import ApprovalGate
     from converge.runtime._agent.decisions import DecisionRunner
+    from converge.runtime._work.ahead import Held
     from converge.runtime._work.slots import Slots
     from converge.runtime.node import Node
     from converge.runtime.scheduler import Scheduler
@@ -76,7 +77,9 @@ class TaskSource:
         self._tasks = parts.tasks
         self.view = parts.view
         self.slots = slots
-        self._held: list[Task] = []
+        self._held: Sequence[Held] = []
+        self.is_committing = False
+        """Whether a stop should wait a moment for the end of `look`."""
         self._working: _Work | None = None
         self.worked_at: dict[str, float] = {}  # when the agent has last shown that it works on each task it holds
         self._active_at = 0.0  # when it has last asked to be called, which is such a sign for all of them
@@ -102,7 +105,9 @@ class TaskSource:
 
     def is_working(self, *, is_in_turn: bool) -> bool:
         """Return whether a stop would interrupt work on a task."""
-        return (is_in_turn and bool(self._held)) or (self.slots is not None and self.slots.is_working)
+        return ((is_in_turn or self.is_committing) and bool(self._held)) or (
+            self.slots is not None and self.slots.is_working
+        )
 
     async def close(self) -> None:
         """Start no more jobs, after the last turn."""
@@ -121,12 +126,11 @@ class TaskSource:
         self._note_listed(self._tasks, held)
         if held:
             await self._take_idle_tasks()
-        if self.is_draining:
-            return self.view.look(self._held, [])
-        return self.view.look(self._held, pending, place)
+        held = [task for task in held if task.id in self.worked_at]
+        return self.view.look(held, []) if self.is_draining else self.view.look(held, pending, place)
 
-    def decided(self, tasks: Sequence[Task], decisions: Sequence[Decision], *, goes_on: bool) -> None:
-        """Note how the agent has answered `tasks`, and the outcomes. If it `goes_on`, it will have further turns."""
+    def decided(self, tasks: Sequence[Task], decisions: Sequence[Decision]) -> None:
+        """Note how the agent has answered `tasks`, and the outcomes."""
         self.view.decided(tasks, decisions)
         claims = [each for each in self._agent.outcomes if isinstance(each.decision, ClaimTask)]
         waits = self.parts.decisions.claim_waits() if claims else {}
@@ -149,7 +153,7 @@ class TaskSource:
             self.parts.node.tasks(tasks).look_at_claims(self._agent.id)
         self._note_held(held)
 
-    def _note_held(self, held: list[Task]) -> None:
+    def _note_held(self, held: Sequence[Held]) -> None:
         if held or self._held:
             now = loop_time()
             self._held, self.worked_at = held, {task.id: self.worked_at.get(task.id, now) for task in held}
@@ -179,13 +183,13 @@ class TaskSource:
             return False
         return await self.parts.decisions.fail_task(task.id, describe(error), retry=True, details=details)
 
-    def oldest(self) -> Task | None:
+    def oldest(self) -> Held | None:
         """Return the task that the agent has held longest, as of the last look."""
         return min(self._held, key=lambda task: task.claimed_at or 0.0, default=None)
 
     # -- idle claims
 
-    def idle_sec(self, task: Task) -> float:
+    def idle_sec(self, task: Held) -> float:
         """Return the seconds since the last sign of work on `task`."""
         return loop_time() - max(self.worked_at.get(task.id, 0.0), self._active_at)
 
@@ -232,7 +236,7 @@ class TaskSource:
 
     # -- lost claims
 
-    def claims_among(self, tasks: Iterable[Task]) -> set[tuple[str, int]]:
+    def claims_among(self, tasks: Iterable[Held]) -> set[tuple[str, int]]:
         """Return the id and attempt of each of `tasks` that the agent still holds."""
         claims = {(task.id, task.attempt) for task in tasks if task.assigned_to == self._agent.id}
         return claims & self._claims() if claims else claims
@@ -272,7 +276,7 @@ class TaskSource:
     def _claims(self) -> set[tuple[str, int]]:
         """Return the agent's claims as last seen, without blocking."""
         assert self._tasks is not None  # only called for an agent that holds something
-        return {(claim.task_id, claim.attempt) for claim in self._tasks.claims_of(self._agent.id)}
+        return {(record.id, record.attempt) for record in self._tasks._own_records(self._agent.id)}
 
     async def log_lost(self, claims: dict[str, int]) -> None:
         """Log the event that ended each of these attempts. Another agent may have claimed the task since."""

@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from converge.coordination.errors import TaskError
 from converge.core._store.notices import as_of_now
 from converge.core._user_code import _is_own, describe
-from converge.core.tools import _current
+from converge.core.tools import ToolCall, _current
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+    from contextvars import Context
 
     from converge.coordination.task_manager import TaskManager
-    from converge.core.tools import ToolCall
     from converge.runtime._work.slots import Slots
 
 __all__ = ["LoopWatch", "keep_claims", "place_in", "watch_loop"]
@@ -106,9 +106,14 @@ class LoopWatch:
         place = next((f" at {each.filename}:{each.lineno}" for each in filter(_is_own, stack)), "")
         for frame, _ in frames:
             if frame.f_code is asyncio.Handle._run.__code__:  # Python 3.11 has no other way to the running context
-                return _Blocker(frame.f_locals["self"]._context.get(_current), True, place)
+                return _Blocker(_call_in(frame.f_locals["self"]._context), True, place)
         get_context = getattr(asyncio.current_task(self._loop), "get_context", None)
-        return _Blocker(get_context and get_context().get(_current), get_context is not None, place)
+        return _Blocker(get_context and _call_in(get_context()), get_context is not None, place)
+
+
+def _call_in(context: Context) -> ToolCall | None:
+    call = context.get(_current)
+    return call if call is None or isinstance(call, ToolCall) else call._innermost()
 
 
 def keep_claims(
@@ -140,7 +145,7 @@ def _keep_claims(tasks: TaskManager, workers: dict[str, Slots], blocker: _Blocke
                     tasks._put_back(agent_id, [record.id])
                 elif blocker.is_known:
                     claims = tasks._cache.claims
-                    claims.begin(record.to_claim(), claims.begun_at(record) + seconds)
+                    claims.begin(agent_id, record.id, claims.begun_at(record) + seconds)
         if tasks._own_records(agent_id):
             (tasks.renew_claims if checks < MAX_CHECKS else tasks.release_claims)(agent_id)
 
