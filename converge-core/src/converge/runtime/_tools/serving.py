@@ -16,6 +16,7 @@ import socket
 import sys
 import time
 from contextlib import AbstractContextManager, nullcontext, suppress
+from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from converge.core._typed_values import as_plain
@@ -131,7 +132,8 @@ class _Server:
             job, token = RemoteJob(self._channel, self._flags, self._pid), _current.set(call)
             try:
                 with _span_of(call):
-                    value = tool.run(params)
+                    # The context variables that an import sets stay, and those of a call do not.
+                    value = tool.run(params) if is_import else copy_context().run(tool.run, params)
                     if type(value) is not list and inspect.isawaitable(value):  # task functions skip the slow test
                         value = asyncio.run(_awaited(value))
             finally:
