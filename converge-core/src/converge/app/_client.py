@@ -78,6 +78,7 @@ class Client:
     def __init__(self, open_store: Callable[[], Store], names_store: Callable[[], bool] = bool) -> None:
         self._names_store = names_store
         self._is_own: weakref.WeakKeyDictionary[TaskManager, bool] = weakref.WeakKeyDictionary()  # of jobs
+        self._is_own_agent: dict[str, bool] = {}  # the same in a task process, by the agent of the job
         self.keeps_tasks = False
         """Whether the program was interrupted, so that what it waited for stays in the store."""
         self.steps: dict[str, bool] = {}
@@ -515,7 +516,15 @@ class Client:
         self._is_own[tasks] = True
 
     def _is_in_other_store(self) -> bool:
-        return AgentJob.current() is not None and self.job_agent() is None
+        if AgentJob.current() is not None:
+            return self.job_agent() is None
+        if not isinstance(current_job.get(), RemoteJob) or not self._names_store():
+            return False
+        call = current_call()  # a task process does not know the store of its job, so it looks for the task
+        if call.task_id is not None and call.agent_id not in self._is_own_agent:
+            with suppress(StoreError, OSError):  # the write that follows reports an outage
+                self._is_own_agent[call.agent_id] = self.tasks.get_task(call.task_id) is not None
+        return not self._is_own_agent.get(call.agent_id, True)
 
     def check_can_await(self, call: str) -> None:
         """Raise `RuntimeError` inside a synchronous job, which would mistake the coroutine for the answer."""
