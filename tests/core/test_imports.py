@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import json
+import os
 import subprocess
 import sys
 from collections.abc import Callable
@@ -367,6 +368,51 @@ def test_all_of_core_but_its_testing_kit_does_without_them_config_files_aside() 
     names = [".".join(file.parts).removesuffix(".__init__") for file in files]
     core = [name for name in names if not name.startswith("converge.testing")]
     assert loaded_by(*core) & set(FORBIDDEN) == {"tomllib"}
+
+
+WORKER = """
+import pathlib, signal, sys
+from converge.app import App
+
+app = App()
+
+@app.task
+async def list_modules():
+    pathlib.Path("modules").write_text(" ".join([*sys.modules]))
+    signal.raise_signal(signal.SIGTERM)
+
+if __name__ == "__main__":
+    list_modules.submit()
+"""
+
+NOT_FOR_A_PLAIN_WORKER = (
+    "converge.app._durable.replay",
+    "converge.cli._commands.tasks",
+    "converge.coordination._protocols",
+    "converge.coordination.approvals",
+    "converge.coordination.ballots",
+    "converge.coordination.bidding",
+    "converge.coordination.contract_net",
+    "converge.coordination.delegation",
+    "converge.coordination.negotiation",
+    "converge.coordination.task_trust",
+    "converge.inspection",
+    "converge.observability._http",
+    "converge.policy.governance",
+    "converge.policy.trust",
+    "cronsim",
+)
+
+
+def test_a_plain_worker_loads_no_feature_that_it_does_not_use(tmp_path):
+    (tmp_path / "app.py").write_text(WORKER)
+    command = [sys.executable, "-m", "converge.cli", "run", "app.py"]
+    env = os.environ | {"CONVERGE_STORE": "sqlite:x.db"}
+    subprocess.run([sys.executable, "app.py"], cwd=tmp_path, env=env, check=True, timeout=60)
+    subprocess.run(command, cwd=tmp_path, env=env, check=False, timeout=60)
+    loaded = {*(tmp_path / "modules").read_text().split()}
+    assert "converge.runtime.loop" in loaded
+    assert loaded & {*NOT_FOR_A_PLAIN_WORKER} == set()
 
 
 def test_the_check_of_what_is_loaded_can_fail() -> None:

@@ -10,9 +10,6 @@ import warnings
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, NoReturn
-from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
-
-from cronsim import CronSim, CronSimError
 
 from converge.coordination.errors import TaskConflict
 from converge.core.errors import VersionConflict
@@ -54,6 +51,10 @@ class Schedule:
     """
 
     def __init__(self, when: str | float | timedelta, timezone: str = "UTC") -> None:
+        from zoneinfo import ZoneInfo, ZoneInfoNotFoundError  # most programs have no schedule
+
+        from cronsim import CronSim, CronSimError
+
         try:
             self._zone = UTC if timezone == "UTC" else ZoneInfo(timezone)
         except (ZoneInfoNotFoundError, ValueError, OSError):
@@ -106,6 +107,8 @@ class Schedule:
 
         CronSim gets naive times only: with a zone, it returns past times in a repeated hour.
         """
+        from cronsim import CronSim  # as in `__init__`
+
         here = datetime.fromtimestamp(int(now), self._zone)
         for offset in {here.replace(fold=fold).utcoffset() or timedelta() for fold in (0, 1)}:
             # in reverse, a microsecond makes it begin with this very second

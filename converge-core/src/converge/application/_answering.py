@@ -11,9 +11,8 @@ from typing import TYPE_CHECKING
 
 from attrs import evolve
 
-from converge.coordination._calls import FAILED
+from converge.coordination._calls import BY_MESSAGE, FAILED, OWN
 from converge.coordination._names import SILENT_SEC
-from converge.coordination._polls import BY_MESSAGE, OWN
 from converge.core._user_code import FailureStreak
 
 if TYPE_CHECKING:

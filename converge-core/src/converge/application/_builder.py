@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Self
 
 from converge.application._keys import Member
@@ -12,14 +13,9 @@ from converge.application._removed_schedules import retire_removed_schedules
 from converge.application._threads import in_thread
 from converge.application._tool_rules import refuse_tool_rules
 from converge.application.config import AgentConfig, Config, PoolConfig
-from converge.coordination.approvals import Approvals
-from converge.coordination.bidding import StoredAuctions
-from converge.coordination.delegation import DelegationProtocol
 from converge.coordination.errors import PoolExists
-from converge.coordination.negotiation import NegotiationProtocol
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
-from converge.coordination.task_trust import TaskTrust
 from converge.core.topic import Topic
 from converge.network.discovery import DiscoveryService
 from converge.network.transport.store import StoreMailboxes
@@ -35,6 +31,7 @@ from converge.runtime.node import Node
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
+    from converge.coordination.approvals import Approvals
     from converge.core.agent import Agent
     from converge.core.identity import Identity
     from converge.core.store import Store
@@ -60,7 +57,7 @@ class RuntimeBuilder:
         self._plugins = ConfiguredPlugins(config, plugins)
         self.tasks = TaskManager(store) if tasks is None else tasks
         self.pools = PoolManager(store, plugins=self._plugins.manager)
-        self._discovery, self._approvals = DiscoveryService(store), Approvals(store)
+        self._discovery = DiscoveryService(store)
         self._mailboxes = StoreMailboxes(store)
         self._metrics = MetricsCollector()
         self._lifecycle: Lifecycle | None = None
@@ -112,7 +109,7 @@ class RuntimeBuilder:
             self._metrics,
             discovery_service=self._discovery,
             tool_registry=plugins.tools(member.config, agent.id, self._tool_sources),
-            executor_factory=plugins.executor_factory(member.config),
+            executor_factory=plugins.executor_factory(member.config, store),
             executor_kwargs={
                 "custom_handlers": plugins.handlers(
                     agent=agent,
@@ -123,9 +120,6 @@ class RuntimeBuilder:
                     discovery_service=self._discovery,
                 ),
                 "votes_store": store,
-                "bidding_protocols": StoredAuctions(store),
-                "negotiation_protocol": NegotiationProtocol(store),
-                "delegation_protocol": DelegationProtocol(store),
                 "limits": limits_of(member, self._config, self._pool_limiters),
             },
             lifecycle=self._lifecycle,
@@ -136,6 +130,12 @@ class RuntimeBuilder:
             node=self._node,
             **options,
         )
+
+    @cached_property
+    def _approvals(self) -> Approvals:
+        from converge.coordination.approvals import Approvals  # few runs need approvals
+
+        return Approvals(self._store)
 
     @contextmanager
     def _open_managers(self) -> Iterator[None]:
@@ -148,6 +148,8 @@ class RuntimeBuilder:
             else:
                 create_pools(self._config, self.pools)
             if any(pool.trust is not None for pool in self._config.pools):
+                from converge.coordination.task_trust import TaskTrust  # few runs have trust models
+
                 trust = TaskTrust(self._store, pools=self.pools)
                 stack.callback(trust.close)
                 stack.callback(self.tasks.add_listener(trust))

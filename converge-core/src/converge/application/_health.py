@@ -16,7 +16,6 @@ from attrs import frozen
 
 from converge.application._private import private
 from converge.core._user_code import call_directly, call_in_thread
-from converge.observability._http import Address, HttpServer, Response
 from converge.observability.errors import AddressError
 from converge.observability.metrics import CONTENT_TYPE, Family, MetricsCollector, Sample, format_families
 from converge.plugins._options import InvalidOptions, read_secret
@@ -29,7 +28,7 @@ if TYPE_CHECKING:
     from converge.coordination.task_manager import TaskManager
     from converge.core.store import Store
     from converge.network.transport.base import Transport
-    from converge.observability._http import Handler, Route
+    from converge.observability._http import Handler, HttpServer, Response, Route
     from converge.runtime._inbox import Inbox
     from converge.runtime.lifecycle import Lifecycle
     from converge.runtime.loop import AgentRuntime
@@ -299,6 +298,8 @@ async def serve_health(
         return _health_response((await get_report()).ready, "ready")
 
     async def metrics() -> Response:
+        from converge.observability._http import Response  # as in `_server`
+
         return Response(format_families((await get_report()).families), content_type=CONTENT_TYPE)
 
     routes: dict[str, Route] = {"/health": health, "/ready": ready, "/metrics": metrics}
@@ -336,6 +337,8 @@ def _token(config: Config) -> str | None:
 def _server(config: Config, routes: Mapping[str, Route], mounts: Mapping[str, Handler]) -> HttpServer | None:
     if config.http.listen is None:
         return None
+    from converge.observability._http import Address, HttpServer  # most runs serve nothing
+
     try:
         return HttpServer(routes, Address.parse(config.http.listen), public=config.http.public, mounts=mounts)
     except AddressError as error:
@@ -343,5 +346,7 @@ def _server(config: Config, routes: Mapping[str, Route], mounts: Mapping[str, Ha
 
 
 def _health_response(health: Health, word: str) -> Response:
+    from converge.observability._http import Response  # as in `_server`
+
     body = {word: health.ok, "agents": health.agents, f"not_{word}": list(health.problems)}
     return Response(json.dumps(body) + "\n", 200 if health.ok else 503, "application/json")

@@ -8,9 +8,8 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from converge.application._answering import Answering
-from converge.coordination._calls import BID, VOTE
+from converge.coordination._calls import BID, UNABLE, VOTE
 from converge.coordination._names import HEARTBEAT_SEC
-from converge.coordination._polls import UNABLE
 from converge.core._names import REVOKED
 from converge.core._user_code import FailureStreak
 from converge.runtime._services import start_job

@@ -10,9 +10,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from converge.application._keys import Member, with_new_key
 from converge.application._program_config import ProgramAgent
-from converge.coordination._calls import BID, VOTE
+from converge.coordination._calls import BID, OWN, VOTE
 from converge.coordination._names import SILENT_SEC, Enrolment, NameRecord, Names
-from converge.coordination._polls import OWN
 from converge.core._names import NAME, RETIRED, REVOKED, read_key, read_keys
 from converge.core._store.records import Follower, decoded
 from converge.core.store import DELETED

@@ -15,7 +15,6 @@ from converge.application._importing import import_from
 from converge.application._keys import Member
 from converge.application._program_config import ProgramAgent, ProgramConfig
 from converge.application._registry import Registered
-from converge.coordination.approvals import DECISIONS
 from converge.core._store.format import migrate
 from converge.core._user_code import call_with_timeout
 from converge.core.agent import Agent
@@ -32,7 +31,9 @@ from converge.policy.admission import TokenOptions
 from converge.policy.approval import ApprovalPolicy
 from converge.policy.errors import PolicyOptionError
 from converge.runtime._agent.agent_tools import AgentTools
+from converge.runtime._agent.protocol_handlers import StoredProtocolHandlers
 from converge.runtime.errors import ConfigError
+from converge.runtime.executor import StandardExecutor
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -217,20 +218,26 @@ class ConfiguredPlugins:
                     raise ConfigError(where, f"{kind.__name__} has another handler already; name only one of them")
         return handlers
 
-    def executor_factory(self, agent: AgentConfig) -> Callable[..., Executor]:
-        """Return a function that builds the executor of an agent of this entry, for its runtime."""
+    def executor_factory(self, agent: AgentConfig, store: Store) -> Callable[..., Executor]:
+        """Return a function that builds the executor of an agent of this entry, with the protocols on `store`."""
         table, where = self._executor_of(agent)
 
         def make(
             agent_id: str, network: object, task_manager: object, pool_manager: object, **context: Any
         ) -> Executor:
             needed = [name for name in _NEEDED if context.get(name) or (name == "tool_registry" and agent.tools)]
-            _check_takes(self.manager.check_options("executor", table, where=where), needed, where)
+            driver = self.manager.check_options("executor", table, where=where)
+            _check_takes(driver, needed, where)
+            protocols = StoredProtocolHandlers(agent_id, store)
+            if driver is not StandardExecutor:
+                context |= protocols.arguments()
             context |= {"network": network, "task_manager": task_manager, "pool_manager": pool_manager}
             try:
                 made = self.manager.build("executor", table, where=where, agent_id=agent_id, **context)
             except ToolNotImportable as error:
                 raise ConfigError(where, str(error)) from error
+            if driver is StandardExecutor:  # it can do without the protocols until a decision needs them
+                cast("StandardExecutor", made)._protocols = protocols
             if not callable(getattr(made, "execute", None)):
                 raise ConfigError(where, f"it made a {type(made).__name__}, which has no execute(decisions)")
             return cast("Executor", made)
@@ -258,7 +265,9 @@ class ConfiguredPlugins:
         given = self._config.approvals if agent.approvals is None else agent.approvals
         with self.approval_errors(agent):
             policy = _approval_policy(given)
-            if not self._config.run.handlers:  # else its runtime checks, which knows their decisions
+            if policy.needed_for and not self._config.run.handlers:  # with handlers, the runtime checks their decisions
+                from converge.coordination.approvals import DECISIONS  # few runs need approvals
+
                 policy.check_decisions(DECISIONS)
         if given.needed_for == self._config.approvals.needed_for:  # any agent may have the tool: `check_approval_tools`
             policy = evolve(policy, optional_tools=(*policy.optional_tools, *policy.required_tools))

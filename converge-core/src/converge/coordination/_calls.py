@@ -35,6 +35,10 @@ if TYPE_CHECKING:
 PREFIX: Final = "pool-call:"
 VOTE, BID = "vote", "bid"
 OPEN, ANSWERED, ABSTAINED, FAILED, SILENT = "open", "answered", "abstained", "failed", "silent"
+OWN: Final = "own"
+"""The way of an agent whose replica takes its calls from the store."""
+BY_MESSAGE: Final = "message"
+UNABLE: Final = "unable"
 _text = validators.instance_of(str)
 
 

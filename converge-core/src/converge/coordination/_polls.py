@@ -5,12 +5,13 @@ Each function can be repeated, by any process.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from attrs import evolve
 
 from converge.coordination import ballots, bidding
-from converge.coordination._calls import FAILED, Call, Calls
+from converge.coordination._calls import BY_MESSAGE, FAILED, Call, Calls
+from converge.coordination._calls import UNABLE as UNABLE
 from converge.coordination._counting import WITHDRAWN, with_answers
 from converge.coordination._protocols.auction_record import AuctionRecord, AuctionRules
 from converge.coordination._protocols.ballot_record import Ballot, BallotResult
@@ -24,11 +25,6 @@ if TYPE_CHECKING:
 
     from converge.coordination.pool_manager import PoolManager
     from converge.core.store import VersionedStore
-
-OWN: Final = "own"
-"""The way of an agent whose replica takes its calls from the store."""
-BY_MESSAGE: Final = "message"
-UNABLE: Final = "unable"
 
 
 def open_ballot(pools: PoolManager, call: Call, rules: dict[str, Any], earlier_id: str | None = None) -> Ballot:

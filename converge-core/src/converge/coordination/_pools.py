@@ -16,14 +16,16 @@ from converge.core._store.updates import known_fields, without_empty
 from converge.core.plain import pack, same, unpack
 from converge.core.pool import Pool
 from converge.core.topic import Topic
-from converge.policy.admission import AdmissionPolicy, UnrestoredAdmission
-from converge.policy.governance import GovernanceModel, UnrestoredGovernance
-from converge.policy.trust import TrustModel
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from converge.core.plain import Plain
     from converge.core.store import Store
     from converge.plugins import PluginManager
+    from converge.policy.admission import AdmissionPolicy  # noqa: TC004  # attrs only names it
+    from converge.policy.governance import GovernanceModel  # noqa: TC004  # as above
+    from converge.policy.trust import TrustModel  # noqa: TC004  # as above
 
 __all__ = ["Policies", "PoolPolicies", "PoolRecord", "read_spec"]
 
@@ -191,11 +193,16 @@ def _topic(value: object) -> Topic:
     return value if isinstance(value, Topic) else Topic.from_dict(value)  # type: ignore[arg-type]  # it checks
 
 
-_KINDS: dict[str, tuple[str, type]] = {
-    "admission_policy": ("admission", AdmissionPolicy),
-    "governance": ("governance", GovernanceModel),
-    "trust_model": ("trust", TrustModel),
-}
+def _kind_of(name: str) -> tuple[str, type, Callable[[str, str], object] | None]:
+    """Return the plugin kind of a policy, its base class, and the class that denies in place of one that is missing."""
+    from converge.policy import admission, governance, trust  # most runs have no pool with a policy
+
+    kinds: dict[str, tuple[str, type, Callable[[str, str], object] | None]] = {
+        "admission_policy": ("admission", admission.AdmissionPolicy, admission.UnrestoredAdmission),
+        "governance": ("governance", governance.GovernanceModel, governance.UnrestoredGovernance),
+        "trust_model": ("trust", trust.TrustModel, None),
+    }
+    return kinds[name]
 
 
 @frozen(eq=False)
@@ -286,10 +293,10 @@ class PoolPolicies:
             table["name"] = table.get("name") or pool_id
         return table
 
-    def _built(self, name: str, value: object) -> Any:  # noqa: ANN401  # of the class that _KINDS names, checked
+    def _built(self, name: str, value: object) -> Any:  # noqa: ANN401  # of the class that _kind_of names, checked
         if value is None:
             return None
-        kind, base = _KINDS[name]
+        kind, base, _ = _kind_of(name)
         if isinstance(value, str | Mapping):
             value = self._plugins.build(kind, value, where=name)
         if not isinstance(value, base):
@@ -312,7 +319,7 @@ class PoolPolicies:
         except Exception as error:  # noqa: BLE001  # whatever a plugin raises: a missing policy denies
             stored_as = str(table.get("use", table.get("unregistered")))
             _log.error("pool %s: its %s %r cannot be restored and denies: %s", pool_id, name, stored_as, error)
-            denying = {"admission_policy": UnrestoredAdmission, "governance": UnrestoredGovernance}.get(name)
+            denying = _kind_of(name)[2]
             return None if denying is None else denying(stored_as, str(error))
 
 

@@ -25,7 +25,6 @@ from converge.core.store import DELETED, Change, Store, versioned
 from converge.core.topic import Topic
 from converge.plugins import PluginManager, default_manager
 from converge.policy.admission import admits
-from converge.policy.trust import is_trusted
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -213,6 +212,8 @@ class PoolManager:
     def _may_join(self, record: PoolRecord, key: Key, token: str | None) -> bool:
         if not self._admits(record, key, token):
             return False
+        from converge.policy.trust import is_trusted  # most runs have no pool
+
         trusts = is_trusted(self._policies.of(record).trust_model, key.id, record.trust_threshold)
         if trusts or key.name is None:
             return trusts

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, TypeAlias
 
 from attrs import Attribute, field, frozen, validators
 
-from converge.coordination.ballots import BallotBox
 from converge.coordination.errors import MoveRefused, UnknownPool
 from converge.coordination.task_manager import (
     CancelMove,
@@ -51,10 +50,11 @@ from converge.core.decisions import (
     Vote,
 )
 from converge.core.errors import OutcomeUnknown, StoreError, ToolFailed
+from converge.core.store import Store, versioned
 from converge.core.task import Task
 from converge.core.tools import Isolation
 from converge.policy.safety import ActionPolicy, ResourceLimits, validate_safety
-from converge.runtime._agent.protocol_handlers import ProtocolHandlers
+from converge.runtime._agent.protocol_handlers import ProtocolHandlers, ballot_box
 from converge.runtime._agent.tracing import MoveTrace, trace_tool_call
 from converge.runtime._emitting import StreamWriter
 from converge.runtime._tools.calls import DEFAULT_TOOL_TIMEOUT_SEC, ToolCalls
@@ -62,6 +62,7 @@ from converge.runtime._tools.limits import MAX_RESULT_BYTES, ToolLimits
 from converge.runtime.errors import Refused
 
 if TYPE_CHECKING:
+    from converge.coordination.ballots import BallotBox
     from converge.coordination.bidding import BiddingProtocol
     from converge.coordination.delegation import DelegationProtocol
     from converge.coordination.negotiation import NegotiationProtocol
@@ -69,7 +70,6 @@ if TYPE_CHECKING:
     from converge.coordination.task_manager import TaskManager
     from converge.core.message import Message
     from converge.core.plain import Plain
-    from converge.core.store import Store
     from converge.core.tools import ToolRegistry
     from converge.network.network import AgentNetwork
     from converge.observability.metrics import MetricsCollector
@@ -213,7 +213,7 @@ class StandardExecutor:
         self.agent_id = agent_id
         self._network, self._tasks, self._pools = network, task_manager, pool_manager
         self._metrics, self._replay_log = metrics_collector, replay_log
-        self._ballots = None if votes_store is None else BallotBox(votes_store)
+        self._votes = versioned(votes_store) if isinstance(votes_store, Store) else votes_store
         self._limits, self._actions = safety_policy if safety_policy is not None else (None, None)
         self._tool_calls = ToolCalls(
             agent_id,
@@ -234,7 +234,7 @@ class StandardExecutor:
         self._on_store = (
             call_directly
             if node is None
-            else node.caller(task_manager, pool_manager, self._ballots, self._protocols, approvals, limits)
+            else node.caller(task_manager, pool_manager, self._votes, self._protocols, approvals, limits)
         )
         self._custom_handlers = dict(custom_handlers or {})
         self._filters: dict[bool, Filter] = {}  # shared by the claims of one commit
@@ -268,6 +268,10 @@ class StandardExecutor:
             for status in dict.fromkeys(statuses):
                 self._metrics.inc(f"converge_decisions_{status}_total", statuses.count(status))
         return outcomes
+
+    @cached_property
+    def _ballots(self) -> BallotBox | None:
+        return ballot_box(self._votes)
 
     @cached_property
     def _routes(self) -> dict[type[Decision], _Route]:

@@ -8,10 +8,9 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
-from functools import partial
+from functools import cache, cached_property, partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
-from converge.coordination.ballots import BallotBox
 from converge.core._deprecated import keep_old_names, with_old_arguments
 from converge.core._store.format import migrate
 from converge.core._store.notices import as_of_now
@@ -34,9 +33,9 @@ from converge.network.network import AgentNetwork, build_descriptor
 from converge.network.nodes import AgentStatus
 from converge.observability.logging import log_with_details, logged_agent
 from converge.runtime._agent.agent_tools import AgentTools
-from converge.runtime._agent.approvals import gate_of
 from converge.runtime._agent.decisions import DecisionRunner, has_outcome
 from converge.runtime._agent.intake import Intake
+from converge.runtime._agent.protocol_handlers import ballot_box
 from converge.runtime._agent.reporter import Reporter
 from converge.runtime._agent.run_state import RunState
 from converge.runtime._agent.tracing import TurnTrace
@@ -53,6 +52,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from converge.coordination.approvals import Approvals
+    from converge.coordination.ballots import BallotBox
     from converge.coordination.pool_manager import PoolManager
     from converge.coordination.task_manager import TaskManager
     from converge.core.store import Store
@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     from converge.observability.metrics import MetricsCollector
     from converge.observability.replay import ReplayLog
     from converge.policy.approval import ApprovalPolicy
+    from converge.runtime._agent.approvals import ApprovalGate
     from converge.runtime.lifecycle import Lifecycle
     from converge.runtime.limits import DecisionLimits
 
@@ -100,6 +101,19 @@ class _Options(NamedTuple):
     on_last_turn: Callable[[], object] | None
     keep_claims: bool
     limits: DecisionLimits | None
+
+
+class _Context(AgentContext):
+    """A context that gets its ballot box at the first use."""
+
+    def __init__(self, *args: Any, get_ballots: Callable[[], BallotBox | None], **parts: Any) -> None:
+        super().__init__(*args, **parts)
+        self._get_ballots = get_ballots
+        del self.ballots
+
+    @cached_property
+    def ballots(self) -> BallotBox | None:  # type: ignore[override]  # still an attribute that can be set
+        return self._get_ballots()
 
 
 class AgentRuntime:
@@ -203,8 +217,12 @@ class AgentRuntime:
         executor_kwargs = dict(executor_kwargs or {})
         self._tools = AgentTools(executor_kwargs.get("tool_registry", tool_registry))
         self._tools.take(agent.tools)
-        self._gate = gate_of(agent, approvals, approval_policy, executor_kwargs.get("custom_handlers"), task_manager)
-        if self._gate is not None:
+        self._gate: ApprovalGate | None = None
+        if approvals is not None or approval_policy is not None or agent.needs_approval:
+            from converge.runtime._agent.approvals import gate_of  # few agents need approvals
+
+            handlers = executor_kwargs.get("custom_handlers")
+            self._gate = gate_of(agent, approvals, approval_policy, handlers, task_manager)
             executor_kwargs["approvals"] = self._gate
         make = StandardExecutor if executor_factory is None else with_old_arguments(executor_factory)
         self._executor: Executor = make(
@@ -221,8 +239,7 @@ class AgentRuntime:
                 "tool_registry": self._tools,
             },
         )
-        votes = executor_kwargs.get("votes_store")
-        self._ballots = None if votes is None else BallotBox(votes)
+        self._ballots = cache(partial(ballot_box, executor_kwargs.get("votes_store")))
         self._on_store = self._node.caller(
             task_manager, pool_manager, checkpoint_store, discovery_service, self._gate, self._dead_letters
         )
@@ -479,12 +496,12 @@ class AgentRuntime:
         await call_user_code(self.transport.bind_identity, agent.identity)
         await call_user_code(self.transport.start)
         agent.bind(
-            AgentContext(
+            _Context(
                 self._network,
                 node=node,
                 tasks=self._tasks,
                 pools=self._options.pools,
-                ballots=self._ballots,
+                get_ballots=self._ballots,
                 tools=self._tools,
                 store=self._options.store,
                 metrics=self._reporter.metrics,

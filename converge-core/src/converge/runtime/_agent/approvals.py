@@ -267,13 +267,11 @@ def gate_of(
     policy: ApprovalPolicy | None,
     handlers: Mapping[type[Decision], Any] | None,
     tasks: TaskManager | None,
-) -> ApprovalGate | None:
-    """Return the agent's gate, or None if it needs none. `approvals` and `policy` go together, or `ValueError`."""
+) -> ApprovalGate:
+    """Return the gate of an agent that needs one. `approvals` and `policy` go together, or `ValueError`."""
     if (approvals is None) is not (policy is None):
         raise ValueError("approvals and approval_policy must be given together")
     if approvals is None or policy is None:
-        if not agent.needs_approval:
-            return None
         if tasks is None:
             raise ValueError(f"{agent.name} needs approvals; give its runtime approvals and an approval_policy")
         approvals, policy = Approvals(tasks.store), ApprovalPolicy(())

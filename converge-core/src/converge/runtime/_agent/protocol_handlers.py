@@ -6,9 +6,9 @@ with a `proposal_number`, a `Delegate` with a `parent_id` and an `expires_at`.
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from converge.coordination.bidding import StoredAuctions
 from converge.coordination.errors import MoveRefused
 from converge.core.decisions import (
     AcceptProposal,
@@ -21,13 +21,16 @@ from converge.core.decisions import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, MutableMapping
 
+    from converge.coordination.ballots import BallotBox
     from converge.coordination.bidding import Bid, BiddingProtocol
     from converge.coordination.delegation import DelegationProtocol
     from converge.coordination.negotiation import NegotiationProtocol, NegotiationSession
+    from converge.core.plain import Plain
+    from converge.core.store import Store
 
-__all__ = ["ProtocolHandlers"]
+__all__ = ["ProtocolHandlers", "StoredProtocolHandlers", "ballot_box"]
 
 
 class ProtocolHandlers:
@@ -41,14 +44,17 @@ class ProtocolHandlers:
         delegation_protocol: DelegationProtocol | None,
     ) -> None:
         self._agent_id = agent_id
-        self._auctions = {} if bidding_protocols is None else bidding_protocols  # kept: auctions may be added to it
+        self._auctions = bidding_protocols  # kept: auctions may be added to it
         self._negotiation, self._delegation = negotiation_protocol, delegation_protocol
 
     @property
     def blocking(self) -> bool:
         """Whether a move may wait for a disk or a network."""
-        auctions = [self._auctions] if isinstance(self._auctions, StoredAuctions) else self._auctions.values()
-        protocols = [*auctions, self._negotiation, self._delegation]
+        protocols: list[Any] = [self._negotiation, self._delegation]
+        if (auctions := self._auctions) is not None:
+            from converge.coordination.bidding import StoredAuctions  # few agents have auctions
+
+            protocols += [auctions] if isinstance(auctions, StoredAuctions) else auctions.values()
         return any(protocol is not None and protocol.blocking for protocol in protocols)
 
     def table(self) -> dict[type[Decision], Callable[[Any], object]]:
@@ -63,7 +69,7 @@ class ProtocolHandlers:
         }
 
     def _bid(self, decision: SubmitBid) -> Bid:
-        auction = self._auctions.get(decision.auction_id)
+        auction = None if self._auctions is None else self._auctions.get(decision.auction_id)
         if auction is None:
             raise MoveRefused(
                 f"this executor has no auction {decision.auction_id!r}; give it in bidding_protocols",
@@ -104,3 +110,44 @@ class ProtocolHandlers:
         if self._delegation is None:
             raise MoveRefused("this executor has no delegations; give it a delegation_protocol", subject_id)
         return self._delegation
+
+
+class StoredProtocolHandlers(ProtocolHandlers):
+    """Uses the protocols on `store`. Each is imported for its first decision, as most agents make none."""
+
+    def __init__(self, agent_id: str, store: Store) -> None:
+        self._agent_id = agent_id
+        self._store = store
+
+    def arguments(self) -> dict[str, object]:
+        """Return the protocols as arguments for an executor."""
+        return {
+            "bidding_protocols": self._auctions,
+            "negotiation_protocol": self._negotiation,
+            "delegation_protocol": self._delegation,
+        }
+
+    @cached_property
+    def _auctions(self) -> Mapping[str, BiddingProtocol]:  # type: ignore[override]  # still an attribute that can be set
+        from converge.coordination.bidding import StoredAuctions
+
+        return StoredAuctions(self._store)
+
+    @cached_property
+    def _negotiation(self) -> NegotiationProtocol:  # type: ignore[override]  # as above
+        from converge.coordination.negotiation import NegotiationProtocol
+
+        return NegotiationProtocol(self._store)
+
+    @cached_property
+    def _delegation(self) -> DelegationProtocol:  # type: ignore[override]  # as above
+        from converge.coordination.delegation import DelegationProtocol
+
+        return DelegationProtocol(self._store)
+
+
+def ballot_box(votes: MutableMapping[str, dict[str, Plain]] | Store | None) -> BallotBox | None:
+    """Return a ballot box on `votes`, if there are any. Call it at the first use, as most agents never vote."""
+    from converge.coordination.ballots import BallotBox
+
+    return None if votes is None else BallotBox(votes)
