@@ -57,6 +57,32 @@ async def test_a_failing_hook_is_named_and_a_task_keeps_its_own_error():
     assert starts == [1, 1]
 
 
+async def test_an_outer_hook_that_swallows_the_error_of_an_inner_one_keeps_only_a_result():
+    app, fails_before = App(), []
+
+    @app.around_task
+    async def swallow():
+        with suppress(RuntimeError):
+            yield
+
+    @app.around_task
+    def broken():
+        if fails_before:
+            raise OSError("before")
+        yield
+        raise OSError("after")
+
+    @app.task
+    async def one() -> int:
+        return 1
+
+    async with app:
+        assert await one.submit() == 1
+        fails_before.append(True)
+        with pytest.raises(TaskFailed, match="the around_task hook broken failed: OSError: before"):
+            await one.submit()
+
+
 def test_a_hook_of_the_wrong_kind_is_refused():
     def generator():
         yield

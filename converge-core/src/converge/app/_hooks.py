@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 import threading
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any
 
 from converge.app._endings import GiveUp, Retry
@@ -13,9 +13,10 @@ from converge.app._redefinition import is_redefinition
 from converge.core._user_code import as_exception, describe
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+    from collections.abc import Callable, Sequence
 
     Hook = Callable[[], Any]
+    Layer = tuple[Hook, Any, bool]  # a hook, its context manager or what makes one, and whether that is plain
 
 __all__ = ["TaskHooks"]
 
@@ -26,6 +27,8 @@ class TaskHooks:
     def __init__(self) -> None:
         self.all: list[Hook] = []
         """In the order of their definition. The generator functions enclose tasks, and the others start a process."""
+        self._starts: list[Hook] = []
+        self._layers: list[Layer] = []
         self._lock, self._process = threading.Lock(), os.getpid()
         self._started: set[Hook] = set()
 
@@ -39,30 +42,33 @@ class TaskHooks:
             inspect.signature(hook).bind()
         except TypeError as error:
             raise TypeError(f"{where}: a hook is called without arguments: {error}") from None
-        for index, old in enumerate(self.all):
-            if old is hook or is_redefinition(old, hook) or _is_loaded_again(old, hook):
-                self.all[index] = hook
-                return
-        self.all.append(hook)
+        same = [old is hook or is_redefinition(old, hook) or _is_loaded_again(old, hook) for old in self.all]
+        self.all[(index := [*same, True].index(True)) : index + 1] = [hook]
+        self.arrange(())  # the order stays
 
     def arrange(self, names: Sequence[str]) -> set[str]:
         """Sort the hooks like those of another process, which has `names`. Return the names that are missing here."""
-        self.all.sort(key=lambda hook: names.index(hook.__qualname__) if hook.__qualname__ in names else len(names))
+        self.all[:] = sorted(self.all, key=lambda hook: [*names, hook.__qualname__].index(hook.__qualname__))
+        self._starts = [hook for hook in self.all if not _encloses(hook)]  # told apart here, not for each task
+        rest = [(hook, inspect.isgeneratorfunction(hook)) for hook in self.all if _encloses(hook)]
+        self._layers[:] = [(hook, (contextmanager if sync else asynccontextmanager)(hook), sync) for hook, sync in rest]
         return {*names} - {hook.__qualname__ for hook in self.all}
 
     def due(self) -> list[Hook]:
         """Return the start hooks that have yet to run in this process."""
         if self._process != os.getpid():
             self._lock, self._process, self._started = threading.Lock(), os.getpid(), set()
-        return [hook for hook in self.all if hook not in self._started and not _encloses(hook)]
+        return [hook for hook in self._starts if hook not in self._started] if self._starts else []
 
     def start(self) -> None:
         """Run the start hooks that are due. One that fails is tried again for the next task."""
-        if self.due():
+        if self._starts and self.due():
             with self._lock:
                 for hook in self.due():
-                    with _blaming(hook, []):
+                    try:
                         hook()
+                    except Exception as error:  # noqa: BLE001  # raised again
+                        raise _note(error, hook, [])  # noqa: B904  # it is the error, or has it as its cause
                     self._started.add(hook)
 
     def call(self, function: Callable[..., Any], *args: object) -> Any:  # noqa: ANN401  # what the function returns
@@ -70,26 +76,17 @@ class TaskHooks:
         if not self.all:
             return function(*args)
         self.start()
-        raised: list[BaseException] = []
-        with ExitStack() as stack:
-            for hook in filter(inspect.isgeneratorfunction, self.all):
-                stack.enter_context(_entered(hook, raised))
-            with _noting(raised):
-                return function(*args)
-        raise raised[-1]
+        try:
+            _within(self._layers, function, args, is_async=False).send(None)  # it never waits
+        except StopIteration as end:
+            result, stop = end.value
+        if stop is not None:
+            raise stop
+        return result
 
     async def call_async(self, function: Callable[..., Any], *args: object) -> Any:  # noqa: ANN401  # as above
         """Like `call` for a coroutine function, within all hooks. The caller runs `start`, which may block."""
-        raised: list[BaseException] = []
-        async with AsyncExitStack() as stack:
-            for hook in filter(_encloses, self.all):
-                if inspect.isgeneratorfunction(hook):
-                    stack.enter_context(_entered(hook, raised))
-                else:
-                    await stack.enter_async_context(_entered_async(hook, raised))
-            with _noting(raised):
-                return await function(*args)
-        raise raised[-1]
+        return (await _within(self._layers, function, args, is_async=True))[0]
 
 
 def _encloses(hook: Hook) -> bool:
@@ -103,36 +100,41 @@ def _is_loaded_again(old: Hook, new: Hook) -> bool:
     return is_one_in_script and bool(old.__code__ == new.__code__)
 
 
-@contextmanager
-def _entered(hook: Hook, raised: list[BaseException]) -> Iterator[None]:
-    with _blaming(hook, raised), contextmanager(hook)():
-        yield
-
-
-@asynccontextmanager
-async def _entered_async(hook: Hook, raised: list[BaseException]) -> AsyncIterator[None]:
-    with _blaming(hook, raised):
-        async with asynccontextmanager(hook)():
-            yield
-
-
-@contextmanager
-def _noting(raised: list[BaseException]) -> Iterator[None]:
+async def _within(layers: list[Layer], call: Callable[..., Any], args: Sequence[Any], *, is_async: bool) -> list[Any]:
+    """Return the result of `call` within the hooks, or its `StopIteration`, which a coroutine cannot raise."""
+    entered, raised = [], list[BaseException]()
     try:
-        yield
-    except BaseException as error:  # noqa: BLE001  # raised again
-        raised.append(as_exception(error) if isinstance(error, StopIteration) else error)
-        raise raised[-1]  # noqa: B904  # it is the error, or has it as its cause
+        for hook, make, is_plain in layers:
+            if is_plain or is_async:
+                manager = make()
+                manager.__enter__() if is_plain else await manager.__aenter__()
+                entered.append((hook, manager, is_plain))
+        hook = None  # type: ignore[assignment]  # no hook is to blame for an error of `call`
+        result = await call(*args) if is_async else call(*args)
+        error = await _leave(entered, None, raised)
+    except BaseException as caught:  # noqa: BLE001  # raised again
+        result, error = None, await _leave(entered, _note(caught, hook, raised), raised) or raised[-1]
+    if error is None or (isinstance(error, StopIteration) and not is_async):
+        return [result, error]
+    raise error
 
 
-@contextmanager
-def _blaming(hook: Hook, raised: list[BaseException]) -> Iterator[None]:
-    """Name `hook` in an error of its own, which is one that was not `raised` further in."""
-    with _noting(raised):
+async def _leave(layers: list[Layer], error: BaseException | None, raised: list[BaseException]) -> BaseException | None:
+    for hook, manager, is_plain in reversed(layers):
+        details = (None, None, None) if error is None else (type(error), error, error.__traceback__)
         try:
-            yield
-        except Exception as error:
-            if error in raised or isinstance(error, GiveUp | Retry):
-                raise
-            kind = "around_task" if _encloses(hook) else "on_process_start"
-            raise RuntimeError(f"the {kind} hook {hook.__name__} failed: {describe(error)}") from error
+            if manager.__exit__(*details) if is_plain else await manager.__aexit__(*details):
+                error = None
+        except BaseException as caught:  # noqa: BLE001  # the caller raises it
+            error = _note(caught, hook, raised)
+    return error
+
+
+def _note(error: BaseException, hook: Hook | None, raised: list[BaseException]) -> BaseException:
+    """Add `error` to `raised`, and return what to raise. Name `hook` in an error that was not raised further in."""
+    noted = as_exception(error) if isinstance(error, StopIteration) else error
+    if hook and isinstance(error, Exception) and error not in raised and not isinstance(error, GiveUp | Retry):
+        kind = "around_task" if _encloses(hook) else "on_process_start"
+        noted, noted.__cause__ = RuntimeError(f"the {kind} hook {hook.__name__} failed: {describe(error)}"), error
+    raised.append(noted)
+    return error if isinstance(error, StopIteration) else noted
