@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 
 DELAY_SEC = 0.005  # added to each round trip
 WRITE = """
-CALL converge.write_batch(
+CALL converge.write_all(
     'converge', %b, %b, %b::bigint[], %b, %b::bigint[], %b::bigint[], %b, 50000, 15000, 1, %b, NULL
 )
 """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import socket
 from collections.abc import Iterator
 from uuid import uuid4
@@ -49,3 +50,11 @@ def execute(server: LocalPostgres, statements: str) -> list | None:
     with psycopg.connect(server.url, autocommit=True) as connection:
         cursor = connection.execute(statements)
         return cursor.fetchall() if cursor.description else None
+
+
+def begin_write(connection, schema, key):
+    """Write 1 to a key as a store does, in the open transaction of `connection`. Return its ticket and version."""
+    connection.execute(f"SET LOCAL search_path = {schema}")
+    arrays = [key.encode()], [b"\x01"], [-1], [b""], [0], [1]
+    call = "SELECT ticket, newest FROM apply_writes(%b, %b, %b::bigint[], %b, %b::bigint[], %b::bigint[], %b, 1)"
+    return connection.execute(call, [*arrays, secrets.randbits(63)]).fetchone()

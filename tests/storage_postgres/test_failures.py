@@ -113,14 +113,14 @@ def test_holders_get_time_to_renew_after_an_outage_that_no_caller_has_seen(url: 
 def test_a_crash_keeps_what_was_accepted_and_reuses_no_version(server: LocalPostgres, url: str, schema: str) -> None:
     with PostgresStore(url) as store, closing(store.notices()) as notices:
         store.put("accepted", 1)
-        execute(server, rf"SELECT {schema}.apply('{{unflushed}}', ARRAY['\x01'::bytea], '{{0}}', 9, 1, 1)")
+        store.put("unflushed", 1)  # the mark that publishes a write is not flushed with it
         cursor, changes = store.changes(0)
         assert [change.key for change in changes] == ["accepted", "unflushed"]
         server.crash()
         notices.clear()
         server.start()
         assert select([notices], [], [], 30)[0], "the listener has reconnected"
-        assert store.get("accepted") == 1
+        assert store.changes(0) == (cursor, changes)
         assert store.compare_and_set("next", 1, 0) > cursor
         with pytest.raises(CursorExpired):
             store.changes(cursor)

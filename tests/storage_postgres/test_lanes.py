@@ -8,19 +8,19 @@ import psycopg
 import pytest
 
 from converge.extensions.storage.postgres import PostgresStore
-from tests.storage_postgres.conftest import execute
+from tests.storage_postgres.conftest import begin_write, execute
 
 READY = {"_lane": ["ready", 0]}
 
 
-def test_takers_get_distinct_entries_while_a_writer_holds_the_lock(server, url, schema):
+def test_takers_get_distinct_entries_while_a_writer_has_not_committed(server, url, schema):
     def take(_):
         with PostgresStore(url) as store:
             return [key for _ in range(10) for key in store.lanes("").take(["ready"], 5, 600)]
 
     with PostgresStore(url) as store, psycopg.connect(server.url) as writer, ThreadPoolExecutor(4) as hosts:
         store.put_many(dict.fromkeys(map(str, range(200)), READY))
-        writer.execute(rf"SELECT {schema}.apply('{{0}}', ARRAY['\x01'::bytea], '{{-1}}', 9, 1, 1)")
+        begin_write(writer, schema, "0")
         assert sorted(key for keys in hosts.map(take, range(4)) for key in keys) == store.list()
 
 
@@ -71,6 +71,8 @@ def test_calls_read_few_rows_whatever_the_statistics_say(server, url, schema, ro
             loader.execute(rf"""INSERT INTO {table}
                 SELECT ('task:' || n)::bytea, n, '\x01', ('ready' || n % 3)::bytea, 0
                 FROM generate_series(10, {rows - 8}) AS n;  -- so that the second `use` also removes old deletions
+                INSERT INTO {schema}.marks SELECT setval('{schema}.versions', {rows - 8}), max(ticket), now()
+                    FROM {schema}.marks;
                 DELETE FROM {table} WHERE version < {rows // 5}; SELECT pg_stat_force_next_flush()""")
         use(early)  # marks the dead rows in the indexes
         check(early)

@@ -124,6 +124,7 @@ class TaskManager:
         self._claiming = threading.RLock()
         self._lock = threading.Lock()  # of counters and listeners
         self._listeners: dict[object, Callable[[], None]] = {}
+        self._on_follower: Callable[[], object] = bool  # called when somebody begins to follow tasks, in any thread
         self._polled = 0  # the generation of the cache at the last `poll`
         self._followed_until = -math.inf  # until then, a runtime is expected to poll soon after each write
 
@@ -245,7 +246,7 @@ class TaskManager:
 
         This uses only what the manager has already seen, so it never blocks.
         """
-        return [record.to_claim() for record in self._own_records(agent_id)]
+        return self._cache.claims.of_agent(agent_id)
 
     def open_among(self, task_ids: Collection[str]) -> set[str]:
         """Return those of `task_ids` that are PENDING or ASSIGNED."""
@@ -763,6 +764,7 @@ class TaskManager:
         key = object()
         with self._lock:
             self._listeners = {**self._listeners, key: listener}
+        self._on_follower()
 
         def remove() -> None:
             with self._lock:
@@ -821,6 +823,7 @@ class TaskManager:
         results: list[Changed | Exception] = []
         self._cancel_replaced([change.new for change in changes if change.new is not None])
         self._cache.mirror.begin_submit(submitted)
+        self._on_follower()
         try:
             results = self._writer.apply(changes, as_one=as_one)
             self._share(changes, results)
@@ -928,6 +931,10 @@ class TaskManager:
         found = self._tasks.read_many(task_ids)
         ended = {task_id: record.to_task() for task_id, (record, _) in found.items() if not record.is_open}
         return {task_id: ended.get(task_id) for task_id in task_ids if task_id in ended or task_id not in found}
+
+    def _is_followed_by_others(self) -> bool:
+        """Return whether more than one listener, or a submitted object, waits for changes. Never blocks."""
+        return len(self._listeners) > 1 or len(self._cache.mirror) > 0
 
     def _keep_up_to_date(self, task: Task) -> None:
         """Treat `task`, of which only the id counts, like an object that was submitted here. Raises `UnknownTask`."""

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from converge.coordination._tasks.waiting import TaskWaits
 from converge.coordination.retention import Retention, Sweeper
 from converge.coordination.task_manager import TaskBatcher
+from converge.core._lineage import digest
 from converge.core._store.notices import POLL_INTERVAL_SEC, Pace, as_of_now
 from converge.core._store.task_layout import READY
 from converge.core._user_code import FailureStreak, as_exception, describe
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from converge.runtime._work.watch import LoopWatch
 
 _CLAIM_CHECK_SEC = 30.0  # for claims that an agent made by itself, in a `decide` that goes on
+_BUSY_SEC = 0.02  # of work, before another idle process is told of new tasks instead
 _FLOOD_WRITES = 200  # between two polls
 _FLOOD_SEC = 0.5  # between polls then, if workers here take part in it
 _LANE_CHECK_SEC = 0.125
@@ -95,6 +97,8 @@ class TaskService:
         self._written, self._claimed = asyncio.Event(), asyncio.Event()
         self._due: dict[str, float] = {}  # when to look at the claims of an agent, by the clock of the event loop
         self._pace = Pace(self._loop, None, self._written.set)
+        self._team: str | None = None  # of the processes with the same workers, while this one rests
+        self._busy_timer: asyncio.TimerHandle | None = None
         self._is_watching = False
         self._remove_listener: Callable[[], None] | None = None
         self._jobs: list[asyncio.Task[None]] = []
@@ -102,6 +106,7 @@ class TaskService:
     def open(self) -> None:
         """Start the background jobs."""
         self._remove_listener = self._tasks.add_listener(self._changed)
+        self._tasks._on_follower = self._stop_resting
         self._jobs = [
             start_job(self._follow(self._pace), name="converge-follow-tasks"),
             start_job(self._renew(), name="converge-renew-claims"),
@@ -129,6 +134,8 @@ class TaskService:
         if self._remove_listener is not None:
             self._remove_listener()
         self._pace.close()
+        if self._busy_timer is not None:
+            self._busy_timer.cancel()
         if self._stop_keeping is not None:
             self._stop_keeping()
         for job in self._jobs:
@@ -147,6 +154,7 @@ class TaskService:
         """Like `add`, for the agent of a runtime."""
         agent = source.parts.agent
         self._members[agent.id] = _Member(agent, source.tasks_changed, renewal_failed, source)
+        self._stop_resting()
         self.look_at_claims(agent.id)
         is_real = not hasattr(self._loop, "simulate_thread")
         if source.slots is not None and self._stop_keeping is None and self._loop_watch is not None and is_real:
@@ -157,6 +165,7 @@ class TaskService:
         """Undo `add`; an unknown id is ignored."""
         self._members.pop(agent_id, None)
         self._due.pop(agent_id, None)
+        self._stop_resting()
 
     def look_at_claims(self, agent_id: str, after_sec: float = 0.0) -> None:
         """Check the agent's claims within `after_sec`, because it may hold a new task. Call it on the event loop."""
@@ -233,18 +242,42 @@ class TaskService:
                 pause = backoff(failures, _MAX_PAUSE_SEC)
             elif (due_in := self._tasks.due_in()) is not None:
                 pause = min(pause, max(due_in, POLL_INTERVAL_SEC))
-            await _wait(self._written, pause)
+            self._rest_if_idle()
+            was_signalled = await _wait(self._written, pause)
             self._tasks.tick()
             try:
                 cursor = self._tasks.cursor
                 self._has_woken = self._has_woken_lister = False
                 has_news = await self._on_store(as_of_now(self._tasks.poll))
                 failures, changed = 0, self._tasks.cursor != cursor
+                if self._has_woken and not was_signalled:  # the process that was told may be frozen
+                    self._stop_resting()
                 if changed:
                     await self._rest((self._tasks.cursor or 0) - (cursor or 0), has_news=has_news)
             except Exception:  # noqa: BLE001  # the store may be down; retry with backoff
                 failures += 1
                 _log.exception("following the task store failed (%d in a row)", failures)
+
+    def _rest_if_idle(self) -> None:
+        """Let the store wake only one of the idle processes whose workers are alike. Call it when that may change.
+
+        One with short jobs keeps its place, as handing it over would cost more than the jobs.
+        """
+        sources = [member.source for member in self._members.values()]
+        if self._tasks._is_followed_by_others() or not all(each and each.has_room for each in sources):
+            self._stop_resting()
+        elif not any(each and each.is_working(is_in_turn=True) for each in sources):
+            if self._busy_timer is not None:
+                self._busy_timer.cancel()
+                self._busy_timer = None
+            self._team = self._team or digest(*sorted(each.team() for each in sources if each))
+            self._pace.rest(self._team)
+        elif self._busy_timer is None:
+            self._busy_timer = self._loop.call_later(_BUSY_SEC, self._stop_resting)
+
+    def _stop_resting(self) -> None:
+        self._team = None
+        self._pace.rest(None)
 
     async def _rest(self, writes: int, *, has_news: bool) -> None:
         """Pause after a poll that found about so many `writes` in the store; `has_news` if some were of tasks."""
@@ -394,9 +427,11 @@ def start_job(work: Coroutine[None, None, _T], name: str) -> asyncio.Task[_T]:
     return asyncio.create_task(work, name=name, context=context)
 
 
-async def _wait(event: asyncio.Event, seconds: float) -> None:
-    """Wait until `event` is set, at most that long, and clear it."""
+async def _wait(event: asyncio.Event, seconds: float) -> bool:
+    """Wait until `event` is set, at most that long, and clear it. Return whether it was set."""
     with suppress(TimeoutError):
         async with asyncio.timeout(max(seconds, 0.0)):
             await event.wait()
+    was_set = event.is_set()
     event.clear()
+    return was_set

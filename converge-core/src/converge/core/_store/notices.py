@@ -79,6 +79,13 @@ class Notices(ABC):
     def close(self) -> None:
         """Stop, and release the descriptor. Closing twice is not an error."""
 
+    def rest(self, team: str | None) -> None:  # noqa: B027  # optional
+        """Note that the receiver is idle, and that any live one which names the same `team` can act in its place.
+
+        A store may then signal only one of a team. With None the receiver needs all signals again, and the store
+        signals it and one other of its team. Never blocks. This default keeps signalling all.
+        """
+
 
 class Notifier:
     """Hands out `Notices`, and signals all of them on `notify`. For store authors; thread-safe.
@@ -275,6 +282,11 @@ class Pace:
             self._next = min(_LONGER * pause, NOTIFIED_INTERVAL_SEC)
             return pause
         return POLL_INTERVAL_SEC if self._unchanged * POLL_INTERVAL_SEC <= QUIET_SEC else QUIET_INTERVAL_SEC
+
+    def rest(self, team: str | None) -> None:
+        """See `Notices.rest`."""
+        if self._notices is not None:
+            self._notices.rest(team)
 
     def close(self) -> None:
         """Stop calling `wake`."""

@@ -68,6 +68,12 @@ class OfferedTasks(TaskSource):
         self._limited_until = -math.inf
         self._allowance = math.inf  # claims in one turn; lowered by limits, so that few offers are kept from others
 
+    @property
+    def has_room(self) -> bool:
+        """See `TaskSource`. The member of a pool has to hear of its own awards."""
+        is_held_back = self.view.hides_tasks or self._has_declined or loop_time() < self._limited_until
+        return not (is_held_back or self._pool_ids) and self.slots.free > 0
+
     async def close(self) -> None:
         """See `TaskSource`."""
         await super().close()
@@ -171,6 +177,7 @@ class OfferedTasks(TaskSource):
 
     def due_at(self) -> float:
         """See `TaskSource`. A worker with nothing to claim gives back its processes, and one that lacks one queues."""
+        self.parts.node.tasks(self._tasks)._rest_if_idle()
         if self.view.hides_tasks or self._has_declined:
             self.slots.rest()
             return self.slots.ahead.overdue_at if self._is_listing else -math.inf

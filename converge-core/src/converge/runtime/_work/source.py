@@ -109,6 +109,16 @@ class TaskSource:
             self.slots is not None and self.slots.is_working
         )
 
+    @property
+    def has_room(self) -> bool:
+        """Whether it would take any new task at once, so that no agent of its `team` needs to hear of one."""
+        return False
+
+    def team(self) -> str:
+        """Return a text that the agents which can claim the same tasks have in common."""
+        agent = self._agent
+        return repr((sorted(agent.capabilities.names()), agent.topics, agent._journal_kind))
+
     async def close(self) -> None:
         """Start no more jobs, after the last turn."""
         if self._tasks is not None:

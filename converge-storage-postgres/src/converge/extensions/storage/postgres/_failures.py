@@ -117,5 +117,6 @@ def is_not_ready(error: psycopg.Error) -> bool:
 
 
 def was_rolled_back(error: psycopg.Error) -> bool:
-    """Whether the server reports that a write failed before its first commit: in the call, or in `apply_batch`."""
-    return isinstance(error, psycopg.ProgrammingError) or "apply_batch(" in (error.diag.context or "")
+    """Whether the server reports that a write failed before its first commit: in the call, or in `apply_writes`."""
+    context = error.diag.context or ""
+    return "apply_writes(" in context or (isinstance(error, psycopg.ProgrammingError) and "publish(" not in context)

@@ -9,10 +9,10 @@ from converge.core.plain import MAX_INT
 from converge.core.store import LaneEntry, Lanes
 from converge.extensions.storage.postgres._connection import bytea_array
 from converge.extensions.storage.postgres._feed import read_feed
-from converge.extensions.storage.postgres._schema import LANES_FORMAT, key_range
+from converge.extensions.storage.postgres._schema import LANES_FORMAT, MARKS_FORMAT, key_range
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from converge.core.plain import Plain
     from converge.extensions.storage.postgres._connection import Row
@@ -39,6 +39,7 @@ _FIRST = """SELECT rank, version, key, name FROM unnest($2::bytea[]) AS name, LA
     ) AS found"""
 _LAST = _FIRST.replace("ORDER BY rank, version", "ORDER BY rank DESC, version DESC")
 _TAKE = "SELECT * FROM {schema}.take('{schema}', $1, $2, $3, $4)"
+_OFFER = "CALL {schema}.offer('{schema}', $1, $2, $3, $4, NULL, NULL, NULL)"
 
 
 class PostgresLanes(Lanes):
@@ -63,7 +64,14 @@ class PostgresLanes(Lanes):
 
     def take(self, lanes: Sequence[str], limit: int, hold_sec: float) -> dict[str, tuple[Plain, int]]:
         self._server.require_writable()
-        rows = self._rows(_TAKE, _array(lanes), limit, int(min(hold_sec, _MAX_HOLD_SEC) * 1e6)) if lanes else ()
+        if not lanes:
+            return {}
+        values = _array(lanes), limit, int(min(hold_sec, _MAX_HOLD_SEC) * 1e6)
+        rows: Iterable[Row]
+        if self._server.has_format(MARKS_FORMAT):
+            rows = zip(*(column or () for column in self._rows(_OFFER, *values)[0]), strict=True)
+        else:
+            rows = self._rows(_TAKE, *values)
         return {key.decode(): (self._unpack(key, packed), version) for key, packed, version in rows}
 
     def changes(self, cursor: int, limit: int) -> tuple[int, list[LaneEntry]]:

@@ -3,24 +3,26 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import selectors
 import socket
 import threading
+import time
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
 import psycopg
 
-from converge.core.store import Notifier
+from converge.core.store import Notices, Notifier
 from converge.extensions.storage.postgres._connection import Connection
 from converge.extensions.storage.postgres._failures import MAX_PAUSE_SEC, is_full, retry_pauses, store_error
 from converge.extensions.storage.postgres._schema import FAMILY_BYTES, statement
+from converge.extensions.storage.postgres._teams import Place, Team
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from converge.core.store import Notices
     from converge.extensions.storage.postgres._address import Address
 
 __all__ = ["Listener", "payload"]
@@ -28,6 +30,8 @@ __all__ = ["Listener", "payload"]
 _MAX_FAMILIES = 100  # a payload has at most 8,000 bytes
 _FULL_PAUSE_SEC = 5.0  # before it asks a full server again
 _POLL_SEC = 0.05
+_QUIET_SEC = 0.1  # before it joins a team, so that a busy process does not come and go
+_RECONSIDER = b"?"
 _log = logging.getLogger(__name__)
 
 
@@ -41,26 +45,45 @@ class Listener:
     """Listens at `address` from the first call of `notices` until `close`. Thread-safe.
 
     While the server has no connection for it, it calls `on_refused` and signals at short intervals instead.
+
+    When the only notices of a family `rest`, it joins their team in the table `resting`. It then hears of that family
+    only while it is the team's newest member, and of the other families on channels of their own.
     """
 
     def __init__(self, address: Address, timeout_sec: float, on_refused: Callable[[psycopg.Error], None]) -> None:
         self._address, self._timeout_sec = address, timeout_sec
         self._on_refused = on_refused
         self._is_listening = False
+        self._will_reconsider = False
         self._lock, self._process = threading.Lock(), os.getpid()
-        self._notifiers: dict[bytes, Notifier] = {}
+        self._open: tuple[_Signals, ...] = ()
         self._stop: socket.socket | None = None
         self._has_tried, self._closed = threading.Event(), threading.Event()
 
     def notices(self, prefix: bytes) -> Notices:
         """Return signals of the writes from now on, for the family of `prefix`."""
         with self._lock:
-            notifier = self._notifiers.setdefault(_tag(prefix[:FAMILY_BYTES]), Notifier())
             if self._stop is None and not self._closed.is_set():
                 self._stop, stop = socket.socketpair()
                 threading.Thread(target=self._run, args=(stop,), name="converge-postgres", daemon=True).start()
         self._has_tried.wait(MAX_PAUSE_SEC)  # if it takes longer, it signals once it has connected
-        return notifier.notices()
+        with self._lock:
+            self._open = (*self._open, signals := _Signals(self, _tag(prefix[:FAMILY_BYTES])))
+        self.reconsider(at_once=True)
+        return signals
+
+    def remove(self, closed: _Signals) -> None:
+        """Signal these notices no more."""
+        with self._lock:
+            self._open = tuple(each for each in self._open if each is not closed)
+
+    def reconsider(self, *, at_once: bool) -> None:
+        """Have the thread compare what it listens to with what is wanted: `at_once`, or after a quiet moment."""
+        if at_once or not self._will_reconsider:
+            self._will_reconsider = True
+            with self._lock, suppress(OSError):
+                if self._is_listening and self._stop is not None:
+                    self._stop.send(_RECONSIDER)
 
     def give_way(self) -> None:
         """Disconnect for a while, because calls need the place on the server."""
@@ -105,18 +128,39 @@ class Listener:
         self._signal(b"")  # for the writes while nobody listened
         self._is_listening = True
         self._has_tried.set()
+        team, due_at = Team(connection, self._address.schema), time.monotonic() + _QUIET_SEC
         with selectors.DefaultSelector() as selector:
             selector.register(stop, selectors.EVENT_READ)
             selector.register(connection.fileno(), selectors.EVENT_READ)
             try:
-                while (ready := selector.select()) and self._is_wanted():
-                    if any(key.fileobj is stop for key, _ in ready):
-                        stop.recv(1024)
+                while self._is_wanted():
+                    ready = selector.select(None if due_at == math.inf else max(0.0, due_at - time.monotonic()))
+                    if not self._is_wanted():
                         return
+                    if any(key.fileobj is stop for key, _ in ready):
+                        if {*stop.recv(1024)} != {*_RECONSIDER}:
+                            return
+                        due_at = time.monotonic() + _QUIET_SEC
+                    if team.place is not None and team.place != self._wanted_place():
+                        team.leave()
+                        self._signal(b"")  # for the writes that others were told of
+                    if time.monotonic() >= due_at:
+                        self._will_reconsider, due_at = False, math.inf
+                        if team.place is None and (place := self._wanted_place()) is not None and team.join(place):
+                            self._signal(b"")
                     for tags in {*connection.notifications()}:
                         self._signal(tags)
             finally:
                 self._is_listening = False
+
+    def _wanted_place(self) -> Place | None:
+        notices = self._open
+        for each in notices:
+            others = frozenset(other.tag for other in notices if other is not each)
+            is_alone = each.tag not in others and all(len(tag) == len(_tag(bytes(FAMILY_BYTES))) for tag in others)
+            if (name := each.team) is not None and is_alone:
+                return Place(name, each.tag, others)
+        return None
 
     def _poll(self) -> None:
         for _ in range(int(_FULL_PAUSE_SEC / _POLL_SEC)):
@@ -128,9 +172,39 @@ class Listener:
         return not self._closed.is_set() and os.getpid() == self._process  # under gevent, this thread survives a fork
 
     def _signal(self, tags: bytes) -> None:
-        for tag, notifier in self._notifiers.copy().items():
-            if not tags or tag in tags:
-                notifier.notify()
+        for each in self._open:
+            if not tags or each.tag in tags:
+                each.notify()
+
+
+class _Signals(Notices):
+    """The notices of the families that begin with `tag`."""
+
+    is_after_commit = True
+
+    def __init__(self, listener: Listener, tag: bytes) -> None:
+        self._listener = listener
+        self.tag = tag
+        self.team: str | None = None
+        notifier = Notifier()
+        self.notify = notifier.notify
+        self._notices = notifier.notices()
+
+    def rest(self, team: str | None) -> None:
+        was_resting, is_new, self.team = self.team is not None, team != self.team, team
+        if is_new:
+            self._listener.reconsider(at_once=was_resting)
+
+    def fileno(self) -> int:
+        return self._notices.fileno()
+
+    def clear(self) -> None:
+        self._notices.clear()
+
+    def close(self) -> None:
+        self._listener.remove(self)
+        self._notices.close()
+        self.rest(None)
 
 
 def _tag(family: bytes) -> bytes:

@@ -55,7 +55,7 @@ class Server:
         self, address: Address, listen_at: Address | None, timeout_sec: float, *, create: bool, read_only: bool
     ) -> None:
         self._address, self._timeout_sec = address, timeout_sec
-        self._is_read_only = read_only
+        self.is_read_only = read_only
         self._process, self._closed = os.getpid(), threading.Event()
         self._lock = threading.Lock()
         self.reconnects = 0
@@ -168,7 +168,7 @@ class Server:
     def notices(self, prefix: bytes) -> Notices | None:
         """Signals of the writes from now on; None behind a pooler, where LISTEN would stay on a shared backend."""
         self.require_usable()
-        if self._is_read_only:  # a standby refuses LISTEN
+        if self.is_read_only:  # a standby refuses LISTEN
             return None
         if self._listener is not None:
             return self._listener.notices(prefix)
@@ -195,7 +195,7 @@ class Server:
 
     def require_writable(self) -> None:
         """Raise `StoreError` if the store was opened read-only."""
-        if self._is_read_only:
+        if self.is_read_only:
             raise StoreError(f"{self._address}: this store was opened with read_only=True; open it again to write")
 
     def _report_refusal(self, error: psycopg.Error) -> None:

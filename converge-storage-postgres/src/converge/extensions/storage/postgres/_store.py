@@ -39,7 +39,7 @@ _KEYS_AT_ONCE = 2_000
 _GET = "SELECT key, value, version FROM {schema}.entries WHERE key = ANY($1) AND value IS NOT NULL"
 _VERSIONS = "SELECT key, version FROM {schema}.entries WHERE key = ANY($1) AND value IS NOT NULL"
 _LIST = "SELECT key FROM {schema}.entries WHERE key >= $1 AND key < $2 AND value IS NOT NULL ORDER BY key"
-_WRITE = "CALL {schema}.write_batch('{schema}', $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, NULL)"
+_WRITE = "CALL {schema}.write_all('{schema}', $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, NULL)"
 _SIZE = "SELECT pg_total_relation_size('{schema}.entries')"
 _Item = tuple[bytes, bytes, int, bytes, int]  # key, value, expected version, lane, rank
 
