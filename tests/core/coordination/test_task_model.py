@@ -357,7 +357,7 @@ MUTANTS = {
     "attempts are not bounded": (TaskRecord, "max_attempts", 1_000),
     "an end is not final": (TaskRecord, "is_open", True),
     "an entry is lost": (TaskStore, "records", without_the_last),
-    "a claim is forgotten": (ClaimBook, "remember", lambda *_: None),
+    "a claim is forgotten": (ClaimBook, "remember_all", lambda *_: None),
     "the heads keep what they had": (LaneHeads, "apply", lambda heads, changes: set()),
     "the mirror is not updated": (TaskMirror, "update", lambda mirror, stored: None),
 }

@@ -234,6 +234,8 @@ class Client:
         loop, traceparent = running_loop(), get_current_traceparent()
         writes = [Write(task, SubmitMove(task, traceparent), loop, is_submission=True) for task in tasks]
         self._writes.add(writes, self._route())
+        if (attempt := Attempt.current()) is not None and self.job_agent() is None:
+            attempt.writes_elsewhere += (partial(self._writes.confirm, writes),)
         for write in writes:
             self._submitted[write.task.id] = write
 

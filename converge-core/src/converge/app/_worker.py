@@ -265,6 +265,8 @@ class Worker(BackgroundAgent):
             try:
                 is_traced = task.traceparent is not None or is_tracing()
                 result: Any = await (self._work_in_trace(attempt) if is_traced else self._work_on(attempt))
+                for stored in attempt.writes_elsewhere:
+                    await stored()
             finally:
                 attempt.end()
                 if attempt.stream is not None:

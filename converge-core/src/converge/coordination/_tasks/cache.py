@@ -134,10 +134,10 @@ class TaskCache:
         """Update claims and submitted objects after this manager has stored these records with these versions."""
         self._note(stored)
         claimed = [each for each in stored if each[0].state == ASSIGNED and each[0].claimed_at is not None]
-        self.claims.remember(claimed, self._clock.monotonic())
+        self.claims.remember_all(claimed, self._clock.monotonic())
         self._overtaken.update([record.id for record, version in claimed if self._read_to > version])
         # A parked task was released by its holder, so no late report will come.
-        self.claims.forget([record.id for record, _ in stored if record.waits_for is not None])
+        self.claims.forget_all([record.id for record, _ in stored if record.waits_for is not None])
 
     def note_unconfirmed(self, record: TaskRecord) -> None:
         """Watch for a claim whose write has an unknown outcome. It may appear at any later time."""
@@ -150,7 +150,7 @@ class TaskCache:
         if written is not None and (record.attempt >= written.attempt or not record.is_open):
             self.unconfirmed.pop(record.id, None)
             if record == written:
-                self.claims.remember([(record, 0)], self._clock.monotonic())
+                self.claims.remember(record, self._clock.monotonic())
 
     def _follow(self) -> bool:
         if self.cursor is None or self.heads.is_cluttered:
@@ -231,14 +231,14 @@ class TaskCache:
             if task_id in found:
                 self._note([found[task_id]])
             else:
-                self.claims.forget([task_id])
+                self.claims.forget(task_id)
                 self.unconfirmed.pop(task_id, None)
             if before != (after := self.claims.holders_of(task_id)):
                 self._concern(HELD + agent_id for agent_id in (*before, *after))
 
     def _note(self, records: Sequence[tuple[TaskRecord, int]]) -> None:
         self.mirror.update(records)
-        self.claims.see(records)
+        self.claims.see_all(records)
         for record, _ in records if self.unconfirmed else ():
             self.confirm(record)
 

@@ -11,7 +11,7 @@ from converge.coordination._tasks.record import OPEN
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination._tasks.record import Claim, TaskRecord
 
 __all__ = ["ClaimBook"]
 
@@ -36,7 +36,7 @@ class ClaimBook:
         record = self._claims.get(task_id, _NO_CLAIMS).get(agent_id)
         return None if record is None else record.attempt
 
-    def remember(self, claimed: Iterable[tuple[TaskRecord, int]], monotonic: float) -> None:
+    def remember_all(self, claimed: Iterable[tuple[TaskRecord, int]], monotonic: float) -> None:
         """Record the claims of ASSIGNED records, with their versions. A later known claim is not replaced."""
         with self._lock:
             for record, version in claimed:
@@ -68,10 +68,10 @@ class ClaimBook:
         with self._lock:
             return [*self._held.get(agent_id, {}).values()]
 
-    def see(self, records: Iterable[tuple[TaskRecord, int]]) -> None:
+    def see_all(self, records: Iterable[tuple[TaskRecord, int]]) -> None:
         """Update the claims on tasks from records that were stored or read."""
         known = [record for record, _ in records if record.id in self._claims]
-        self.forget([record.id for record in known if record.state not in OPEN])
+        self.forget_all([record.id for record in known if record.state not in OPEN])
         with self._lock:
             for record in known:
                 for agent_id, claimed in self._claims.get(record.id, _NO_CLAIMS).items():
@@ -79,7 +79,7 @@ class ClaimBook:
                     if record.attempt >= claimed.attempt and not is_same:
                         self._held.get(agent_id, {}).pop(record.id, None)
 
-    def forget(self, task_ids: Iterable[str]) -> None:
+    def forget_all(self, task_ids: Iterable[str]) -> None:
         """Drop the claims on tasks that have ended or were deleted."""
         with self._lock:
             for task_id in task_ids:
@@ -108,3 +108,27 @@ class ClaimBook:
         """Return the ids of the tasks with claims."""
         with self._lock:
             return [*self._claims]
+
+    # -- for one task; version 0.1 had this class in a public module
+
+    def get(self, agent_id: str, task_id: str) -> Claim | None:
+        """Return the latest claim of the agent on the task."""
+        record = self._claims.get(task_id, _NO_CLAIMS).get(agent_id)
+        return None if record is None else record.to_claim()
+
+    def of_agent(self, agent_id: str) -> list[Claim]:
+        """Like `records_of`, but return the claims."""
+        return [record.to_claim() for record in self.records_of(agent_id)]
+
+    def remember(self, record: TaskRecord, monotonic: float = 0.0) -> Claim:
+        """Like `remember_all`, and return the claim."""
+        self.remember_all([(record, 0)], monotonic)
+        return record.to_claim()
+
+    def see(self, record: TaskRecord) -> None:
+        """Like `see_all`."""
+        self.see_all([(record, 0)])
+
+    def forget(self, task_id: str) -> None:
+        """Like `forget_all`."""
+        self.forget_all([task_id])

@@ -18,7 +18,7 @@ from converge.core.tools import ToolCall
 from converge.runtime._emitting import StreamWriter
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination.task_manager import TaskManager
@@ -158,6 +158,8 @@ class Attempt(AgentJob):
     """What the code around the event loop is handling, if anything. The job sees it too."""
     traceparent: str | None = None
     """The span of the work."""
+    writes_elsewhere: tuple[Callable[[], Awaitable[None]], ...] = ()
+    """Each waits for something that the job has submitted to another store, which has to precede its result."""
     is_lost = False
     """Whether the worker no longer holds the task."""
     _subtasks: list[Task] | None = None  # awaited, and not tied to this attempt yet
