@@ -35,10 +35,11 @@ _databases = itertools.count()
 
 
 @contextmanager
-def postgres() -> Iterator[LocalPostgres]:
+def postgres(**settings: str) -> Iterator[LocalPostgres]:
     """A server with the default durability: fsync and synchronous_commit are on."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that everything is cleaned up
-    with LocalPostgres(max_connections="200", max_wal_size="8GB", checkpoint_timeout="1h") as server:
+    defaults = {"max_connections": "200", "max_wal_size": "8GB", "checkpoint_timeout": "1h"}
+    with LocalPostgres(**defaults | settings) as server:
         yield server
 
 
@@ -205,6 +206,6 @@ def show(title: str, columns: Table) -> None:
             return "-"
         return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
 
-    print(f"\n{title:36}" + "".join(f"{name:>16}" for name in columns))
+    print(f"\n{title:36}" + "".join(f"{name:>17}" for name in columns))
     for row in dict.fromkeys(row for column in columns.values() for row in column):
-        print(f"{row:36}" + "".join(f"{cell(column.get(row)):>16}" for column in columns.values()), flush=True)
+        print(f"{row:36}" + "".join(f"{cell(column.get(row)):>17}" for column in columns.values()), flush=True)

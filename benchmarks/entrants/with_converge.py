@@ -1,8 +1,12 @@
-"""Converge as the README shows it, with all defaults. The rig starts its workers with `converge run`."""
+"""Converge as the README shows it, with all defaults. The rig starts its workers with `converge run`.
+
+With RACE_OPTIONS=1, the coroutine function has a timeout, retries and a hook that does nothing.
+"""
 
 import asyncio
 import os
 import time
+from collections.abc import Iterator
 
 from _common import PAYLOAD, Timed, Trips, chunks, mark, peak_mb, trips
 
@@ -10,9 +14,16 @@ from converge.app import App
 from converge.core.task import Task, TaskState
 
 app = App()
+HAS_OPTIONS = os.environ.get("RACE_OPTIONS") == "1"
+
+if HAS_OPTIONS:
+
+    @app.around_task
+    def hook() -> Iterator[None]:
+        yield
 
 
-@app.task
+@(app.task(timeout=60, retries=3) if HAS_OPTIONS else app.task)
 async def coro(text: str) -> int:
     return mark(text)
 
@@ -46,10 +57,8 @@ async def submit_bulk(kind: str, n: int) -> Timed:
     async with app:
         with Timed() as timed:
             for size in chunks(n):
-                handles = [functions[index % len(functions)].submit(PAYLOAD) for index in range(size)]
-                # They are written in the background.
-                while await asyncio.to_thread(app.tasks.get_task, handles[-1].id) is None:  # noqa: ASYNC110  # no event
-                    await asyncio.sleep(0.005)
+                for index, function in enumerate(functions):
+                    await function.submit_many([PAYLOAD] * len(range(index, size, len(functions)))).stored()
     return timed
 
 
@@ -60,6 +69,18 @@ async def round_trips(n: int) -> Trips:
 
 def completed() -> int:
     return len(app.tasks.list_tasks(TaskState.COMPLETED, limit=10**7))
+
+
+# -- for steady.py
+
+
+def submit_steadily(rate: int, seconds: int) -> None:
+    """Submit `rate` tasks a second, one by one, and catch up after a delay."""
+    setup()
+    began = time.monotonic()
+    for index in range(rate * seconds):
+        time.sleep(max(0.0, began + index / rate - time.monotonic()))
+        coro.submit(PAYLOAD)
 
 
 # -- for growth.py
