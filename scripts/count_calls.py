@@ -16,6 +16,7 @@ import asyncio
 import gc
 import os
 import selectors
+import socket
 import sys
 import tempfile
 import time
@@ -28,6 +29,8 @@ from unittest.mock import patch
 from converge.app import App
 from converge.coordination.task_manager import TaskManager
 from converge.extensions.storage.sqlite import SQLiteStore
+from converge.runtime._tools import worker
+from converge.runtime._tools.frames import take_frame
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -38,11 +41,12 @@ if TYPE_CHECKING:
 # Half a call above the figures, for each version of Python: they count differently. Other versions have no bars.
 # Lower a bar when you can; raise one only with a reason in the commit.
 BARS = {
-    (3, 11): {"submit": 78.7, "coroutine": 267.6, "plain": 387.3},
-    (3, 12): {"submit": 76.7, "coroutine": 264.1, "plain": 378.2},
-    (3, 13): {"submit": 76.7, "coroutine": 264.1, "plain": 377.0},
+    (3, 11): {"submit": 38.7, "coroutine": 54.6, "plain": 94.5},
+    (3, 12): {"submit": 38.7, "coroutine": 53.3, "plain": 92.2},
+    (3, 13): {"submit": 38.7, "coroutine": 53.3, "plain": 92.2},
 }
 PATIENCE_SEC = 120
+MAX_BYTES = 2**20  # of the answers to one batch
 TEXT = "x" * 200
 
 app = App()  # on the store that `main` names in the environment
@@ -83,6 +87,7 @@ async def coroutine(text: str) -> None:
 def plain(text: str) -> dict[str, int] | None:
     """Do nothing. Without a text, return the calls of this process."""
     gc.disable()
+    time.monotonic = lambda: 0.0  # or a process on a busy machine would cut its batch short
     sys.setprofile(count)
     return None if text else take_calls()
 
@@ -110,7 +115,7 @@ class Turns(selectors.DefaultSelector):
 
 
 class Loop(asyncio.SelectorEventLoop):
-    """An event loop that waits while a thread works for it."""
+    """An event loop that waits while a thread or the process works for it."""
 
     def __init__(self) -> None:
         self.turns = Turns()
@@ -134,6 +139,27 @@ class Loop(asyncio.SelectorEventLoop):
 
         self.turns.jobs.append(job)
         return future
+
+    async def sock_sendall(self, sock: socket.socket, data: bytes) -> None:
+        """Send calls to the process, and block until all of its answers can be read at once."""
+        await super().sock_sendall(sock, data)
+        for _ in range(1000 * PATIENCE_SEC):
+            time.sleep(0.001)  # noqa: ASYNC251  # it is the turn of the process
+            if has_last_answer(sock):
+                return
+        sys.exit("the process is stuck; does it now need a reply to go on?")
+
+
+def has_last_answer(channel: socket.socket) -> bool:
+    """Return whether a process has sent an answer after which it does not go on. Leaves the answers unread."""
+    sys.setprofile(None)
+    try:
+        received = bytearray(channel.recv(MAX_BYTES, socket.MSG_PEEK))
+        return any(frame[3:] == [False] for frame in iter(lambda: take_frame(received, MAX_BYTES), None))
+    except BlockingIOError:
+        return False
+    finally:
+        sys.setprofile(count)
 
 
 class Batch:
@@ -201,6 +227,7 @@ def main() -> None:
         patch.dict(os.environ, CONVERGE_STORE=f"sqlite:{folder}/calls.db"),
         # Notices would race with the replies of the process.
         patch.multiple(SQLiteStore, notices=lambda _: None, notices_under=lambda _, _prefix: None),
+        patch.object(worker, "_GATHER_SEC", 0),  # the answers are there already, and no timer ever fires
         SQLiteStore(f"{folder}/calls.db") as store,
         closing(TaskManager(store)) as observer,
         asyncio.Runner(loop_factory=Loop) as runner,
