@@ -183,6 +183,13 @@ def ratios(results: dict[str, Table]) -> Iterator[Figure]:
         yield at_most(
             1.3, "worker processor ms a task, 8 processes / 1", eight["workers_cpu_ms"], one["workers_cpu_ms"]
         )
+    if eight := results.get("trickle", {}).get("8"):
+        one = results["trickle"]["1"]
+        yield at_most(
+            2, "worker processor ms a lone task, 8 processes / 1", eight["workers_cpu_ms"], one["workers_cpu_ms"]
+        )
+    if small := results.get("payload", {}).get("200"):
+        yield Figure("kB of write-ahead log for a task of 200 bytes", 0, 0, small["wal_kb"], 2.5, at_most=True)
     for size in 100_000, 1_000_000:
         if full := results.get("backlog", {}).get(str(size)):
             empty = results["backlog"]["0"]
