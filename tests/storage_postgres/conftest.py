@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import secrets
+import shutil
 import socket
+import subprocess
 from collections.abc import Iterator
 from uuid import uuid4
 
@@ -11,6 +13,7 @@ import psycopg
 import pytest
 from local_postgres import LocalPostgres
 
+from tests.e2e.conftest import wait_for
 from tests.storage_postgres.proxy import Proxy
 
 
@@ -40,6 +43,24 @@ def proxy(server: LocalPostgres) -> Iterator[Proxy]:
 
 
 @pytest.fixture
+def primary():
+    with LocalPostgres(synchronous_standby_names="*", synchronous_commit="off") as running:
+        yield running
+
+
+@pytest.fixture
+def standby(primary):
+    with LocalPostgres() as running:
+        running.crash()
+        shutil.rmtree(running.folder / "data")
+        copy = [primary.programs / "pg_basebackup", "-d", primary.url, "-D", "data", "-R", "-N", "-c", "fast"]
+        subprocess.run(copy, check=True, **running._how)
+        running.start()
+        wait_for(lambda: execute(primary, "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"), "the standby")
+        yield running
+
+
+@pytest.fixture
 def closed_port():
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
@@ -52,9 +73,15 @@ def execute(server: LocalPostgres, statements: str) -> list | None:
         return cursor.fetchall() if cursor.description else None
 
 
-def begin_write(connection, schema, key):
-    """Write 1 to a key as a store does, in the open transaction of `connection`. Return its ticket and version."""
+def begin_write(connection, schema, *keys, value=b"\x01"):
+    """Write to `keys` as a store does, in the open transaction of `connection`. Return its ticket and last version."""
     connection.execute(f"SET LOCAL search_path = {schema}")
-    arrays = [key.encode()], [b"\x01"], [-1], [b""], [0], [1]
+    count = len(keys)
+    arrays = [key.encode() for key in keys], [value] * count, [-1] * count, [b""] * count, [0] * count, [count]
     call = "SELECT ticket, newest FROM apply_writes(%b, %b, %b::bigint[], %b, %b::bigint[], %b::bigint[], %b, 1)"
     return connection.execute(call, [*arrays, secrets.randbits(63)]).fetchone()
+
+
+def count_waiting(server, event):
+    """How many backends wait for `event`, such as "SyncRep" or "advisory"."""
+    return execute(server, f"SELECT count(*) FROM pg_stat_activity WHERE wait_event = '{event}'")[0][0]

@@ -1,5 +1,6 @@
-"""From no store to format 1, and on to format 2."""
+"""From no store to format 1, and on to the formats 2 and 3."""
 
+import secrets
 from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
@@ -7,8 +8,11 @@ import pytest
 
 from converge.core.errors import StoreError
 from converge.core.plain import pack
+from converge.core.store import DELETED
 from converge.extensions.storage.postgres import PostgresStore, _schema
-from tests.storage_postgres.conftest import execute
+from converge.extensions.storage.postgres._failures import is_outage
+from tests.e2e.conftest import wait_for
+from tests.storage_postgres.conftest import begin_write, count_waiting, execute
 
 READY = {"_lane": ["ready", -1]}
 
@@ -76,3 +80,152 @@ def test_a_renamed_store_keeps_to_its_own_tables(server, url, schema):
         live.put("k", "live")
         aside.put("k", READY)
         assert (live.get("k"), aside.lanes("").take(["ready"], 1, 1)) == ("live", {"k": (READY, 2)})
+
+
+class OlderProcess:
+    """Writes and follows the feed as a running process of format 2 does."""
+
+    def __init__(self, connection, schema):
+        self.connection = connection
+        self.schema = schema
+        self.cursor = 0
+
+    def put(self, key, packed=b"\x01"):
+        arguments = "%b, %b, '{-1}', '{ready}', '{0}', '{1}', '', 50000, 0, %b, 1, NULL"
+        call = f"CALL {self.schema}.write_batch('{self.schema}', {arguments})"
+        return self.connection.execute(call, [[key.encode()], [packed], secrets.randbits(63)]).fetchone()[0][0]
+
+    def changed_keys(self):
+        query = f"SELECT version, key FROM {self.schema}.entries WHERE version > %s ORDER BY version"
+        rows = self.connection.execute(query, [self.cursor]).fetchall()
+        self.cursor = rows[-1][0] if rows else self.cursor
+        return [key.decode() for _, key in rows]
+
+
+@pytest.fixture
+def older(server, url, schema):
+    """The process of a store in format 2 that has the key "kept", and a deletion as its last change."""
+    PostgresStore(url).close()
+    execute(server, _schema.statement(_schema.FORMAT_2 + "UPDATE {schema}.meta SET format = 2", schema))
+    with psycopg.connect(server.url, autocommit=True) as connection:
+        process = OlderProcess(connection, schema)
+        process.put("kept")
+        process.put("gone")
+        process.put("gone", b"")
+        yield process
+
+
+def test_values_versions_lanes_and_cursors_outlast_the_migration_to_format_3(url, older):
+    with PostgresStore(url) as store, PostgresStore(url, read_only=True) as reader:
+        before = reader.changes(1)
+        assert before == (3, [("gone", DELETED, 3)])
+        assert store.compare_and_set("new", 1, 0) == 4
+        assert reader.changes(1) == (4, [*before[1], ("new", 1, 4)])
+        assert store.lanes("").take(["ready"], 1, 1) == {"kept": (1, 1)}
+
+
+@pytest.mark.soak
+def test_a_crash_during_the_migration_to_format_3_leaves_format_2(server, url, schema, older):
+    with PostgresStore(url, timeout_sec=2) as store, ThreadPoolExecutor() as thread:
+        older.connection.execute(f"BEGIN; SELECT FROM {schema}.entries")  # stops the migration near its end
+        write = thread.submit(store.put, "new", 1)
+        wait_for(lambda: count_waiting(server, "relation"), "the migration")
+        server.crash()
+        older.connection.close()
+        error = write.exception()
+    server.start()
+    assert isinstance(error, StoreError)
+    assert execute(server, f"SELECT format, to_regclass('{schema}.marks') FROM {schema}.meta") == [(2, None)]
+    with psycopg.connect(server.url, autocommit=True) as connection, PostgresStore(url) as store:
+        version = OlderProcess(connection, schema).put("old")
+        assert store.compare_and_set("new", 1, 0) > version
+        assert [change.key for change in store.changes(0)[1]] == ["kept", "old", "new"]
+
+
+def test_an_older_write_that_waits_for_the_migration_is_told_to_repeat(server, url, schema, older):
+    with PostgresStore(url) as store, ThreadPoolExecutor() as threads, psycopg.connect(server.url) as reader:
+        reader.execute(f"SELECT FROM {schema}.entries")
+        new = threads.submit(store.put, "new", 1)
+        wait_for(lambda: count_waiting(server, "relation"), "the migration")
+        old = threads.submit(older.put, "old")
+        wait_for(lambda: count_waiting(server, "advisory"), "the older write")
+        reader.rollback()
+        new.result()
+        assert is_outage(old.exception())
+        assert "apply_batch(" in old.exception().diag.context, "so its client knows that nothing is stored"
+        older.put("old")
+        assert [change.key for change in store.changes(3)[1]] == ["new", "old"]
+
+
+def test_writers_take_turns_again_once_an_older_process_writes(server, url, schema, older):
+    with PostgresStore(url) as store, ThreadPoolExecutor() as thread, psycopg.connect(server.url) as slow:
+        store.put("new", 1)
+        execute(server, f"UPDATE {schema}.meta SET serial_until = now()")
+        older.put("old")
+        assert older.changed_keys() == ["kept", "gone", "new", "old"]
+        begin_write(slow, schema, "slow")
+        later = thread.submit(store.put, "later", 1)
+        wait_for(lambda: count_waiting(server, "advisory"), "the later write")
+        assert older.changed_keys() == []
+        slow.commit()
+        later.result()
+        assert older.changed_keys() == ["slow", "later"]
+
+
+def test_older_and_newer_processes_miss_none_of_each_others_writes(server, url, schema, older):
+    def put_old(key):
+        with psycopg.connect(server.url, autocommit=True) as connection:
+            for number in range(30):
+                OlderProcess(connection, schema).put(f"{key}{number}")
+
+    def put_new(key):
+        for number in range(30):
+            store.put(f"{key}{number}", 1)
+
+    with PostgresStore(url) as store, ThreadPoolExecutor() as threads:
+        store.delete("kept")
+        older.changed_keys()
+        cursor, seen_by_new, seen_by_old, has_ended = store.changes()[0], [], [], False
+        writers = [threads.submit(*each) for each in zip([put_old, put_new] * 2, "abcd", strict=True)]
+        while not has_ended:
+            has_ended = all(writer.done() for writer in writers)
+            cursor, changes = store.changes(cursor)
+            seen_by_new += [change.key for change in changes]
+            seen_by_old += older.changed_keys()
+        assert [writer.result() for writer in writers] == [None] * 4
+        assert seen_by_new == seen_by_old
+        assert sorted(seen_by_new) == store.list()
+        assert len(seen_by_new) == 120
+
+
+@pytest.fixture
+def role(server, schema):
+    execute(server, f"CREATE ROLE {schema} LOGIN")
+    yield schema
+    execute(server, f"DROP OWNED BY {schema} CASCADE; DROP ROLE {schema}")
+
+
+@pytest.mark.parametrize("privileges", ["SELECT", "SELECT, INSERT, UPDATE, DELETE"])
+def test_the_migration_keeps_what_a_role_may_do(server, url, schema, older, role, privileges):
+    execute(server, f"GRANT USAGE ON SCHEMA {schema} TO {role}")
+    execute(server, f"GRANT {privileges} ON ALL TABLES IN SCHEMA {schema} TO {role}")
+    with PostgresStore(url) as owner:
+        owner.put("new", 1)
+    for read_only in (True, False):
+        with PostgresStore(url.replace("postgres@", f"{role}@"), read_only=read_only) as store:
+            assert store.changes(3) == (4, [("new", 1, 4)])
+    with PostgresStore(url.replace("postgres@", f"{role}@")) as store:
+        if privileges == "SELECT":
+            with pytest.raises(StoreError, match="permission denied"):
+                store.put("k", 1)
+        else:
+            store.put_many(dict.fromkeys(map(str, range(1000))))  # enough to remove old marks
+            assert [*store.lanes("").take(["ready"], 1, 1)] == ["kept"]
+
+
+def test_the_owner_can_still_write_after_an_administrator_has_migrated(server, url, schema, role):
+    execute(server, f"CREATE SCHEMA {schema} AUTHORIZATION {role}")
+    with PostgresStore(url.replace("postgres@", f"{role}@")) as owner, PostgresStore(url) as administrator:
+        administrator.put("a", 1)
+        owner.put("b", READY)
+        assert [*owner.lanes("").take(["ready"], 1, 1)] == ["b"]

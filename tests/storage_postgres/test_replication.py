@@ -1,36 +1,15 @@
 """A primary with a real synchronous standby."""
 
-import shutil
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from local_postgres import LocalPostgres
 
 from converge.core.errors import OutcomeUnknown, StoreUnavailable
 from converge.extensions.storage.postgres import PostgresStore
 from tests.e2e.conftest import wait_for
-from tests.storage_postgres.conftest import execute
+from tests.storage_postgres.conftest import count_waiting, execute
 
 OURS = "FROM pg_stat_activity WHERE application_name = 'converge'"
-
-
-@pytest.fixture
-def primary():
-    with LocalPostgres(synchronous_standby_names="*", synchronous_commit="off") as running:
-        yield running
-
-
-@pytest.fixture
-def standby(primary):
-    with LocalPostgres() as running:
-        running.crash()
-        shutil.rmtree(running.folder / "data")
-        copy = [primary.programs / "pg_basebackup", "-d", primary.url, "-D", "data", "-R", "-N", "-c", "fast"]
-        subprocess.run(copy, check=True, **running._how)
-        running.start()
-        wait_for(lambda: execute(primary, "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"), "the standby")
-        yield running
 
 
 @pytest.fixture
@@ -76,3 +55,24 @@ def test_a_cancelled_wait_for_the_standby_is_no_success(primary, store):
         write = thread.submit(store.put, "result", 1)
         wait_for(lambda: execute(primary, f"SELECT pg_cancel_backend(pid) {OURS} AND wait_event = 'SyncRep'"), "a wait")
         assert isinstance(write.exception(), OutcomeUnknown)
+
+
+@pytest.mark.soak
+def test_writers_of_different_keys_wait_for_the_standby_side_by_side(primary, standby, store):
+    # A writer waits for the others first if the last mark is a second old.
+    fresh = "SET synchronous_commit = off; UPDATE converge.marks SET written_at = 'infinity'"
+    execute(primary, fresh)
+    with PostgresStore(primary.url, timeout_sec=120) as patient, ThreadPoolExecutor() as threads:
+        cursor = patient.changes()[0]
+        writes = [threads.submit(patient.put, key, 1) for key in "abc"]
+        try:
+            wait_for(lambda: count_waiting(primary, "SyncRep") == 3, "three commits at once")
+            assert patient.changes(cursor) == (cursor, [])
+        finally:
+            standby.start()
+        assert [write.result() for write in writes] == [None] * 3
+        cursor, changes = patient.changes(cursor)
+        assert sorted(change.key for change in changes) == ["a", "b", "c"]
+    with PostgresStore(standby.url, read_only=True) as reader:
+        wait_for(lambda: reader.changes()[0] == cursor, "the marks to reach the standby")
+        assert reader.changes(0)[1][-3:] == changes

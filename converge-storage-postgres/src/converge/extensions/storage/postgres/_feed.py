@@ -20,13 +20,17 @@ __all__ = ["newest_version", "read_feed"]
 
 _HIGHEST = "(SELECT max(version) FROM {schema}.entries)"
 _MARKED = "(SELECT max(version) FROM {schema}.marks)"
-# A crash may have lost the last marks, and no writer is under way until one has noted that. A standby cannot tell.
+# A crash may have lost the last marks, and no writer is under way until one has noted that.
 _MARKED_OR_RESTARTED = f"""CASE WHEN EXISTS (
         SELECT FROM {{schema}}.uptime
         WHERE started_at = pg_postmaster_start_time() AND entries = '{{schema}}.entries'::regclass
     ) THEN {_MARKED} ELSE greatest({_MARKED}, {_HIGHEST}) END"""
+_MARKED_OR_RESTARTED_ANYWHERE = f"""CASE WHEN {{schema}}.has_restarted('{{schema}}')
+    THEN greatest({_MARKED}, {_HIGHEST}) ELSE {_MARKED} END"""  # slower, but a standby accepts it
+_CATCH_UP = "SELECT {schema}.catch_up('{schema}')::text"
 _BOUNDS = "SELECT floor, greatest(floor, {end}) AS newest, format FROM {{schema}}.meta"
-_PAUSES_SEC = (0.0, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064)  # a writer that has died leaves no mark
+_PAUSES_SEC = (0.0, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064)
+_MAX_ROUNDS = 20  # so that a reader ends even if its keys are overwritten without a pause
 # Only one index fits each of these, whatever the statistics say. $1 is the cursor, and $2 the prefix.
 _BY_KEY = "key >= $2 AND key < $2 || decode('ff', 'hex')"
 _BY_VERSION = "position($2 IN key) = 1 AND version > $1 ORDER BY version"
@@ -49,18 +53,48 @@ def read_feed(server: Server, columns: str, cursor: int, prefix: bytes, limit: i
     else:
         search = _BY_VERSION
     query, values = partial(_query, columns, search), (cursor, prefix, limit)
-    newest, rows = _changes(_read(server, query, values), cursor)
-    if not rows or (highest := rows[-1][0]) <= newest:
-        return newest, rows
-    # A lower version may still commit. Leaving these rows out could hide an earlier write of their keys, so wait.
+
+    def read() -> tuple[int, list[Row]]:
+        return _changes(_read(server, query, values), cursor)
+
+    newest, rows = read()
+    for _ in range(_MAX_ROUNDS):
+        if not rows or (highest := rows[-1][0]) <= newest:
+            return newest, rows
+        # A lower version may still commit. Leaving these rows out could hide an earlier write of their keys, so wait.
+        marked, later = _read_until(server, read, highest)
+        if not cursor:  # these reads have no rows for deletions
+            remaining = {row[1] for row in later}
+            rows = [row for row in rows if row[1] in remaining]
+        end = min(marked, highest)
+        latest = {row[1]: row for row in sorted(rows + later) if row[0] <= end}
+        if marked < highest or limit < MAX_INT or not _may_split_batch(newest, rows, later, end):
+            break
+        newest, rows = marked, later
+    return end, sorted(latest.values())[:limit]
+
+
+def _read_until(server: Server, read: Callable[[], tuple[int, list[Row]]], version: int) -> tuple[int, list[Row]]:
+    """Return the first `read` whose feed has reached `version`, or the last one if a writer is stuck."""
     for pause in _PAUSES_SEC:
         time.sleep(pause)
-        newest, later = _changes(_read(server, query, values), cursor)
-        if newest >= highest:
-            break
-    newest = min(newest, highest)
-    latest = {row[1]: row for row in sorted(rows + later) if row[0] <= newest}
-    return newest, sorted(latest.values())[:limit]
+        newest, rows = read()
+        if newest >= version:
+            return newest, rows
+    if not server.is_read_only:
+        server.read(_CATCH_UP)
+    return read()
+
+
+def _may_split_batch(newest: int, rows: list[Row], later: list[Row], end: int) -> bool:
+    """Whether a batch that committed between two reads may have lost a row to a write after `end`.
+
+    The versions of a batch are consecutive, so one of its other rows would be next to a version that neither read has.
+    """
+    early = {row[0] for row in rows}
+    late = {row[0] for row in later if row[0] <= end} - early
+    known = early | late | {newest}
+    return any(version - 1 not in known or version + 1 not in known for version in late)
 
 
 def _changes(rows: list[Row], cursor: int) -> tuple[int, list[Row]]:
@@ -72,8 +106,8 @@ def _changes(rows: list[Row], cursor: int) -> tuple[int, list[Row]]:
 def _read(server: Server, query: Callable[[str], str], values: Sequence[bytes | int]) -> list[Row]:
     """Return the rows of a `query` of the bounds. If another process has migrated the store meanwhile, read again."""
     has_marks = server.format >= MARKS_FORMAT
-    end = _HIGHEST if not has_marks else _MARKED if server.is_read_only else _MARKED_OR_RESTARTED
-    rows = server.read(query(_BOUNDS.format(end=end)), values)
+    marked = _MARKED_OR_RESTARTED_ANYWHERE if server.is_read_only else _MARKED_OR_RESTARTED
+    rows = server.read(query(_BOUNDS.format(end=marked if has_marks else _HIGHEST)), values)
     if rows and not has_marks and rows[0][2] >= MARKS_FORMAT and server.has_format(MARKS_FORMAT):
         return _read(server, query, values)
     return rows

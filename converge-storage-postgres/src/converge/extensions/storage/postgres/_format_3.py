@@ -8,8 +8,14 @@ __all__ = ["FORMAT_3"]
 _TABLES = """
 SELECT pg_advisory_xact_lock({lock_class}, '{schema}.entries'::regclass::oid::integer);  -- as older writers do
 
--- A write of format 2 that waits for this migration would choose its own versions. Now it fails instead.
+-- A write of format 2 that waits for this migration would choose its own versions. It reads `continuity` first, and
+-- now gets an error after which its client repeats the call.
 ALTER TABLE {schema}.continuity RENAME TO uptime;
+CREATE FUNCTION {schema}.ask_for_repeat(OUT started_at timestamptz, OUT entries oid) LANGUAGE plpgsql AS $$
+BEGIN
+    RAISE lock_not_available USING MESSAGE = 'the store was migrated during this write; repeat it';
+END $$;
+CREATE VIEW {schema}.continuity AS SELECT * FROM {schema}.ask_for_repeat();
 
 -- Older processes read the feed up to the highest version. So writers take turns while any may be running.
 ALTER TABLE {schema}.meta ADD serial_until timestamptz NOT NULL DEFAULT '-infinity';
@@ -36,10 +42,11 @@ DECLARE
 BEGIN
     FOR given IN
         SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS role, privilege_type AS privilege
-        FROM pg_class, aclexplode(relacl) WHERE oid = '{schema}.entries'::regclass
-            AND privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE')
+        FROM pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner)))  -- the owner may not be who migrates
+        WHERE oid = '{schema}.entries'::regclass AND privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE')
     LOOP
-        EXECUTE 'GRANT ' || given.privilege || ' ON {schema}.marks, {schema}.resting TO ' || given.role;
+        EXECUTE 'GRANT ' || given.privilege || ' ON {schema}.marks, {schema}.resting, {schema}.holds, {schema}.uptime, '
+            || '{schema}.continuity TO ' || given.role;
         IF given.privilege IN ('SELECT', 'UPDATE') THEN
             EXECUTE 'GRANT ' || given.privilege || ' ON {schema}.versions, {schema}.tickets TO ' || given.role;
         END IF;
@@ -159,7 +166,11 @@ BEGIN
                     SELECT wanted IN ({any_version}, coalesce(present, 0)) AND (NOT deletes OR present IS NOT NULL)
                 ) AS verdict (is_accepted)
             ) AS decided;
-            IF accepted > 0 AND ticket IS NULL THEN
+            IF ticket IS NOT NULL THEN  -- since an earlier run, a writer with later versions may have created a key
+                IF (SELECT max(version - 0) FROM entries WHERE key = ANY (keys[low:high])) > newest THEN
+                    RAISE serialization_failure;
+                END IF;
+            ELSIF accepted > 0 THEN
                 SELECT * INTO ticket, newest FROM draw(queue, accepted + cardinality(keys) - high);
                 before := newest - (accepted + cardinality(keys) - high);
             END IF;
@@ -181,9 +192,9 @@ BEGIN
             low := high + 1;
         END LOOP;
         EXIT;
-    EXCEPTION WHEN unique_violation OR deadlock_detected THEN
+    EXCEPTION WHEN unique_violation OR deadlock_detected OR serialization_failure THEN
         -- Another writer has created one of the keys. The next round finds it.
-        IF SQLERRM LIKE '%version%' THEN
+        IF SQLSTATE = '23505' AND SQLERRM NOT LIKE '%entries_pkey%' THEN  -- another index would refuse every round
             RAISE;
         END IF;
     END; END LOOP;
@@ -198,9 +209,9 @@ END $$;
 CREATE FUNCTION {schema}.wake_teams(payload text) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM pg_notify('cvrg' || id, family) FROM (
-        SELECT DISTINCT ON (team) id, family FROM resting
+        SELECT DISTINCT ON (team, family) id, family FROM resting
         WHERE (payload = '' OR position(family IN payload) > 0) AND NOT pg_try_advisory_xact_lock_shared(id)
-        ORDER BY team, since DESC
+        ORDER BY team, family, since DESC
     ) AS woken;
 END $$;
 
@@ -236,6 +247,29 @@ BEGIN
         )
         UPDATE meta SET floor = (SELECT max(version) FROM gone) WHERE floor < (SELECT max(version) FROM gone);
     END IF;
+END $$;
+
+-- Whether the next writer will call `begin_again`. A standby cannot tell, nor plan a statement that names `uptime`.
+CREATE FUNCTION {schema}.has_restarted(place text, OUT answer boolean) LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    answer := false;
+    IF NOT pg_is_in_recovery() THEN
+        EXECUTE 'SELECT NOT EXISTS (SELECT FROM ' || place || '.uptime WHERE started_at = $1 AND entries = $2)'
+            INTO answer USING pg_postmaster_start_time(), (place || '.entries')::regclass::oid;
+    END IF;
+END $$;
+
+-- For a reader that has seen a write beyond the end of the feed: an earlier writer is slow, or this one has died.
+CREATE FUNCTION {schema}.catch_up(place text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    ignored text := set_config('search_path', place || ', pg_temp', true) || set_config('lock_timeout', '2s', true)
+        || set_config('synchronous_commit', 'off', true);
+BEGIN
+    IF NOT has_restarted(place) THEN
+        PERFORM publish(btrim(place, '"'), NULL, '', ticket, newest, newest)
+            FROM draw('entries'::regclass::oid::integer # {lock_class}, 1);
+    END IF;
+EXCEPTION WHEN lock_not_available OR insufficient_privilege THEN  -- the reader gets the feed as far as it goes
 END $$;
 
 -- Two transactions in one round trip. No lock outlasts them, so a client that stalls holds up nobody.
@@ -320,7 +354,14 @@ BEGIN
     );
 END $$;
 
-DROP FUNCTION {schema}.apply, {schema}.apply_batch;
+-- Only a call that began before the migration can still reach this.
+CREATE OR REPLACE FUNCTION {schema}.apply_batch(
+    keys bytea[], vals bytea[], expected bigint[], lanes bytea[], ranks bigint[], ends bigint[],
+    remembered bigint, session_id bigint, write_number bigint
+) RETURNS bigint[] LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM ask_for_repeat();
+END $$;
 """
 
 FORMAT_3 = _TABLES + _WRITING + _OLDER_PROCESSES

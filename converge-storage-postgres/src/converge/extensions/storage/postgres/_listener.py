@@ -76,6 +76,7 @@ class Listener:
         """Signal these notices no more."""
         with self._lock:
             self._open = tuple(each for each in self._open if each is not closed)
+        self.reconsider(at_once=True)
 
     def reconsider(self, *, at_once: bool) -> None:
         """Have the thread compare what it listens to with what is wanted: `at_once`, or after a quiet moment."""
@@ -204,7 +205,6 @@ class _Signals(Notices):
     def close(self) -> None:
         self._listener.remove(self)
         self._notices.close()
-        self.rest(None)
 
 
 def _tag(family: bytes) -> bytes:

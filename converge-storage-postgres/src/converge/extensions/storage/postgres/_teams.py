@@ -30,7 +30,8 @@ UNLISTEN *;
 LISTEN {schema};
 DELETE FROM {schema}.resting WHERE id = {id};
 SELECT pg_notify('cvrg' || id, family) FROM (
-    SELECT id, family FROM {schema}.resting WHERE team = {team} AND NOT pg_try_advisory_xact_lock_shared(id)
+    SELECT id, family FROM {schema}.resting
+    WHERE team = {team} AND family = {family} AND NOT pg_try_advisory_xact_lock_shared(id)
     ORDER BY since DESC LIMIT 1
 ) AS next;
 SELECT pg_advisory_unlock({id});
