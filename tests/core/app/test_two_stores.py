@@ -2,8 +2,10 @@
 
 import asyncio
 import importlib
+import sqlite3
 import sys
 import uuid
+from contextlib import closing
 from itertools import product
 
 import pytest
@@ -104,6 +106,11 @@ async def body(action: str) -> None:
 
 
 @shop.task
+async def forgetful() -> str:
+    return shout.submit("a").id
+
+
+@shop.task
 async def child() -> str:
     return current_call().task_id
 
@@ -153,6 +160,17 @@ async def test_every_kind_of_caller_acts_on_the_store_that_the_app_names(program
             assert await program.deliver.handle(left) == "left."
     assert sorted(task.objective for task in program.shop.tasks.list_tasks()) == sorted(callers)
     assert [task.parent_id for task in program.mail.tasks.list_tasks()] == [None] * 5 * len(callers)
+
+
+async def test_a_result_waits_for_what_its_task_submitted_to_another_store(program, tmp_path):
+    await program.shout.submit("creates the store").stored()
+    async with asyncio.timeout(30), program.shop.workers():
+        with closing(sqlite3.connect(tmp_path / "mail.db")) as other:
+            other.execute("BEGIN IMMEDIATE")
+            handle = program.forgetful.submit()
+            await program.child.submit()  # a later task ends meanwhile
+            assert handle.status() is TaskState.ASSIGNED
+        assert program.mail.tasks.get_task(await handle).objective == "shout"
 
 
 async def test_a_durable_body_is_told_to_use_a_step_for_another_store(program):

@@ -66,7 +66,7 @@ class Program:
         self._store_notice: str | None = None  # for the first run, if the store was found in a folder above
 
     def _check_own(self, agent: object) -> None:
-        if getattr(agent, "_program", None) is not self:
+        if not isinstance(agent, Registered) or agent._program is not self:
             raise TypeError(f"{agent!r:.80} is not of this app; pass what app.add(…) or @app.task has returned")
 
     def _config_file(self) -> Path | None:
