@@ -152,5 +152,5 @@ def test_a_store_is_migrated_once_and_then_refused_by_older_versions(url: str, m
                 return store.get("k")
 
         assert [*hosts.map(write, "abcd")] == [1] * 4
-    with pytest.raises(StoreError, match=r"format 3.*upgrade converge-storage-postgres"):
+    with pytest.raises(StoreError, match=r"format 4.*upgrade converge-storage-postgres"):
         PostgresStore(url)

@@ -11,9 +11,11 @@ import psycopg
 import pytest
 from local_postgres import LocalPostgres
 
+from converge.core.errors import OutcomeUnknown
 from converge.extensions.storage.postgres import PostgresStore
 from converge.testing.store import StoreContract
 from tests.e2e.conftest import wait_for
+from tests.storage_postgres.conftest import begin_write, execute
 
 PGBOUNCER = shutil.which("pgbouncer") or shutil.which("/usr/sbin/pgbouncer")
 pytestmark = [pytest.mark.soak, pytest.mark.skipif(not PGBOUNCER, reason="needs pgbouncer")]
@@ -77,3 +79,15 @@ def test_notices_come_through_the_direct_url(server, pooler, schema):
     ):
         store.put("k", 1)
         assert select([notices], [], [], 30)[0]
+
+
+def test_a_write_that_times_out_leaves_no_lock_on_the_backend(server, pooler, schema):
+    with PostgresStore(f"{pooler}/one", schema=schema) as store:
+        store.put("first", 1)
+        with psycopg.connect(server.url) as slow, PostgresStore(f"{pooler}/one", schema=schema, timeout_sec=1) as hasty:
+            begin_write(slow, schema, "slow")
+            with pytest.raises(OutcomeUnknown):
+                hasty.put("k", 1)
+            assert [change.key for change in store.changes(0)[1]] == ["first"]
+        assert [change.key for change in store.changes(0)[1]] == ["first", "slow", "k"]
+        assert execute(server, "SELECT objid FROM pg_locks WHERE locktype = 'advisory'") == []
