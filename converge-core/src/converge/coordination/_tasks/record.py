@@ -417,6 +417,11 @@ class TaskRecord(_WithRules):
         """Return the history, without entries that this version cannot read."""
         return [event for entry in self.history for event in _events(entry)]
 
+    def deaths(self) -> int:
+        """Return how many processes have died with this task since it last made progress."""
+        recent = takewhile(lambda each: each.event not in ("resumed", "restarted", "waiting"), reversed(self.events()))
+        return sum(event.reason == _PROCESS_DIED for event in recent)
+
     def failed_attempt(self) -> FailedAttempt:
         """Return the attempt that has just failed."""
         last = self.events()[-1]
@@ -700,8 +705,7 @@ class TaskRecord(_WithRules):
         The pause is twice as long each time, and differs from those of the tasks that were held with this one.
         """
         self._check_claimant(agent_id, attempt)
-        recent = takewhile(lambda each: each.event not in ("resumed", "restarted", "waiting"), reversed(self.events()))
-        deaths = sum(event.reason == _PROCESS_DIED for event in recent)
+        deaths = self.deaths()
         if deaths + 1 >= _MAX_DEATHS:
             error = f"the process that worked on it died {deaths + 1} times"
             return self._end(_FAILED, "expired", now, error=error)

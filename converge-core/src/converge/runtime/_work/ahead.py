@@ -23,6 +23,7 @@ MAX_WAIT_SEC = 0.5
 """Tasks that have waited this long for a slot are released."""
 
 MAX_AHEAD = 100
+_MIN_LEASE_SEC = 2 * MAX_WAIT_SEC
 _HICCUP_SEC = 0.1  # a busy host delays any job this long now and then, which must not reset the estimate
 _MAX_INPUT_BYTES = 16_384
 _WARM_UP, _MAX_WARM_UP = 16, 4_096  # short jobs before anything is claimed ahead
@@ -41,7 +42,7 @@ def can_wait(record: TaskRecord) -> bool:
         and record.queue is None  # a rate counts its claim as its start
         and rules.start_by == math.inf
         and record.finish_by is None
-        and rules.lease_sec >= 2 * MAX_WAIT_SEC
+        and rules.lease_sec >= _MIN_LEASE_SEC
         and record.input_bytes <= _MAX_INPUT_BYTES
     )
 
@@ -54,6 +55,8 @@ class ClaimsAhead:
         """The tasks that are claimed ahead, or are about to be, and have not started."""
         self.queue: dict[str, tuple[Held, float]] = {}
         """Those whose claim is stored, oldest first, each with the time at which it is overdue."""
+        self.asked_at = math.inf
+        """When the worker asked for the tasks that it is claiming."""
         self._busy_sec = 0.0  # a clock that runs only while a job does, so that waits for the store do not count
         self._ends: deque[float] = deque(maxlen=MAX_AHEAD)  # of the latest short jobs, by that clock
         self._ended_at = -math.inf
@@ -75,6 +78,11 @@ class ClaimsAhead:
         if self._short_jobs < self._warm_up or now - self._ended_at > MAX_WAIT_SEC:
             return 0
         return max(0, len(self._ends) - len(self.queue))
+
+    def end_of_wait(self, now: float) -> float:
+        """Return when the tasks just claimed are overdue. If their commit stalled, a lease may have run out by now."""
+        asked_at, self.asked_at = self.asked_at, math.inf
+        return min(now + MAX_WAIT_SEC, asked_at + _MIN_LEASE_SEC)
 
     def note_job(self, began_at: float, now: float) -> None:
         """Record that a job has ended."""

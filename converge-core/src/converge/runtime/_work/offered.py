@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from converge.runtime._work.source import SourceParts
 
 _MAX_OFFERED = 2**31  # in one turn; `concurrency` may be infinite
+_SUSPECT_SEC = 0.02  # between tasks that were in two crashes, so that a short one is stored before the next starts
 _MAX_LIMITED_SEC = 60.0  # an operator may reset a budget that would never refill
 _log = logging.getLogger("converge.runtime.loop")  # the public name that users configure
 
@@ -66,6 +67,7 @@ class OfferedTasks(TaskSource):
         self._spare: list[TaskRecord] = []  # offered, but waiting for a slot or for a limit
         self._shown: dict[str, tuple[TaskRecord, Task]] = {}
         self._limited_until = -math.inf
+        self._has_suspect = False  # among the tasks to claim is one that may kill the process
         self._allowance = math.inf  # claims in one turn; lowered by limits, so that few offers are kept from others
 
     @property
@@ -259,6 +261,7 @@ class OfferedTasks(TaskSource):
         if not (free or ahead) or not may_find or now < self._limited_until:
             return None
         free = self.slots.reserve(min(free, _MAX_OFFERED))
+        self.slots.ahead.asked_at = now
         self._is_asking = not self._spare
         if self._is_asking:
             self._was_idle = not self._has_backlog
@@ -270,6 +273,8 @@ class OfferedTasks(TaskSource):
         if wanted is None:
             return
         self.slots.ahead.ids.update(task_ids[wanted[0] :])
+        if self._has_suspect:
+            self._limited_until = loop_time() + _SUSPECT_SEC
         if self._is_asking:
             self._held_until = loop_time() + HOLD_SEC
             if task_ids and self._was_idle:
@@ -306,6 +311,10 @@ class OfferedTasks(TaskSource):
             self._take(most, now)
         first = self._spare[:most]
         chosen = [*first[:free], *takewhile(can_wait, first[free:])]
+        suspects = [at for at, record in enumerate(chosen) if record.attempt > 1 and record.deaths() > 1]
+        self._has_suspect = bool(suspects)
+        if len(suspects) > 1:
+            del chosen[suspects[1] :]
         del self._spare[: len(chosen)]
         records = {record.id: record for record in filter(shown, chosen)}
         self._shown = {task.id: (records[task.id], task) for task in self._tasks._as_tasks(records.values())}

@@ -14,7 +14,7 @@ from converge.coordination._tasks.limits import LIMITS
 from converge.core.decisions import Decision, FailTask
 from converge.core.task import TaskState
 from converge.observability.tracing import continuing
-from converge.runtime._work.ahead import AHEAD_SEC, MAX_WAIT_SEC, ClaimsAhead
+from converge.runtime._work.ahead import AHEAD_SEC, ClaimsAhead
 from converge.runtime._work.job import Attempt, current_job
 
 if TYPE_CHECKING:
@@ -97,6 +97,8 @@ class Slots:
         self._reported: set[_Key] = set()  # held until a person or the store has taken the report
         self.left: list[Decision] | None = None
         """While the runtime claims and reports without decisions: those that are left to the worker."""
+        self.ends_task: Callable[[Decision], bool] = lambda _: False
+        """Returns whether only the store can delay the decision of a job, so that its timeout should stop."""
         self._report_timer: asyncio.TimerHandle | None = None
         self._is_report_due = False
         self._is_refill_due = False
@@ -222,7 +224,7 @@ class Slots:
     def hold(self, tasks: Iterable[Held]) -> None:
         """Make `tasks` the held ones: cancel the jobs of others, and start or queue the new ones."""
         held = {(task.id, task.attempt): task for task in tasks}
-        ahead, overdue_at = self.ahead, asyncio.get_running_loop().time() + MAX_WAIT_SEC
+        ahead, overdue_at = self.ahead, self.ahead.end_of_wait(self._clock())
         for key in [key for key in self._jobs if key not in held]:
             self._lose(key)
         ahead.pop([task.id for task, _ in ahead.queue.values() if (task.id, task.attempt) not in held])
@@ -332,14 +334,18 @@ class Slots:
                 job = jobs[0]
                 job.future, job.outer_error = future, sys.exception()
                 current_job.set(job)
-                if "timeout_sec" in job.held.constraints:
+                if timeout := cast("float | None", job.held.constraints.get("timeout_sec")):
                     self._begin_timeout(job.held, 0.0)
                 decision = await self._do(job)
+                if (now := self._clock()) >= slot.overdue_at:
+                    self._take_back(slot)
                 del jobs[0]
                 if not job.is_lost and slot in self.running:
                     del self._jobs[key := (job.held.id, job.held.attempt)]
                     self._ended[key] = decision
-                self.ahead.note_job(began_at, now := self._clock())
+                    if timeout and now - began_at < timeout and self.ends_task(decision):
+                        self._begin_timeout(job.held, math.inf)
+                self.ahead.note_job(began_at, now)
                 began_at = now
                 if jobs and self._report_timer is None:
                     self._report_timer = future.get_loop().call_later(AHEAD_SEC, self._report)

@@ -77,6 +77,8 @@ class TaskSource:
         self._tasks = parts.tasks
         self.view = parts.view
         self.slots = slots
+        if slots is not None and parts.gate is None:
+            slots.ends_task = lambda decision: not parts.decisions.is_forbidden(decision)
         self._held: Sequence[Held] = []
         self.is_committing = False
         """Whether a stop should wait a moment for the end of `look`."""

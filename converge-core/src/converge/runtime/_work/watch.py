@@ -106,7 +106,8 @@ class LoopWatch:
         place = next((f" at {each.filename}:{each.lineno}" for each in filter(_is_own, stack)), "")
         for frame, _ in frames:
             if frame.f_code is asyncio.Handle._run.__code__:  # Python 3.11 has no other way to the running context
-                return _Blocker(_call_in(frame.f_locals["self"]._context), True, place)
+                handle = frame.f_locals["self"]  # None once its callback has returned
+                return _Blocker(None if handle is None else _call_in(handle._context), True, place)
         get_context = getattr(asyncio.current_task(self._loop), "get_context", None)
         return _Blocker(get_context and _call_in(get_context()), get_context is not None, place)
 
