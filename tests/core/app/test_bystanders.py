@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from functools import partial
 
 import pytest
 
@@ -12,6 +13,7 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.policy.safety import ActionPolicy
 from tests.core.app.test_worker import Doing, running
+from tests.core.runtime.conftest import until
 
 
 class Troubled(SQLiteStore):
@@ -86,8 +88,7 @@ async def test_tasks_that_were_in_two_crashes_start_one_by_one():
     ids = tasks.submit_many([Task() for _ in range(6)])
     for _ in range(2):
         for task_id in ids:
-            while not tasks.claim("dead", task_id):
-                await asyncio.sleep(0.01)
+            await until(partial(tasks.claim, "dead", task_id))
         tasks = TaskManager(store)
         tasks.release_orphans("dead")
     await asyncio.sleep(0.5)  # all of their pauses end
