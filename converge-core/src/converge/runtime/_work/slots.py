@@ -334,7 +334,7 @@ class Slots:
                 job = jobs[0]
                 job.future, job.outer_error = future, sys.exception()
                 current_job.set(job)
-                if timeout := cast("float | None", job.held.constraints.get("timeout_sec")):
+                if has_timeout := "timeout_sec" in job.held.constraints:
                     self._begin_timeout(job.held, 0.0)
                 decision = await self._do(job)
                 if (now := self._clock()) >= slot.overdue_at:
@@ -343,7 +343,7 @@ class Slots:
                 if not job.is_lost and slot in self.running:
                     del self._jobs[key := (job.held.id, job.held.attempt)]
                     self._ended[key] = decision
-                    if timeout and now - began_at < timeout and self.ends_task(decision):
+                    if has_timeout and now - began_at < _timeout_of(job.held) and self.ends_task(decision):
                         self._begin_timeout(job.held, math.inf)
                 self.ahead.note_job(began_at, now)
                 began_at = now
@@ -422,3 +422,7 @@ class Slots:
     def _begin_timeout(self, task: Held, seconds: float) -> None:
         if self._context.tasks is not None:
             self._context.tasks.begin_in(self._agent.id, task.id, seconds)  # a renewal comes before it can run out
+
+
+def _timeout_of(task: Held) -> float:
+    return cast("float | None", task.constraints["timeout_sec"]) or math.inf
