@@ -2,12 +2,12 @@
 
 import asyncio
 import importlib
-import sqlite3
 import sys
 import uuid
 from contextlib import closing
 from itertools import product
 
+import apsw
 import pytest
 
 from converge.app import TaskFailed
@@ -165,10 +165,12 @@ async def test_every_kind_of_caller_acts_on_the_store_that_the_app_names(program
 async def test_a_result_waits_for_what_its_task_submitted_to_another_store(program, tmp_path):
     await program.shout.submit("creates the store").stored()
     async with asyncio.timeout(30), program.shop.workers():
-        with closing(sqlite3.connect(tmp_path / "mail.db")) as other:
+        with closing(apsw.Connection(str(tmp_path / "mail.db"))) as other:  # sqlite3 would share no lock with it
+            other.set_busy_timeout(10_000)
             other.execute("BEGIN IMMEDIATE")
             handle = program.forgetful.submit()
-            await program.child.submit()  # a later task ends meanwhile
+            for _ in range(3):  # later tasks end meanwhile
+                await program.child.submit()
             assert handle.status() is TaskState.ASSIGNED
         assert program.mail.tasks.get_task(await handle).objective == "shout"
 

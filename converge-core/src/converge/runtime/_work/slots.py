@@ -425,4 +425,5 @@ class Slots:
 
 
 def _timeout_of(task: Held) -> float:
-    return cast("float | None", task.constraints["timeout_sec"]) or math.inf
+    seconds = task.constraints["timeout_sec"]
+    return seconds if isinstance(seconds, int | float) else math.inf
