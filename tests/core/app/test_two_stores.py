@@ -3,8 +3,9 @@
 import asyncio
 import importlib
 import sys
+import threading
 import uuid
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import product
 
 import apsw
@@ -12,6 +13,7 @@ import pytest
 
 from converge.app import TaskFailed
 from converge.core.task import TaskState
+from converge.extensions.storage.sqlite import SQLiteStore
 
 PROGRAM = """
 import asyncio
@@ -196,3 +198,30 @@ async def test_a_subtask_keeps_its_parent_if_its_app_names_the_same_store_or_non
             handle = getattr(program, parent).submit(name)
             subtask = program.shop.tasks.get_task(await handle)
             assert (subtask.parent_id, subtask.state) == (handle.id, TaskState.COMPLETED), (parent, name)
+
+
+@pytest.mark.parametrize(
+    ("caller", "argument"), [("forgetful", ()), ("coroutine_parent", ("respelled",)), ("body", ("submit",))]
+)
+async def test_the_first_call_to_another_app_does_not_use_its_store_on_the_event_loop(
+    program, monkeypatch, caller, argument
+):
+    on_loop = []
+
+    def spy(name):
+        method = getattr(SQLiteStore, name)
+
+        def noted(store, *args, **kwargs):
+            if threading.current_thread() is threading.main_thread():
+                on_loop.append(name)
+            return method(store, *args, **kwargs)
+
+        monkeypatch.setattr(SQLiteStore, name, noted)
+
+    async with asyncio.timeout(30), program.shop.workers():
+        spy("__init__")
+        spy("get_versioned")
+        with suppress(TaskFailed):
+            await getattr(program, caller).submit(*argument)
+        assert on_loop == []
+    assert [task.parent_id for task in program.mail.tasks.list_tasks()] == [None] * (caller == "forgetful")

@@ -449,7 +449,7 @@ async def _ended(wanted: Awaitable[R]) -> tuple[R] | SystemExit | KeyboardInterr
 
 
 def _function_of(source: Registered) -> object:
-    return getattr(source, "_function", source)
+    return source._function or source
 
 
 def _plugin_for(agent: object) -> str | None:

@@ -11,10 +11,9 @@ import weakref
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from converge.app._background import BackgroundLoop, at_exit, call_here, has_green_threads, running_loop
-from converge.app._endings import GiveUp
 from converge.app._handle import Handle
 from converge.app._options import request_of
 from converge.app._protection import is_cleaning_up, is_interrupted, is_shielded
@@ -39,11 +38,12 @@ if TYPE_CHECKING:
 
     from converge.app._typed_function import TypedFunction
     from converge.coordination._tasks.waiting import TaskWaits
-    from converge.coordination.task_manager import Move, MoveResult, TaskManager
+    from converge.coordination.task_manager import Move, MoveResult, SubmitMove, TaskManager
     from converge.core.agent import Agent
     from converge.core.plain import Plain
     from converge.core.store import Store
     from converge.core.task import Task, TaskState
+    from converge.runtime.context import AgentContext
 
 __all__ = ["Client", "NotOpen", "block_agent", "in_event_loop"]
 
@@ -78,6 +78,7 @@ class Client:
     def __init__(self, open_store: Callable[[], Store], names_store: Callable[[], bool] = bool) -> None:
         self._names_store = names_store
         self._is_own: weakref.WeakKeyDictionary[TaskManager, bool] = weakref.WeakKeyDictionary()  # of jobs
+        self._unlocated: dict[str, AgentContext] = {}  # the submitter of each task that came before that was known
         self._is_own_agent: dict[str, bool] = {}  # the same in a task process, by the agent of the job
         self.keeps_tasks = False
         """Whether the program was interrupted, so that what it waited for stays in the store."""
@@ -166,11 +167,6 @@ class Client:
         if (replay := current_replay.get()) is not None:
             from converge.app._durable.subtasks import Subtask  # as above
 
-            if self._is_in_other_store():
-                raise GiveUp(
-                    f"{task.required_capabilities[0]} belongs to an app on {self.store!r}, so it cannot be a subtask "
-                    f"of a durable task in {replay.writer.tasks.store!r}; submit it in a step"
-                )
             return Subtask(replay, self, task, convert, typed)
         self.submit(task)
         return Handle(self, task, convert)
@@ -210,7 +206,7 @@ class Client:
             self._check_place()
             call = current_call()
             protection = {"protected": True} if is_cleaning_up() or is_shielded() else {}
-            is_elsewhere = self._is_in_other_store()  # where its parent is unknown
+            is_elsewhere = self.is_in_other_store()  # where its parent is unknown
             for task in tasks:
                 inherit_budgets(task, call.budgets)
                 if call.task_id is not None and "parent" not in task.constraints:
@@ -233,8 +229,10 @@ class Client:
                 pack_request({"inputs": task.inputs})  # raises now for what is too deep for a record
         loop, traceparent = running_loop(), get_current_traceparent()
         writes = [Write(task, SubmitMove(task, traceparent), loop, is_submission=True) for task in tasks]
-        self._writes.add(writes, self._route())
-        if (attempt := Attempt.current()) is not None and self.job_agent() is None:
+        if (context := self._unlocated_job()) is not None:
+            self._unlocated.update({task.id: context for task in tasks})
+        self._writes.add(writes, self._background_route if context else self._route())
+        if (attempt := Attempt.current()) is not None and (context or self.job_agent() is None):
             attempt.writes_elsewhere += (partial(self._writes.confirm, writes),)
         for write in writes:
             self._submitted[write.task.id] = write
@@ -281,7 +279,13 @@ class Client:
         return Route((node, node.loop, tasks), start, lambda moves: node.tasks(tasks).batcher.carry_out(moves))
 
     async def _carry_out(self, moves: Callable[[], Sequence[Move]]) -> list[MoveResult]:
-        results = self.tasks.carry_out(moves())
+        tasks, wanted = self.tasks, moves()
+        for move in wanted if self._unlocated else ():
+            if (context := self._unlocated.get(move.task_id)) is not None:
+                if not self._is_at_home(context):
+                    cast("SubmitMove", move).task.constraints.pop("parent", None)
+                del self._unlocated[move.task_id]
+        results = tasks.carry_out(wanted)
         self._expect_workers()
         return results
 
@@ -293,6 +297,9 @@ class Client:
 
     async def wait(self, task: Task, write: Write | None) -> Task:
         """Wait for the task to end, and return it. Raises `NotStored` if its `write` fails."""
+        if task.id in self._unlocated:
+            await self.stored(write)
+        await self.locate()
         agent, parent = self.job_agent(), _own_parent(task)
         is_protected = parent is not None and is_shielded()
         if parent is not None and is_protected:
@@ -502,30 +509,51 @@ class Client:
     # -- who is calling
 
     def job_agent(self) -> Agent | None:
-        """Return the agent of the running job, unless that job belongs to another store than this app."""
+        """Return the agent of the running job, unless that job belongs to another store than this app.
+
+        In an event loop it is also None for as long as only the store can tell; see `locate`.
+        """
         job = AgentJob.current()
         if job is None:
             return None
         context = job.agent._context
         if context is None or context.tasks is None or context.tasks is self._tasks or not self._names_store():
             return job.agent
+        return job.agent if self._unlocated_job() is None and self._is_at_home(context) else None
+
+    async def locate(self) -> None:
+        """Find out, in a thread, whether the running job belongs to the store of this app."""
+        if (context := self._unlocated_job()) is not None:
+            compare = partial(call_in_thread, "converge-open", partial(self._is_at_home, context))
+            attempt = Attempt.current()
+            await (compare() if attempt is None else outlast_outage(attempt.held.id, compare))
+
+    def _unlocated_job(self) -> AgentContext | None:
+        """Return the context of the running job, if finding out whose store it has would block this event loop."""
+        context = job.agent._context if self._names_store() and (job := AgentJob.current()) else None
+        if context is None or context.tasks is None or context.tasks is self._tasks or context.tasks in self._is_own:
+            return None
+        return context if in_event_loop() and (self._tasks is None or self._tasks.blocking) else None
+
+    def _is_at_home(self, context: AgentContext) -> bool:
+        assert context.tasks is not None  # the callers have checked
         if (is_own := self._is_own.get(context.tasks)) is None:
             is_own = self._is_own[context.tasks] = is_same_store(self.store, context.tasks.store, context.node.id)
-        return job.agent if is_own else None
+        return is_own
 
     def note_worker_on(self, tasks: TaskManager) -> None:
         """Note that a worker of this app runs on `tasks`, as a config may say, whichever store the app names."""
         self._is_own[tasks] = True
 
-    def _is_in_other_store(self) -> bool:
+    def is_in_other_store(self) -> bool:
+        """Return whether the running job is known to belong to another store. Store errors propagate."""
         if AgentJob.current() is not None:
-            return self.job_agent() is None
+            return self._unlocated_job() is None and self.job_agent() is None
         if not isinstance(current_job.get(), RemoteJob) or not self._names_store():
             return False
         call = current_call()  # a task process does not know the store of its job, so it looks for the task
         if call.task_id is not None and call.agent_id not in self._is_own_agent:
-            with suppress(StoreError, OSError):  # the write that follows reports an outage
-                self._is_own_agent[call.agent_id] = self.tasks.get_task(call.task_id) is not None
+            self._is_own_agent[call.agent_id] = self.tasks.get_task(call.task_id) is not None
         return not self._is_own_agent.get(call.agent_id, True)
 
     def check_can_await(self, call: str) -> None:
@@ -533,8 +561,9 @@ class Client:
         if not in_event_loop() and (AgentJob.current() is not None or _in_tool()):
             raise RuntimeError(f"a plain function cannot wait for {call}(…); write `async def`, and `await {call}(…)`")
 
-    def require_agent(self) -> Agent:
+    async def require_agent(self) -> Agent:
         """Return the agent that sends messages from this context and event loop. Raises `NotOpen` if there is none."""
+        await self.locate()
         loop, job = running_loop(), self.job_agent()
         if job is not None and job.context.node.loop is loop:
             return job

@@ -162,6 +162,7 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         self._constraints |= limit_constraints(self.name, self.typed, limits)
         check(self._constraints, self.name)
         self._timetable = None
+        self._is_scheduled = schedule is not None
         if schedule is not None:
             self.typed.to_inputs((), {})  # raises when it needs arguments
             self._timetable = Timetable(self.name, schedule, lambda key: self._task({}, key), overlaps=concurrency != 1)
@@ -342,7 +343,8 @@ class FunctionWorker(Worker):
         self.capabilities = [Capability(self.name, constraints={PARAMETERS: function.describe()})]
         self._function = function
         self._client = None if own is None else own._client
-        self._hooks, self._isolation = (TaskHooks(), None) if own is None else (own._hooks, own._isolation)
+        self._hooks: TaskHooks = TaskHooks() if own is None else own._hooks
+        self._isolation = None if own is None else own._isolation
         self._reference = None if function.is_async or self._isolation == "thread" else reference_of(source)
         if self._reference is None and self._isolation == "process":
             raise TypeError(f"{self.name}: no process can import it; make it a global of a module, or remove isolation")

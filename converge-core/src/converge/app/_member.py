@@ -54,13 +54,14 @@ class Member(Worker):
         return [*(job.result() for job in done), *super().decide(messages, tasks)]
 
     _standard_decide = decide
+    _answers: set[asyncio.Task[Decision]] = set()  # noqa: RUF012  # `bind` gives each its own
 
     def bind(self, context: AgentContext | None) -> None:
         """Set the context like `Worker.bind`, and cancel the answers of an earlier start."""
         super().bind(context)
-        for job in getattr(self, "_answers", ()):
+        for job in self._answers:
             job.cancel()
-        self._answers: set[asyncio.Task[Decision]] = set()
+        self._answers = set()
 
     def _way_to_answer(self, kind: str) -> str:
         if not self._has_standard_turns():  # its `decide` may look at the calls, or at the decisions

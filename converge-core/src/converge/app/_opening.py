@@ -93,6 +93,7 @@ class Opening:
         self, *, works: bool, ended: asyncio.Event | None = None, request: StopRequest | None = None
     ) -> AsyncIterator[None]:
         """Keep the app open during the block. See `embedded`. Raises `NotStored` at its end for unwritten tasks."""
+        await self._client.locate()
         client, loop, job = self._client, asyncio.get_running_loop(), self._client.job_agent()
         if not works and job is not None and job.context.node.loop is loop:  # a job must not keep its workers running
             yield

@@ -244,7 +244,7 @@ class _Runner:
 
 def _hooks_of(function: object, origins: list[list[Any]]) -> TaskHooks:
     """Return the hooks of the function's app, after importing the modules of those that it does not have yet."""
-    hooks = getattr(function, "_hooks", None) or TaskHooks()
+    hooks = (function._hooks if isinstance(function, AppFunction) else None) or TaskHooks()
     names = [name for name, _, _ in origins]
     for name, origin, module in origins:
         if name in hooks.arrange(names):

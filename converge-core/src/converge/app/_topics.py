@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
     from converge.app._client import Client
     from converge.app._functions import TaskOptions
-    from converge.app._hooks import TaskHooks
     from converge.coordination.task_manager import TaskManager
     from converge.core.decisions import Decision
     from converge.core.identity import Identity
@@ -109,7 +108,7 @@ class AppTopic(Generic[_E]):
         is_step = current_replay.get() is not None
 
         async def send() -> None:
-            agent, message = self._client.require_agent(), Message(topics=[self._topic], payload=payload)
+            agent, message = await self._client.require_agent(), Message(topics=[self._topic], payload=payload)
             if is_step:  # one that was in flight runs again, and must not make a second task
                 message = message.evolve(id=current_call().once_key)
             tasks = agent.context.tasks or self._client.tasks
@@ -154,8 +153,7 @@ class _Tasks(Registered):
         self._task = TaskFunction[Any, Any, Any](topic._client, function, **options)
 
     def agent(self, identity: Identity) -> Agent:
-        hooks: TaskHooks | None = getattr(self._program, "_hooks", None)
-        self._task._hooks = hooks or self._task._hooks
+        self._task._hooks = self._program._hooks or self._task._hooks
         worker = self._task.agent(identity)
         worker._subscribe = self._subscribe
         return worker

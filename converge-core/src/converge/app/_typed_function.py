@@ -245,6 +245,7 @@ class AppFunction(Registered, Generic[P, C_co]):
     """A function with a decorator of `App`. It can be called as before."""
 
     __qualname__: str
+    _function: Callable[P, C_co]
 
     def __init__(self, function: Callable[P, C_co]) -> None:
         typed = TypedFunction(function)

@@ -34,7 +34,12 @@ class Registered:
     """Whether it does nothing but tasks, so that more copies of it add capacity and nothing else."""
     _was_copied = False
     """Whether `--processes` copied it in version 0.1, whatever else it does."""
+    _hooks: Any = None
+    """The `TaskHooks` around its calls."""
+    _function: Any = None
+    """What defines it, if that is a function which it wraps."""
     _keeps_identity = False
+    _is_scheduled = False
     _twin_warning: str | None = None
     """What to log when it runs on another machine too."""
 
@@ -54,6 +59,9 @@ class Registered:
 
 class Program:
     """The agents, pools and settings of the module with the globals `scope`. `tables` are as in a config file."""
+
+    _hooks: Any = None
+    """The `TaskHooks` of an app."""
 
     def __init__(self, scope: Mapping[str, Any], store: Store | str | None, tables: dict[str, Any]) -> None:
         file = scope.get("__file__")

@@ -26,7 +26,7 @@ def retire_removed_schedules(config: Config, store: Store) -> None:
         present = {
             name: program._module if source.__module__ == "__main__" else source.__module__
             for name, source in program._registered.items()
-            if getattr(source, "_timetable", None) is not None
+            if source._is_scheduled
         }
         known: Any = records.get(key) or {}
         if present.items() - known.items():

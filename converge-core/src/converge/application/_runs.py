@@ -201,7 +201,9 @@ def _digests(config: Config) -> dict[str, str]:
 
 
 def _settings_of(agent: AgentConfig) -> dict[str, object]:
-    return attrs.asdict(attrs.evolve(agent, count=1, place=""), filter=attrs.filters.exclude("source", "home"))
+    unset = ["identity"] if agent.identity is None else []  # so that the digest is that of a release without this key
+    left_out = attrs.filters.exclude("source", "home", *unset)
+    return attrs.asdict(attrs.evolve(agent, count=1, place=""), filter=left_out)
 
 
 def _text_of(value: object) -> str:

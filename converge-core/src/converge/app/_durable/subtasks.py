@@ -93,6 +93,11 @@ class Subtask(Handle[R_co]):
     async def _attach(self) -> None:
         replay, writer = self._replay, self._replay.writer
         entry, constraints = replay.entries.get(self._call.slot), self._task.constraints
+        await self._client.locate()
+        if self._client.is_in_other_store():
+            own, other = writer.tasks.store, self._client.store
+            problem = f"belongs to an app on {other!r}, so it cannot be a subtask of a durable task in {own!r}"
+            raise GiveUp(f"{self._call.name} {problem}; submit it in a step")
         if entry is None:
             await replay.admit(self._call)
             replay.record(self._call, task=self._task.id)

@@ -112,8 +112,7 @@ class DecisionRunner:
 
     def is_forbidden(self, decision: Decision) -> bool:
         """Return whether the executor is known to refuse `decision`, so that nobody need be asked about it."""
-        forbids = getattr(self._executor, "_forbids", None)
-        return forbids is not None and bool(forbids(decision))
+        return isinstance(self._executor, StandardExecutor) and self._executor._forbids(decision)
 
     async def execute_for_job(self, decision: Decision, *, may_wait: bool = False) -> Outcome:
         """Execute a decision of a job, beside the turns. Unless it `may_wait`, a journal has asked for any approval."""
