@@ -13,11 +13,14 @@ from abc import ABC, abstractmethod
 from collections import OrderedDict
 from contextlib import suppress
 from enum import Enum
+from operator import itemgetter
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Self
 
 from converge.core._store.lanes import FeedLanes, LaneEntry, Lanes, lane_of
 from converge.core._store.notices import FileNotices, Notices, Notifier, as_of_now, narrowed
 from converge.core._store.packing import CheckedWrites
+from converge.core._store.tags import tags_of
+from converge.core._store.tally import FeedTally, Tally
 from converge.core._store.updates import resolve
 from converge.core.errors import (
     CursorExpired,
@@ -45,6 +48,7 @@ __all__ = [
     "Notices",
     "Notifier",
     "Store",
+    "Tally",
     "VersionedStore",
     "Write",
     "as_of_now",
@@ -53,6 +57,7 @@ __all__ = [
     "check_key",
     "lane_of",
     "pack_writes",
+    "tags_of",
     "update",
     "versioned",
 ]
@@ -105,20 +110,22 @@ def check_key(key: str) -> str:
     return key
 
 
-def pack_writes(writes: Iterable[Write]) -> list[tuple[bytes, bytes, int, bytes, int]]:
-    """Return the key, msgpack, expected version, lane (b"" for none) and rank of each write. For store authors.
+def pack_writes(writes: Iterable[Write]) -> list[tuple[bytes, bytes, int, bytes, int, bytes]]:
+    """Return the key, msgpack, expected version, lane, rank and tag of each write, with b"" for no lane or no tag.
 
-    Raises like `check_item`. It is faster than `pack` for the writes of tasks, so pass `writes` on as they came.
+    For store authors. Raises like `check_item`. It is faster than `pack` for the writes of tasks, so pass `writes` on
+    as they came.
     """
     if type(writes) is CheckedWrites:
         with suppress(TypeError, UnicodeEncodeError):  # explained below
             rows = writes.packed()
-            if max([len(row[0]) for row in rows], default=0) <= MAX_KEY_BYTES:
+            if max(map(len, map(itemgetter(0), rows)), default=0) <= MAX_KEY_BYTES:
                 return rows
     rows = []
     for key, value, expected in writes:
         packed, (lane, rank) = pack(value), lane_of(value) or ("", 0)
-        rows.append((check_key(key).encode(), packed, expected, lane.encode(), rank))
+        raw, tag = check_key(key).encode(), tags_of([(key, value)])[0] if lane else b""
+        rows.append((raw, packed, expected, lane.encode(), rank, tag))
     return rows
 
 
@@ -308,6 +315,13 @@ class VersionedStore(Store):
         """
         with _locks_lock:
             return _lanes.setdefault((id(self), prefix), FeedLanes(self, prefix))
+
+    def tally(self) -> Tally:
+        """Return the counts of its tasks. Does no I/O.
+
+        This default reads all tasks once, and keeps an entry for each in memory. A database overrides it.
+        """
+        return FeedTally(self)
 
     @abstractmethod
     def changes(self, cursor: int | None = None, prefix: str = "") -> tuple[int, list[Change]]:

@@ -36,6 +36,15 @@ CREATE UNLOGGED TABLE {schema}.resting (
     id bigint PRIMARY KEY, team text NOT NULL, family text NOT NULL, since timestamptz NOT NULL
 ) WITH (vacuum_truncate = off);
 
+-- The sum over all sessions is the number of tasks with a tag. Each writes its own rows, so none waits for another.
+ALTER TABLE {schema}.entries ADD tag bytea;
+CREATE INDEX entries_untagged ON {schema}.entries ((version + 1))
+    WHERE tag IS NULL AND lane IS NOT NULL AND substr(key, 1, 5) = 'task:';
+CREATE TABLE {schema}.tally (
+    session bigint, tag bytea, present bigint NOT NULL, arrived bigint NOT NULL, written_at timestamptz NOT NULL,
+    PRIMARY KEY (session, tag)
+) WITH (fillfactor = 50, vacuum_truncate = off);
+
 DO $$
 DECLARE
     given record;
@@ -46,7 +55,7 @@ BEGIN
         WHERE oid = '{schema}.entries'::regclass AND privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE')
     LOOP
         EXECUTE 'GRANT ' || given.privilege || ' ON {schema}.marks, {schema}.resting, {schema}.holds, {schema}.uptime, '
-            || '{schema}.continuity TO ' || given.role;
+            || '{schema}.continuity, {schema}.tally TO ' || given.role;
         IF given.privilege IN ('SELECT', 'UPDATE') THEN
             EXECUTE 'GRANT ' || given.privilege || ' ON {schema}.versions, {schema}.tickets TO ' || given.role;
         END IF;
@@ -101,10 +110,32 @@ BEGIN
     END IF;
 END $$;
 
--- An empty value deletes its key, and an empty lane is none. A result is NULL where nothing was written.
+CREATE FUNCTION {schema}.count_tag(session_id bigint, changed bytea, change bigint) RETURNS text
+LANGUAGE plpgsql STRICT AS $$
+BEGIN
+    INSERT INTO tally VALUES (session_id, changed, change, greatest(change, 0), now())
+        ON CONFLICT (session, tag) DO UPDATE SET {add_to_tally};
+    RETURN '';
+END $$;
+
+-- Add the rows that have been idle to those of no session, and their arrivals to the first part of their tag.
+CREATE FUNCTION {schema}.fold_tally() RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    WITH gone AS (
+        DELETE FROM tally WHERE ctid = ANY (ARRAY(
+            SELECT ctid FROM tally WHERE session >= 0 AND written_at < now() - interval '10 s' FOR UPDATE SKIP LOCKED
+        )) RETURNING *
+    )
+    INSERT INTO tally SELECT -1, part.tag, sum(part.present), sum(part.arrived), now() FROM gone, LATERAL (
+        VALUES (tag, present, 0), (substr(tag, 1, position(decode('1e', 'hex') IN tag) - 1), 0, arrived)
+    ) AS part (tag, present, arrived) GROUP BY part.tag ON CONFLICT (session, tag) DO UPDATE SET {add_to_tally};
+    DELETE FROM tally WHERE session = -1 AND present = 0 AND arrived = 0;
+END $$;
+
+-- An empty value deletes its key, and an empty lane or tag is none. A result is NULL where nothing was written.
 -- `ends` divides the arrays into runs in which no key occurs twice.
 CREATE FUNCTION {schema}.apply_writes(
-    keys bytea[], vals bytea[], expected bigint[], lanes bytea[], ranks bigint[], ends bigint[],
+    keys bytea[], vals bytea[], expected bigint[], lanes bytea[], ranks bigint[], tags bytea[], ends bigint[],
     session_id bigint, write_number bigint, OUT results bigint[], OUT ticket bigint, OUT newest bigint
 ) LANGUAGE plpgsql
 SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
@@ -115,7 +146,9 @@ DECLARE
     is_continuous boolean;
     is_serial boolean;
     mark record;
+    stored record;
     addresses tid[];
+    old_tags bytea[];
     places bigint[];
     accepted bigint;
     before bigint;
@@ -143,26 +176,52 @@ BEGIN
     END IF;
 
     LOOP BEGIN
+        results := NULL;
+        ticket := NULL;
+        -- Starting the two statements for a batch costs more than all of this: see single submits in docs/capacity.md.
+        IF cardinality(keys) = 1 THEN
+            SELECT ctid, tag, CASE WHEN value IS NOT NULL THEN version END AS present INTO stored FROM entries
+                WHERE key = keys[1] AND (expected[1] <= 0 OR version - 0 = expected[1]) FOR UPDATE;
+            IF expected[1] IN ({any_version}, coalesce(stored.present, 0))
+                AND (vals[1] <> '' OR stored.present IS NOT NULL)
+            THEN
+                mark := draw(queue, 1);
+                ticket := mark.ticket;
+                newest := mark.newest;
+                IF stored.ctid IS NULL THEN
+                    INSERT INTO entries
+                        VALUES (keys[1], newest, vals[1], nullif(lanes[1], ''), ranks[1], nullif(tags[1], ''));
+                ELSE
+                    UPDATE entries SET version = newest, value = nullif(vals[1], ''), lane = nullif(lanes[1], ''),
+                        rank = ranks[1], tag = nullif(tags[1], '') WHERE ctid = stored.ctid;
+                END IF;
+                IF stored.tag IS DISTINCT FROM nullif(tags[1], '') THEN
+                    ignored := count_tag(session_id, stored.tag, -1);
+                    ignored := count_tag(session_id, nullif(tags[1], ''), 1);
+                END IF;
+            END IF;
+            results := ARRAY[CASE WHEN ticket IS NOT NULL THEN newest END];
+            EXIT;
+        END IF;
+
         -- Rows are locked in one order, and before the ticket is drawn: later tickets never wait for a row.
         IF cardinality(ends) > 1 THEN
             PERFORM FROM entries WHERE key = ANY (keys) ORDER BY key FOR UPDATE;
         END IF;
-        results := NULL;
-        ticket := NULL;
         low := 1;
         FOREACH high IN ARRAY ends LOOP
-            SELECT array_agg(address ORDER BY n), array_agg(place ORDER BY n), count(place)
-            INTO addresses, places, accepted FROM (
-                SELECT n, address, CASE WHEN is_accepted
+            SELECT array_agg(address ORDER BY n), array_agg(place ORDER BY n), array_agg(tag ORDER BY n), count(place)
+            INTO addresses, places, old_tags, accepted FROM (
+                SELECT n, address, tag, CASE WHEN is_accepted
                     THEN count(*) FILTER (WHERE is_accepted) OVER (ORDER BY n ROWS UNBOUNDED PRECEDING) END AS place
                 FROM (
                     SELECT key, value = '' AS deletes, wanted, n
                     FROM unnest(keys[low:high], vals[low:high], expected[low:high])
                         WITH ORDINALITY AS item (key, value, wanted, n) ORDER BY key
                 ) AS item LEFT JOIN LATERAL (
-                    SELECT ctid AS address, CASE WHEN value IS NOT NULL THEN version END AS present
+                    SELECT ctid AS address, tag, CASE WHEN value IS NOT NULL THEN version END AS present
                     FROM entries WHERE key = item.key AND (wanted <= 0 OR version - 0 = wanted) LIMIT 1 FOR UPDATE
-                ) AS stored ON true, LATERAL (
+                ) AS locked ON true, LATERAL (
                     SELECT wanted IN ({any_version}, coalesce(present, 0)) AND (NOT deletes OR present IS NOT NULL)
                 ) AS verdict (is_accepted)
             ) AS decided;
@@ -175,17 +234,25 @@ BEGIN
                 before := newest - (accepted + cardinality(keys) - high);
             END IF;
             WITH items AS (
-                SELECT key, nullif(value, '') AS value, nullif(lane, '') AS lane, rank, address,
-                    before + place AS version
-                FROM unnest(keys[low:high], vals[low:high], lanes[low:high], ranks[low:high], addresses, places)
-                    AS item (key, value, lane, rank, address, place)
+                SELECT key, nullif(value, '') AS value, nullif(lane, '') AS lane, rank, nullif(tag, '') AS tag, old_tag,
+                    address, before + place AS version
+                FROM unnest(
+                    keys[low:high], vals[low:high], lanes[low:high], ranks[low:high], tags[low:high], old_tags,
+                    addresses, places
+                ) AS item (key, value, lane, rank, tag, old_tag, address, place)
             ), updated AS (
-                UPDATE entries SET version = items.version, value = items.value, lane = items.lane, rank = items.rank
+                UPDATE entries SET version = items.version, value = items.value, lane = items.lane, rank = items.rank,
+                    tag = items.tag
                 FROM items WHERE entries.ctid = address AND items.version IS NOT NULL
             ), inserted AS (
                 INSERT INTO entries
-                SELECT key, version, value, lane, rank FROM items WHERE address IS NULL AND version IS NOT NULL
+                SELECT key, version, value, lane, rank, tag FROM items WHERE address IS NULL AND version IS NOT NULL
                 ORDER BY key
+            ), counted AS (
+                INSERT INTO tally SELECT session_id, side.tag, sum(change), sum(greatest(change, 0)), now()
+                FROM items, LATERAL (VALUES (old_tag, -1), (items.tag, 1)) AS side (tag, change)
+                WHERE version IS NOT NULL AND old_tag IS DISTINCT FROM items.tag AND side.tag IS NOT NULL
+                GROUP BY side.tag ON CONFLICT (session, tag) DO UPDATE SET {add_to_tally}
             )
             SELECT results || array_agg(version) INTO results FROM items;
             before := before + accepted;
@@ -237,6 +304,7 @@ BEGIN
     END IF;
     IF newest / 1000 > mark.version / 1000 AND pg_try_advisory_xact_lock(queue, -2) THEN
         DELETE FROM marks WHERE version < mark.version;
+        PERFORM fold_tally();
         DELETE FROM receipts WHERE session IN (
             SELECT session FROM receipts WHERE written_at < now() - interval '1 day' FOR UPDATE SKIP LOCKED
         );
@@ -274,8 +342,9 @@ END $$;
 
 -- Two transactions in one round trip. No lock outlasts them, so a client that stalls holds up nobody.
 CREATE PROCEDURE {schema}.write_all(
-    place text, keys bytea[], vals bytea[], expected bigint[], lanes bytea[], ranks bigint[], ends bigint[],
-    payload text, remembered bigint, lock_ms bigint, session_id bigint, write_number bigint, INOUT results bigint[]
+    place text, keys bytea[], vals bytea[], expected bigint[], lanes bytea[], ranks bigint[], tags bytea[],
+    ends bigint[], payload text, remembered bigint, lock_ms bigint, session_id bigint, write_number bigint,
+    INOUT results bigint[]
 ) LANGUAGE plpgsql AS $$
 DECLARE
     durability CONSTANT text := replace(current_setting('synchronous_commit'), 'off', 'on');
@@ -290,7 +359,7 @@ BEGIN
     ignored := set_config('search_path', place || ', pg_temp', true) || set_config('lock_timeout', lock_ms::text, true)
         || set_config('synchronous_commit', durability, true);
     SELECT * INTO results, ticket, newest
-        FROM apply_writes(keys, vals, expected, lanes, ranks, ends, session_id, write_number);
+        FROM apply_writes(keys, vals, expected, lanes, ranks, tags, ends, session_id, write_number);
     COMMIT AND CHAIN;  -- waits for the disk and the replica, and only then can others read the write
     IF ticket IS NOT NULL THEN
         -- NOTIFY holds a lock of the whole server until its commit, which therefore waits for nothing.
@@ -335,7 +404,8 @@ BEGIN
     UPDATE {schema}.meta SET serial_until = now() + interval '2 minutes' WHERE serial_until < now() + interval '90 s';
     COMMIT;
     CALL {schema}.write_all(
-        place, keys, vals, expected, lanes, ranks, ends, payload, remembered, lock_ms, session_id, write_number, results
+        place, keys, vals, expected, lanes, ranks, NULL, ends, payload, remembered, lock_ms, session_id, write_number,
+        results
     );
 END $$;
 
@@ -364,4 +434,6 @@ BEGIN
 END $$;
 """
 
-FORMAT_3 = _TABLES + _WRITING + _OLDER_PROCESSES
+_ADD = "present = tally.present + excluded.present, arrived = tally.arrived + excluded.arrived, written_at = now()"
+
+FORMAT_3 = _TABLES + _WRITING.replace("{add_to_tally}", _ADD) + _OLDER_PROCESSES

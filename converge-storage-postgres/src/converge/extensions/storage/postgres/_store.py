@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, ClassVar
 from attrs import field, frozen, validators
 
 from converge.core.errors import StoreCorruption, VersionConflict
-from converge.core.plain import MAX_INT, Plain, pack, unpack
-from converge.core.store import DELETED, Change, VersionedStore, Write, check_key, lane_of, pack_writes
+from converge.core.plain import MAX_INT, Plain, unpack
+from converge.core.store import DELETED, Change, VersionedStore, Write, check_key, pack_writes
 from converge.extensions.storage.postgres._address import parse
 from converge.extensions.storage.postgres._connection import bigint_array, bytea_array
 from converge.extensions.storage.postgres._feed import newest_version, read_feed
@@ -22,6 +22,7 @@ from converge.extensions.storage.postgres._lanes import PostgresLanes
 from converge.extensions.storage.postgres._listener import payload
 from converge.extensions.storage.postgres._schema import ANY_VERSION, key_range
 from converge.extensions.storage.postgres._server import Server
+from converge.extensions.storage.postgres._tally import PostgresTally
 from converge.plugins import Secret
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from typing import Any, Self
 
     from converge.core.errors import StoreError
-    from converge.core.store import Lanes, Notices
+    from converge.core.store import Lanes, Notices, Tally
 
 __all__ = ["PostgresOptions", "PostgresStore"]
 
@@ -39,9 +40,9 @@ _KEYS_AT_ONCE = 2_000
 _GET = "SELECT key, value, version FROM {schema}.entries WHERE key = ANY($1) AND value IS NOT NULL"
 _VERSIONS = "SELECT key, version FROM {schema}.entries WHERE key = ANY($1) AND value IS NOT NULL"
 _LIST = "SELECT key FROM {schema}.entries WHERE key >= $1 AND key < $2 AND value IS NOT NULL ORDER BY key"
-_WRITE = "CALL {schema}.write_all('{schema}', $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, NULL)"
+_WRITE = "CALL {schema}.write_all('{schema}', $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, NULL)"
 _SIZE = "SELECT pg_total_relation_size('{schema}.entries')"
-_Item = tuple[bytes, bytes, int, bytes, int]  # key, value, expected version, lane, rank
+_Item = tuple[bytes, bytes, int, bytes, int, bytes]  # key, value, expected version, lane, rank, tag
 
 
 @frozen
@@ -151,6 +152,9 @@ class PostgresStore(VersionedStore):
     def lanes(self, prefix: str) -> Lanes:
         return PostgresLanes(self._server, prefix, self._value)
 
+    def tally(self) -> Tally:
+        return PostgresTally(self._server)
+
     @property
     def reconnects(self) -> int:
         return self._server.reconnects
@@ -176,13 +180,13 @@ class PostgresStore(VersionedStore):
     # -- writing
 
     def put(self, key: str, value: Plain) -> None:
-        self._write([_put(key, value, ANY_VERSION)])
+        self._write(pack_writes([Write(key, value, ANY_VERSION)]))
 
     def put_many(self, items: Mapping[str, Plain]) -> None:
-        self._write([_put(key, value, ANY_VERSION) for key, value in items.items()])
+        self._write(pack_writes(Write(key, value, ANY_VERSION) for key, value in items.items()))
 
     def put_if_absent(self, key: str, value: Plain) -> bool:
-        return self._write([_put(key, value, 0)]) != [None]
+        return self._write(pack_writes([Write(key, value, 0)])) != [None]
 
     def compare_and_set(self, key: str, value: Plain, expected: int) -> int:
         (version,) = self.compare_and_set_many([Write(key, value, expected)])
@@ -193,7 +197,7 @@ class PostgresStore(VersionedStore):
     def compare_and_set_many(self, writes: Iterable[Write]) -> builtins.list[int | None]:
         items = pack_writes(writes)
         if items and not 0 <= min(expected := [item[2] for item in items]) <= max(expected) < MAX_INT:
-            items = [(key, packed, _condition(version), lane, rank) for key, packed, version, lane, rank in items]
+            items = [(*item[:2], _condition(item[2]), *item[3:]) for item in items]
         return self._write(items)
 
     def delete(self, key: str) -> None:
@@ -210,9 +214,9 @@ class PostgresStore(VersionedStore):
         if not writes:
             self._server.require_usable()
             return []
-        keys, values, expected, lanes, ranks = zip(*writes, strict=True)
+        keys, values, expected, lanes, ranks, tags = zip(*writes, strict=True)
         items = bytea_array(keys), bytea_array(values), bigint_array(expected), bytea_array(lanes), bigint_array(ranks)
-        arguments = *items, bigint_array(_run_ends(keys)), payload(keys), self.remembered_writes
+        arguments = *items, bytea_array(tags), bigint_array(_run_ends(keys)), payload(keys), self.remembered_writes
         ((versions,),) = self._server.write(_WRITE, arguments)
         return [*versions]
 
@@ -242,14 +246,8 @@ def _revealed(text: str | Secret) -> str:
     return text.reveal() if isinstance(text, Secret) else text
 
 
-def _put(key: str, value: Plain, expected: int) -> _Item:
-    packed = pack(value)
-    lane, rank = lane_of(value) or ("", 0)
-    return check_key(key).encode(), packed, expected, lane.encode(), rank
-
-
 def _delete(key: str, expected: int) -> _Item:
-    return check_key(key).encode(), b"", expected, b"", 0
+    return check_key(key).encode(), b"", expected, b"", 0, b""
 
 
 def _condition(expected: int) -> int:

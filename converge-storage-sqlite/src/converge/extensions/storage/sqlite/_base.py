@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from converge.core.errors import StoreError, StoreReplaced
 from converge.extensions.storage.sqlite._errors import translated
-from converge.extensions.storage.sqlite._schema import SCHEMA_VERSION, schema_of
+from converge.extensions.storage.sqlite._schema import LANES_SCHEMA, SCHEMA_VERSION, schema_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -43,15 +43,21 @@ class BaseDatabase(ABC):
         self._process = os.getpid()
         self._closed = False
         self._check_at = 0.0  # when all files are checked next, in monotonic seconds
-        self._is_read_upgraded = False  # a snapshot may be older than an upgrade by this process
+        self._read_schema = 0  # a snapshot may be older than an upgrade by this process
 
     def has_lanes(self, reader: apsw.Connection | None = None) -> bool:
-        """Return whether any process has upgraded the schema. Inside `read_at_once`, pass its `reader`."""
+        """Return whether any process has upgraded the schema to lanes. Inside `read_at_once`, pass its `reader`."""
+        return self._read_schema >= LANES_SCHEMA or self._has_schema(LANES_SCHEMA, reader)
+
+    def has_tags(self) -> bool:
+        """Like `has_lanes`, for the tally."""
+        return self._read_schema >= SCHEMA_VERSION or self._has_schema(SCHEMA_VERSION, None)
+
+    def _has_schema(self, number: int, reader: apsw.Connection | None) -> bool:
         if reader is None:
-            return self._is_read_upgraded or self.query(self.has_lanes)
-        if not self._is_read_upgraded:
-            self._is_read_upgraded = schema_of(reader, self.path) == SCHEMA_VERSION
-        return self._is_read_upgraded
+            return self.query(lambda opened: self._has_schema(number, opened))
+        self._read_schema = schema_of(reader, self.path)
+        return self._read_schema >= number
 
     def read(
         self, sql: str, parameters: tuple[apsw.SQLiteValue, ...], key: str | None = None

@@ -155,7 +155,11 @@ class Database(BaseDatabase):
                 self._writer.undo()  # what an interrupted commit may have left
                 before = self._size()
                 connection = self._writer.connection
-                again_if_corrupt(lambda: connection.execute("VACUUM"))
+                connection.pragma("temp_store", "FILE")  # for the copy of the whole database
+                try:
+                    again_if_corrupt(lambda: connection.execute("VACUUM"))
+                finally:
+                    connection.pragma("temp_store", "MEMORY")
                 again_if_corrupt(lambda: connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE))
                 return max(0, before - self._size())
 

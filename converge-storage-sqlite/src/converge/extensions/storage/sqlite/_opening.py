@@ -71,6 +71,7 @@ def prepare(path: Path, shown: Path, durability: Literal["power", "process"]) ->
             raise StoreFormatError(str(shown), "SQLite cannot use a write-ahead log here; use a local disk")
         connection.pragma("synchronous", "FULL" if durability == "power" else "NORMAL")
         connection.pragma("fullfsync", durability == "power")
+        connection.pragma("temp_store", "MEMORY")  # a statement with a trigger has a journal, which must need no file
         _write_something(connection, schema)
         if created:
             sync_folder(path.parent)

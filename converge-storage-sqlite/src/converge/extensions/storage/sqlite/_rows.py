@@ -22,6 +22,7 @@ __all__ = ["TOUCH", "Writer", "checksum", "decode", "floor_checksum", "floor_of"
 
 Label = tuple[bytes | None, int | None]
 _NO_LANE: Label = (None, None)
+Packed = tuple[bytes, bytes, int, bytes, int, bytes]
 
 
 def label_of(value: object) -> Label:
@@ -67,17 +68,22 @@ def decode(place: str, key: str, row: Sequence[SQLiteValue]) -> tuple[Plain | De
 
 _PRUNE_AT_ONCE = 1_000
 TOUCH = "UPDATE meta SET touched = (touched + 1) % 1000000"  # SQLite skips a write that changes nothing
-_SET = "SET version = ?2, labelled = ?2, crc = ?3, value = ?4, lane = ?5, rank = ?6"
+_SET = "SET version = ?2, labelled = ?2, crc = ?3, value = ?4, lane = ?5, rank = ?6, tag = ?7, tagged = ?2"
 _PUT = f"""
-INSERT INTO kv(key, version, labelled, crc, value, lane, rank) VALUES (?1, ?2, ?2, ?3, ?4, ?5, ?6)
+INSERT INTO kv(key, version, labelled, crc, value, lane, rank, tag, tagged)
+VALUES (?1, ?2, ?2, ?3, ?4, ?5, ?6, ?7, ?2)
 ON CONFLICT(key) DO UPDATE {_SET}"""
 _PUT_IF_ABSENT = f"{_PUT} WHERE kv.value IS NULL"
-_REPLACE = f"UPDATE kv {_SET} WHERE version = ?7 AND +key = ?1 AND value IS NOT NULL"
+_REPLACE = f"UPDATE kv {_SET} WHERE version = ?8 AND +key = ?1 AND value IS NOT NULL"
 _DELETE = f"UPDATE kv {_SET} WHERE key = ?1 AND value IS NOT NULL"
 _VERSION = "SELECT version FROM kv WHERE key = ? AND value IS NOT NULL"
 _OLDEST_DELETION = "SELECT min(version) FROM kv WHERE value IS NULL"
 _NEWEST_FORGOTTEN = "SELECT max(version) FROM kv WHERE value IS NULL AND version <= ?"
 _FORGET = "DELETE FROM kv WHERE value IS NULL AND version <= ?"
+_MERGE_TALLY = """
+INSERT INTO tally SELECT substr(tag, 1, instr(tag, x'1e') - 1), 0, arrived FROM tally
+WHERE present = 0 AND instr(tag, x'1e') ON CONFLICT DO UPDATE SET arrived = arrived + excluded.arrived;
+DELETE FROM tally WHERE present = 0 AND instr(tag, x'1e')"""
 
 
 def newest_of(cursor: apsw.Connection | apsw.Cursor) -> int:
@@ -114,30 +120,24 @@ class Writer:
         self._prune_after = min(_PRUNE_AT_ONCE, remembered)
         self._deletions = self._prune_after  # so the first deletion prunes what others left
 
-    def put(self, key: bytes, packed: bytes, label: Label = _NO_LANE) -> int:
-        """Write a packed value and return its version."""
-        version = self._next()
-        self._cursor.execute(_PUT, (key, version, checksum(key, version, packed), packed, *label))
-        self._given(key, version)
-        return version
-
-    def put_all(self, items: Iterable[tuple[bytes, bytes, Label]]) -> None:
-        """Write packed values, one version each."""
+    def put_all(self, writes: Iterable[Packed]) -> None:
+        """Make the writes from `pack_writes` unconditionally, one version each."""
         first = self._next()
         rows = [
-            (key, version, checksum(key, version, packed), packed, *label)
-            for version, (key, packed, label) in enumerate(items, first)
+            (key, version, checksum(key, version, packed), packed, lane or None, rank if lane else None, tag or None)
+            for version, (key, packed, _, lane, rank, tag) in enumerate(writes, first)
         ]
         self._cursor.executemany(_PUT, rows)
         self.newest = first - 1 + len(rows)
-        self.initials.update(row[0][0] for row in rows)
+        self.initials.update([row[0][0] for row in rows])
 
-    def compare_and_set(self, writes: Iterable[tuple[bytes, bytes, int, bytes, int]]) -> list[int | None]:
+    def compare_and_set(self, writes: Iterable[Packed]) -> list[int | None]:
         """Make the conditional writes from `pack_writes` in order. Return the new versions, None for a conflict."""
         versions: list[int | None] = []
         execute, changes, version = self._cursor.execute, self.connection.changes, self._next()
-        for key, packed, expected, lane, rank in writes:
-            row = (key, version, checksum(key, version, packed), packed, lane or None, rank if lane else None)
+        for key, packed, expected, lane, rank, tag in writes:
+            crc = checksum(key, version, packed)
+            row = (key, version, crc, packed, lane or None, rank if lane else None, tag or None)
             if expected:
                 execute(_REPLACE, (*row, expected))
             else:
@@ -153,7 +153,7 @@ class Writer:
     def delete(self, key: bytes, expected: int | None = None) -> bool:
         """Delete `key` if it exists, and has the version `expected` if that is given. Return whether it did."""
         version = self._next()
-        row = (key, version, checksum(key, version, None), None, *_NO_LANE)
+        row = (key, version, checksum(key, version, None), None, *_NO_LANE, None)
         if expected is None:
             self._cursor.execute(_DELETE, row)
         else:
@@ -175,6 +175,7 @@ class Writer:
     def prune(self) -> None:
         """Forget deletions older than the remembered writes, if there are enough to be worth it."""
         self._deletions = 0
+        self._cursor.execute(_MERGE_TALLY)
         oldest = self._cursor.execute(_OLDEST_DELETION).get
         limit = self._next() - 1 - self._remembered
         if oldest is not None and oldest <= limit - self._prune_after:

@@ -1,4 +1,5 @@
 """The tables of a store, and their upgrade from earlier schemas, which can be read as they are."""
+# ruff: noqa: S608  # the statements are built from constants
 
 from __future__ import annotations
 
@@ -14,9 +15,10 @@ if TYPE_CHECKING:
 
     import apsw
 
-__all__ = ["SCHEMA", "SCHEMA_VERSION", "create", "has_sound_tables", "schema_of", "upgrade"]
+__all__ = ["LANES_SCHEMA", "SCHEMA", "SCHEMA_VERSION", "UNTAGGED", "create", "has_sound_tables", "schema_of", "upgrade"]
 
-SCHEMA_VERSION = 4
+SCHEMA_VERSION = 5
+LANES_SCHEMA = 4
 _META = (
     "CREATE TABLE meta(schema INTEGER NOT NULL, floor INTEGER NOT NULL, crc INTEGER NOT NULL, touched INTEGER NOT NULL)"
 )
@@ -24,7 +26,7 @@ _FEED_INDEXES = (
     "CREATE UNIQUE INDEX kv_version ON kv(version)",
     "CREATE INDEX kv_deleted ON kv(version) WHERE value IS NULL",
 )
-SCHEMA = (
+_SCHEMA_4 = (
     _META,
     # With a rowid, new values lie together at the end of the table, and one that grows moves nothing in the tree of the
     # keys. In a table WITHOUT ROWID each write touches, and often splits, a leaf of its own.
@@ -36,8 +38,25 @@ SCHEMA = (
     *_FEED_INDEXES,
     "CREATE INDEX kv_lane ON kv(lane, rank, version, key) WHERE lane IS NOT NULL",
 )
+_TAG_COLUMNS = ("tag BLOB", "tagged INTEGER")  # the latter is the version for which the tag was set
+UNTAGGED = "tag IS NULL AND lane IS NOT NULL AND key >= x'7461736b3a' AND key < x'7461736b3b'"  # under "task:"
+_COUNT = """INSERT INTO tally SELECT new.tag, 1, {arrived} WHERE new.tag IS NOT NULL
+    ON CONFLICT DO UPDATE SET present = present + 1, arrived = arrived + excluded.arrived;"""
+_TALLY = (
+    "CREATE TABLE tally(tag BLOB PRIMARY KEY, present INTEGER NOT NULL, arrived INTEGER NOT NULL) WITHOUT ROWID",
+    f"CREATE INDEX kv_untagged ON kv(version) WHERE {UNTAGGED}",
+    f"CREATE TRIGGER kv_added AFTER INSERT ON kv WHEN new.tag IS NOT NULL BEGIN {_COUNT.format(arrived=1)} END",
+    "CREATE TRIGGER kv_retagged AFTER UPDATE OF tag ON kv WHEN new.tag IS NOT old.tag BEGIN"
+    " UPDATE tally SET present = present - 1 WHERE tag = old.tag;"
+    f" {_COUNT.format(arrived='new.version > old.version')} END",
+    # A running process of schema 4 sets no tag.
+    "CREATE TRIGGER kv_stale AFTER UPDATE OF version ON kv WHEN new.tag IS NOT NULL AND new.tagged IS NOT new.version"
+    " BEGIN UPDATE kv SET tag = NULL WHERE rowid = new.rowid; END",
+)
+_KV_5 = _SCHEMA_4[1].replace("value BLOB,", f"value BLOB, {', '.join(_TAG_COLUMNS)},")  # as ALTER TABLE leaves it
+SCHEMA = (_META, _KV_5, *_SCHEMA_4[2:], *_TALLY)
 _KV_3 = "CREATE TABLE kv(key BLOB UNIQUE NOT NULL, version INTEGER NOT NULL, crc INTEGER NOT NULL, value BLOB)"
-_STATEMENTS = {3: {_META, _KV_3, *_FEED_INDEXES}, SCHEMA_VERSION: {*SCHEMA}}
+_STATEMENTS = {3: {_META, _KV_3, *_FEED_INDEXES}, LANES_SCHEMA: {*_SCHEMA_4}, SCHEMA_VERSION: {*SCHEMA}}
 
 
 def schema_of(connection: apsw.Connection, shown: Path) -> int:
@@ -70,9 +89,17 @@ def create(connection: apsw.Connection, floor: int = 0) -> None:
 
 
 def upgrade(connection: apsw.Connection, shown: Path) -> None:
-    """Rebuild the tables if they have an earlier schema, in the caller's transaction. No value or version changes."""
-    if schema_of(connection, shown) == SCHEMA_VERSION:
-        return
+    """Bring the tables to the present schema, in the caller's transaction. No value or version changes."""
+    found = schema_of(connection, shown)
+    if found < LANES_SCHEMA:
+        _rebuild(connection)
+    elif found < SCHEMA_VERSION:
+        for statement in (*(f"ALTER TABLE kv ADD {column}" for column in _TAG_COLUMNS), *_TALLY):
+            connection.execute(statement)
+        connection.execute("UPDATE meta SET schema = ?", (SCHEMA_VERSION,))
+
+
+def _rebuild(connection: apsw.Connection) -> None:
     floor = floor_of(connection)
     connection.execute("DROP TABLE meta; DROP INDEX kv_version; DROP INDEX kv_deleted; ALTER TABLE kv RENAME TO old")
     create(connection, floor)

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, ClassVar, Literal, Self
 from attrs import field, frozen, validators
 
 from converge.core.errors import StoreCorruption, VersionConflict
-from converge.core.plain import Plain, pack
 from converge.core.store import (
     DELETED,
     Change,
@@ -26,7 +25,8 @@ from converge.extensions.storage.sqlite._checking import back_up, problems
 from converge.extensions.storage.sqlite._database import Database
 from converge.extensions.storage.sqlite._lanes import SQLiteLanes
 from converge.extensions.storage.sqlite._read_only import ReadOnlyDatabase
-from converge.extensions.storage.sqlite._rows import decode, floor_of, label_of, newest_of, span_of
+from converge.extensions.storage.sqlite._rows import decode, floor_of, newest_of, span_of
+from converge.extensions.storage.sqlite._tally import SQLiteTally
 
 if TYPE_CHECKING:
     import builtins
@@ -36,7 +36,8 @@ if TYPE_CHECKING:
     from apsw import Connection, SQLiteValue
 
     from converge.core.errors import StoreError
-    from converge.core.store import Lanes, Notices
+    from converge.core.plain import Plain
+    from converge.core.store import Lanes, Notices, Tally
     from converge.extensions.storage.sqlite._base import BaseDatabase
     from converge.extensions.storage.sqlite._rows import Writer
 
@@ -110,9 +111,8 @@ class SQLiteStore(VersionedStore):
         return f"SQLiteStore({str(self._database.path)!r})"
 
     def put(self, key: str, value: Plain) -> None:
-        packed, label = pack(value), label_of(value)
-        raw = check_key(key).encode()
-        self._database.write(lambda writer: writer.put(raw, packed, label), key, single=True)
+        write = pack_writes([Write(key, value, 0)])
+        self._database.write(lambda writer: writer.put_all(write), key, single=True)
 
     def get(self, key: str) -> Plain:
         found = self.get_versioned(key)
@@ -177,7 +177,7 @@ class SQLiteStore(VersionedStore):
         return self._database.write(lambda writer: writer.compare_and_set(encoded))
 
     def put_many(self, items: Mapping[str, Plain]) -> None:
-        encoded = [(check_key(key).encode(), pack(value), label_of(value)) for key, value in items.items()]
+        encoded = pack_writes(Write(key, value, 0) for key, value in items.items())
         self._database.write(lambda writer: writer.put_all(encoded))
 
     def delete_many(self, keys: Iterable[str]) -> None:
@@ -197,6 +197,9 @@ class SQLiteStore(VersionedStore):
 
     def lanes(self, prefix: str) -> Lanes:
         return SQLiteLanes(self._database, prefix)
+
+    def tally(self) -> Tally:
+        return SQLiteTally(self._database)
 
     def changes(self, cursor: int | None = None, prefix: str = "") -> tuple[int, builtins.list[Change]]:
         if cursor is None:
