@@ -28,7 +28,7 @@ from attrs import field, frozen, validators
 from converge.app._endings import GiveUp
 from converge.app._handle import Batch, Handle, LookedUp
 from converge.app._hooks import TaskHooks
-from converge.app._limits import Limit, limit_constraints
+from converge.app._limits import Limit, index_constraints, limit_constraints
 from converge.app._options import CallOptions, checked, with_options
 from converge.app._processes import NotBegun, NotImportable, ProcessBatch, begin_in, call_in_process, reference_of
 from converge.app._replaying import current_replay
@@ -98,6 +98,8 @@ class TaskOptions(TypedDict, total=False):
     """Whether finished steps and subtasks keep their results across crashes, deploys and retries. Coroutines only."""
     limits: Sequence[Limit]
     """How many tasks run at once, or start in a second, across all processes."""
+    index: Sequence[str]
+    """The parameters, or with dots their fields, by which its tasks are found without a scan."""
 
 
 class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
@@ -123,6 +125,7 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         budget: dict[str, float] | None = None,
         durable: bool = False,
         limits: Sequence[Limit] = (),
+        index: Sequence[str] = (),
     ) -> None:
         super().__init__(function)
         if name is not None:
@@ -159,7 +162,9 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
             self._constraints["budget"] = {**budget}
         if schedule is not None and concurrency == 1:
             limits = [*limits, Limit(running=1)]
-        self._constraints |= limit_constraints(self.name, self.typed, limits)
+        self._constraints |= limit_constraints(self.name, self.typed, limits) | index_constraints(
+            self.name, self.typed, index
+        )
         check(self._constraints, self.name)
         self._timetable = None
         self._is_scheduled = schedule is not None

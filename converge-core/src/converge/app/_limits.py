@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from converge.app._typed_function import TypedFunction
     from converge.core.plain import Plain
 
-__all__ = ["Limit", "limit_constraints"]
+__all__ = ["Limit", "index_constraints", "limit_constraints"]
 
 
 @frozen(kw_only=True)
@@ -49,6 +49,19 @@ def limit_constraints(name: str, function: TypedFunction, limits: Sequence[Limit
         for limit in limits
     ]
     return {"limits": rules} if rules else {}
+
+
+def index_constraints(name: str, function: TypedFunction, index: Sequence[str]) -> dict[str, Plain]:
+    """Return `index` as constraints. Raises `TypeError` or `ValueError` if it does not fit the function."""
+    if not isinstance(index, list | tuple) or not all(isinstance(field, str) for field in index):
+        raise TypeError(f'{name}: index must be a list such as ["customer"], not {index!r:.80}')
+    for field in index:
+        parameter = field.partition(".")[0]
+        is_known = parameter in function._parameters or function.describe() is None
+        if not is_known or "," in field or "" in field.split("."):
+            takes = ", ".join(function._parameters) or "none"
+            raise ValueError(f"{name}: index names {field!r}, which is no parameter; its parameters are {takes}")
+    return {"index": [*index]} if index else {}
 
 
 def _default(name: str, function: TypedFunction, per: str | None) -> dict[str, Plain]:

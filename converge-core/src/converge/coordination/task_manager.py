@@ -20,6 +20,7 @@ from converge.coordination._journal import accept_changes
 from converge.coordination._tasks.admission import Admission
 from converge.coordination._tasks.batcher import MAX_TOGETHER, TaskBatcher
 from converge.coordination._tasks.cache import TaskCache, TaskChanges
+from converge.coordination._tasks.controls import Controls
 from converge.coordination._tasks.dependents import Dependents
 from converge.coordination._tasks.family import Family
 from converge.coordination._tasks.kinds import oldest_by_kind
@@ -111,10 +112,11 @@ class TaskManager:
         self._tasks = TaskStore(MemoryStore() if store is None else store, self._count, self._clock)
         self._cache = TaskCache(self._tasks, self._clock)
         self._terms = Terms()
-        self._planner = MovePlanner(self._tasks, self._cache, self._terms, self._clock)
+        self._controls = Controls(self._tasks, self._cache, self._terms, self._clock)
+        self._planner = MovePlanner(self._tasks, self._cache, self._terms, self._controls, self._clock)
         self._writer = TaskWriter(self._tasks, self._cache, self._clock)
         self._dependents = Dependents(self._tasks, self._cache, self._writer, self._clock)
-        self._admission = Admission(self._tasks, self._cache, self._writer, self._terms, self._clock)
+        self._admission = Admission(self._tasks, self._cache, self._writer, self._controls, self._clock)
         self._maintenance = TaskMaintenance(
             self._tasks, self._cache, self._writer, self._dependents, self._admission, self._clock
         )
@@ -903,7 +905,8 @@ class TaskManager:
     ) -> Filter:
         if not agent_id:
             return Filter(pool_ids, capabilities, topics)
-        return AgentFilter(pool_ids, capabilities, topics, self._terms.journal_kinds.get(agent_id))
+        kind = self._terms.journal_kinds.get(agent_id)
+        return AgentFilter(pool_ids, capabilities, topics, kind, self._controls.allows_function)
 
     def _offers(self, wanted: Filter, limit: int) -> tuple[list[TaskRecord], bool]:
         """Return the first tasks that no other worker was just offered, and whether a later call may find more.
@@ -914,7 +917,7 @@ class TaskManager:
         with self._cache.lock:
             if self._cache.cursor is None:
                 self.sync()
-            return self._cache.ready.take(wanted, limit)
+            return self._cache.ready.take(wanted, self._controls.at_most(limit, wanted.capabilities))
 
     def _holds_unclaimed(self, agent_id: str) -> bool:
         """Return whether, as of the last `sync`, the agent has a task that it did not claim here, such as an award."""

@@ -71,7 +71,7 @@ def _statuses(value: object) -> object:
 
 @frozen
 class NodeRecord:
-    """One process: its host, start time (Unix seconds), converge-core version and agents.
+    """One process: its host, start time (Unix seconds), converge-core version, agents and `build`.
 
     It counts as running for `ttl_sec` seconds after `renewed_at`, which `NodeDirectory.write` sets.
     """
@@ -88,6 +88,7 @@ class NodeRecord:
     )
     renewed_at: float = field(default=0.0, validator=_check_seconds)
     ttl_sec: float = field(default=60.0, validator=[_check_seconds, validators.gt(0)])
+    build: str | None = field(default=None, validator=_optional_text)
 
     def to_plain(self) -> dict[str, Plain]:
         """Return the record as it is stored."""

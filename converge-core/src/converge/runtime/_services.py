@@ -264,7 +264,8 @@ class TaskService:
         One with short jobs keeps its place, as handing it over would cost more than the jobs.
         """
         sources = [member.source for member in self._members.values()]
-        if self._tasks._is_followed_by_others() or not all(each and each.has_room for each in sources):
+        is_apart = self._tasks._is_followed_by_others() or self._tasks._controls.holds_back
+        if is_apart or not all(each and each.has_room for each in sources):
             self._stop_resting()
         elif not any(each and each.is_working(is_in_turn=True) for each in sources):
             if self._busy_timer is not None:

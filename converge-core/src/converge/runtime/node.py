@@ -14,6 +14,7 @@ from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar
 from uuid import uuid4
 
+from converge.coordination._tasks.terms import BUILD_VARIABLE
 from converge.core._user_code import as_exception, call_directly
 from converge.core.clock import backoff
 from converge.network.nodes import AgentStatus, NodeRecord
@@ -251,6 +252,7 @@ class Node:
             version=_core_version(),
             agents=tuple(agent.status() for agent in self._agents.values()),
             ttl_sec=self._ttl_sec,
+            build=os.environ.get(BUILD_VARIABLE) or None,
         )
 
     async def _beat(self) -> None:

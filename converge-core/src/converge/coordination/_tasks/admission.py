@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from converge.coordination._tasks.cache import TaskCache
+    from converge.coordination._tasks.controls import Controls
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination._tasks.store import TaskStore
-    from converge.coordination._tasks.terms import Terms
     from converge.coordination._tasks.writer import TaskWriter
     from converge.core.clock import AwakeClock
     from converge.core.store import LaneEntry
@@ -58,9 +58,14 @@ class _Ledger:
 class Admission:
     """Admits tasks for the agents of this process, when a change or the time calls for it. Hold the cache's lock."""
 
-    def __init__(self, tasks: TaskStore, cache: TaskCache, writer: TaskWriter, terms: Terms, clock: AwakeClock) -> None:
-        self._tasks, self._cache, self._writer, self._terms, self._clock = tasks, cache, writer, terms, clock
-        self._terms_seen = 0  # their version; -1 after changes were skipped
+    def __init__(
+        self, tasks: TaskStore, cache: TaskCache, writer: TaskWriter, controls: Controls, clock: AwakeClock
+    ) -> None:
+        self._tasks, self._cache, self._writer, self._clock = tasks, cache, writer, clock
+        self.controls = controls
+        self._terms_seen = (0, 0)  # the version of the limits
+        self._has_skipped = False  # changes, since then
+        self._revised: set[str] = set()  # the functions whose slots were given out under other controls
         self._limits: dict[str, Limits] = {}
         self._functions: dict[str, str] = {}  # by `queues_of`
         self._holders: dict[str, set[str]] = {}  # the tasks with a slot, for each function that has or had limits
@@ -71,15 +76,20 @@ class Admission:
     @property
     def due_at(self) -> float:
         """The monotonic time at which `run` has something to do. It needs no lock."""
-        if self._terms_seen != self._terms.version:
+        if self._has_skipped or self._terms_seen != self.controls.version:
             return -math.inf
-        return min(self._due.copy().values(), default=math.inf)
+        return min([self.controls.due_at, *self._due.copy().values()])
 
     def run(self) -> bool:
         """Admit what may start now. Return whether it may have written."""
-        if self._terms_seen != (version := self._terms.version):
+        if self._terms_seen != (version := self.controls.version) or self._has_skipped:
+            before = self._limits
             self._reload()
-            self._terms_seen = version
+            if version[1] != self._terms_seen[1]:
+                self._revised |= {
+                    name for name, limits in self._limits.items() if limits and limits != before.get(name)
+                }
+            self._terms_seen, self._has_skipped = version, False
         now = self._clock.monotonic()
         due = [name for name, at in self._due.items() if at <= now]
         for name in due:
@@ -96,7 +106,7 @@ class Admission:
     # -- when
 
     def _reload(self) -> None:
-        self._limits = self._terms.limits()
+        self._limits = self.controls.limits()
         self._functions = {queues_of(name): name for name in self._limits}
         self._due = {name: -math.inf for name, limits in self._limits.items() if limits}
         self._holders = {}
@@ -107,10 +117,10 @@ class Admission:
 
     def _notice(self, changes: list[LaneEntry] | None) -> None:
         written, self._written = self._written, set()
-        if not self._terms.version:  # this process only submits
+        if not self.controls.version[0]:  # this process only submits
             return
         if changes is None:
-            self._terms_seen = -1
+            self._has_skipped = True
             return
         if written:
             changes = [each for each in changes if (each.key, each.version) not in written]
@@ -136,6 +146,9 @@ class Admission:
         """Give out the free slots of a function. Return the seconds until time alone may free another."""
         limits, holders = self._limits[name], self._holders.setdefault(name, set())
         ledger, version = self._read(name)
+        if name in self._revised:
+            version = self._withdraw(name, ledger, version)
+            self._revised.remove(name)
         if limits and self._enqueue(name, self._strays(name, ledger)):
             return 0.0  # there may be more, and older ones than those in the queues
         before = ledger.to_plain()
@@ -164,6 +177,17 @@ class Admission:
         )
         is_incomplete = any(id_of(entry) not in holders for entry in chosen)  # cancelled meanwhile, or unreadable
         return 0.0 if is_incomplete else free_at - now
+
+    def _withdraw(self, name: str, ledger: _Ledger, version: int) -> int:
+        """Take back the slots of tasks that have not started, and return the version of the ledger."""
+        unused = {key: slot for key, slot in ledger.slots.items() if not slot.has_started}
+        results = self._writer.apply([Change(key, _unmark, (slot,)) for key, slot in unused.items()])
+        records = [raised(each).record for each in results if not isinstance(each, UnknownTask)]
+        if not (freed := [each.id for each in records if _is_unmarked(each, unused[each.id])]):
+            return version
+        for key in freed:
+            del ledger.slots[key]
+        return self._tasks.store.compare_and_set(SLOTS + name, ledger.to_plain(), version)
 
     def _read(self, name: str) -> tuple[_Ledger, int]:
         found: Any = self._tasks.store.get_versioned(SLOTS + name)
@@ -271,8 +295,13 @@ def _is_unmarked(record: TaskRecord, slot: Slot) -> bool:
     return record.is_pending and not record.is_admitted and (record.attempt + 1, record.submitted_at) == slot[:2]
 
 
-def _mark(record: TaskRecord, slot: Slot, _now: float) -> TaskRecord:
-    return record.relabelled(admitted=slot.attempt) if _is_unmarked(record, slot) else record
+def _mark(record: TaskRecord, slot: Slot, now: float) -> TaskRecord:
+    return record.relabelled(admitted=slot.attempt, ready_at=now) if _is_unmarked(record, slot) else record
+
+
+def _unmark(record: TaskRecord, slot: Slot, _now: float) -> TaskRecord:
+    is_marked = record.is_pending and record.is_admitted and (record.admitted, record.submitted_at) == slot[:2]
+    return record.relabelled(admitted=None) if is_marked else record
 
 
 def _move(record: TaskRecord, submitted_at: float, queue: str, _now: float) -> TaskRecord:

@@ -19,7 +19,7 @@ from converge.coordination._tasks.ready import ReadyTasks
 from converge.coordination._tasks.record import ASSIGNED
 from converge.coordination._tasks.sightings import Sightings
 from converge.coordination._tasks.timers import Timers
-from converge.core._store.task_layout import ENDED, HELD, LATER, NEEDS, READY, TASK, WAKE_UPS
+from converge.core._store.task_layout import CONTROL, ENDED, HELD, LATER, NEEDS, READY, TASK, WAKE_UPS
 from converge.core.errors import CursorExpired, StoreUnavailable
 from converge.core.plain import MAX_INT
 
@@ -69,6 +69,7 @@ class TaskCache:
         self.first_cursor = 0
         self.generation = 0  # grows with each sync that found a change
         self.edges_seen = 0  # grows whenever a dependency may have been added
+        self.controls_seen = 0  # grows whenever a control may have changed
         self.wake_ups_seen = 0  # grows whenever a wake-up may have been written
         self.unlabelled_seen = 0  # grows whenever an older release may have written a task
         self.on_changes: Callable[[list[LaneEntry] | None], None] = lambda _: None  # None: they were skipped
@@ -113,6 +114,11 @@ class TaskCache:
             entries = {*islice(reversed(self._concerned), new)}
             holders = {entry for entry in entries if isinstance(entry, str)}
             return TaskChanges({each for each in entries if not isinstance(each, str)}, holders), self._latest_concerned
+
+    def reconsider(self) -> None:
+        """Have all agents look at the ready tasks again, although none has changed. Hold `lock`."""
+        self._concern([*self.heads.ready])
+        self.generation += 1
 
     def open_among(self, task_ids: Collection[str]) -> set[str]:
         """Return those that are open as of the last `sync`. An open task is read only the first time."""
@@ -186,6 +192,8 @@ class TaskCache:
                 self.edges_seen += 1
             elif lane == WAKE_UPS:
                 self.wake_ups_seen += 1
+            elif key.startswith(CONTROL):
+                self.controls_seen += 1
         self._refresh(versions)
         self._concern(self.heads.apply(changes))
         self.on_changes(changes)
@@ -196,6 +204,7 @@ class TaskCache:
         self.edges_seen += 1
         self.unlabelled_seen += 1
         self.wake_ups_seen += 1
+        self.controls_seen += 1
         own = sorted({*self.mirror.ids(), *self.claims.task_ids(), *self.unconfirmed})
         versions = self._tasks.versions([*own, *self._watched])
         self._refresh({task_id: versions.get(task_id, MAX_INT) for task_id in own})

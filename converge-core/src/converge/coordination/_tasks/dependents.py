@@ -284,7 +284,7 @@ class Dependents:
             # Without its edge, the dependency has completed, and this is a later task with the same id.
             if self._tasks.store.versions_of([edge_keys(str(record.token), record.depends_on)[needed.id]]):
                 return record if needed.is_open else record.miss_dependency(needed.id, needed.state, now)
-        return record.relabelled(blocked=None)
+        return record.relabelled(blocked=None, ready_at=now)
 
 
 def has_ended_attempt(record: TaskRecord) -> bool:

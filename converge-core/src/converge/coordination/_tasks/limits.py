@@ -1,6 +1,7 @@
 """The limits of a function, the queues in which its tasks wait, and who has a slot. No I/O.
 
 Limits are plain data: a list of dicts with `running`, `per_second`, `per`, and the `default` of that parameter.
+A control may add the digests of the values that a limit is `only` for, or that it is for all `but`.
 """
 
 from __future__ import annotations
@@ -11,9 +12,8 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 from urllib.parse import parse_qsl, urlencode
 
-from converge.core._exact_form import plain_part
 from converge.core._lineage import digest
-from converge.core._store.task_layout import LIMITED
+from converge.core._store.task_layout import LIMITED, MISSING, field_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -54,12 +54,14 @@ def queues_of(function: str) -> str:
 
 def queue_for(function: str, limits: Limits, inputs: Mapping[str, Plain], before: str | None = None) -> str:
     """Return the queue of a call. It keeps the values of `before`, so two versions of a function can agree on one."""
-    values = {
-        each["per"]: digest(plain_part(inputs.get(each["per"], each.get("default"))))[:16]
-        for each in limits
-        if "per" in each
-    }
+    found = {each["per"]: field_of(inputs, {LIMITS: limits}, each["per"]) for each in limits if "per" in each}
+    values = {name: digest_of(None if value is MISSING else value) for name, value in found.items()}
     return queues_of(function) + urlencode(sorted((values | values_of(before or "")).items()))
+
+
+def digest_of(value: Plain) -> str:
+    """Return what stands for an argument in the name of a queue."""
+    return digest(value)[:16]
 
 
 @lru_cache(4096)
@@ -81,7 +83,9 @@ class Usage:
 
     def __init__(self, limits: Limits, slots: Iterable[Slot], starts: list[tuple[float, str]], now: float) -> None:
         slots = [*slots]
-        self._counts: list[tuple[str, int, Counter[str | None]]] = []  # parameter, maximum, use by value
+        self._counts: list[
+            tuple[str, int, Counter[str | None], Mapping[str, Any]]
+        ] = []  # parameter, maximum, use, rule
         for limit in limits:
             if "running" in limit:
                 self._count(limit, limit["running"], [slot.queue for slot in slots])
@@ -92,24 +96,26 @@ class Usage:
 
     def overall_room(self) -> float:
         """Return how many more tasks the limits without `per` allow."""
-        return min((max(0, most - used[None]) for per, most, used in self._counts if not per), default=math.inf)
+        return min((max(0, most - used[None]) for per, most, used, _ in self._counts if not per), default=math.inf)
 
     def room(self, queue: str) -> float:
         """Return how many more tasks of `queue` may get a slot."""
         room = math.inf
-        for per, most, used in self._counts:
+        for per, most, used, limit in self._counts:
             value = values_of(queue).get(per)  # a slot from before the limit had this parameter counts for all values
+            if value in limit.get("but", ()) or value not in limit.get("only", (value,)):
+                continue
             room = min(room, most - used[None] - (used[value] if value else 0))
         return max(0, room)
 
     def add(self, queue: str) -> None:
         """Count a new slot."""
-        for per, _, used in self._counts:
+        for per, _, used, _ in self._counts:
             used[values_of(queue).get(per)] += 1
 
     def _count(self, limit: Mapping[str, Any], most: int, queues: list[str]) -> None:
         per = limit.get("per", "")
-        self._counts.append((per, most, Counter(values_of(queue).get(per) for queue in queues)))
+        self._counts.append((per, most, Counter(values_of(queue).get(per) for queue in queues), limit))
 
 
 def _rate(per_second: float) -> tuple[int, float]:

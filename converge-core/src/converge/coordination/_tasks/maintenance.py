@@ -54,6 +54,7 @@ class TaskMaintenance:
         with cache.lock:
             ended = self._dependents.take_deferred()
             changed, now = cache.sync(), self._clock.monotonic()
+            self._admission.controls.update()
             try:
                 if ended and self._dependents.may_exist and self._dependents.settle(ended):
                     changed |= cache.sync()
@@ -128,7 +129,7 @@ class TaskMaintenance:
 
 def _wake(record: TaskRecord, due: TaskRecord, _now: float) -> TaskRecord:
     is_same = is_same_lease(record, due) and record.not_before == due.not_before
-    return record.relabelled(not_before=None, waits_for=None) if is_same else record
+    return record.relabelled(not_before=None, waits_for=None, ready_at=record.not_before) if is_same else record
 
 
 def _expire(record: TaskRecord, due: TaskRecord, now: float) -> TaskRecord:

@@ -1,6 +1,6 @@
 """The changes to tasks that can be committed together, as values."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
 from converge.coordination._tasks.ready import ANYTHING, Filter
@@ -48,6 +48,7 @@ class FailMove(NamedTuple):
     retry: bool = True
     claim: Claim | None = None
     error_types: Sequence[str] = ()
+    details: Mapping[str, str] | None = None
 
 
 class ReleaseMove(NamedTuple):

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from converge.coordination._tasks.cache import TaskCache
+    from converge.coordination._tasks.controls import Controls
     from converge.coordination._tasks.store import TaskStore
     from converge.coordination._tasks.terms import Terms
     from converge.core.clock import AwakeClock
@@ -38,10 +39,11 @@ _CONDITIONS = frozenset({"journal_kind", "depends_on", "not_before", "finish_by"
 class MovePlanner:
     """Chooses the transition for each move, given the claims made here and the other tasks. It stores nothing."""
 
-    def __init__(self, tasks: TaskStore, cache: TaskCache, terms: Terms, clock: AwakeClock) -> None:
+    def __init__(self, tasks: TaskStore, cache: TaskCache, terms: Terms, controls: Controls, clock: AwakeClock) -> None:
         self._tasks = tasks
         self._cache = cache
         self._terms = terms
+        self._controls = controls
         self._clock = clock
 
     def change_of(self, move: Move) -> Change:
@@ -64,7 +66,7 @@ class MovePlanner:
         if isinstance(move, ReportMove):
             return Change(task_id, _report, (agent_id, attempt, move.result))
         if isinstance(move, FailMove):
-            fail = partial(TaskRecord.fail, retry=move.retry, types=move.error_types)
+            fail = partial(TaskRecord.fail, retry=move.retry, types=move.error_types, details=move.details)
             return Change(task_id, fail, (agent_id, attempt, move.reason))
         if not 0 <= move.after_sec < math.inf:
             raise ValueError(f"after_sec must be a finite number of seconds from 0 up, not {move.after_sec!r}")
@@ -105,7 +107,10 @@ class MovePlanner:
     def renew(self, record: TaskRecord, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
         """Return the transition of a renewal: the lease begins again, or the attempt has timed out."""
         renewed = record.renew(agent_id, attempt, now)
-        return renewed if self.time_left(record) > 0 else record.time_out(agent_id, attempt, now)
+        if self.time_left(record) > 0:
+            return renewed
+        details_of = self._terms.details_of.get(agent_id)
+        return record.time_out(agent_id, attempt, now).with_details(details_of(record.id) if details_of else None)
 
     def time_left(self, record: TaskRecord) -> float:
         """Return the seconds until the current attempt, claimed here, has taken its `timeout_sec`."""
@@ -162,8 +167,9 @@ class MovePlanner:
             self._cache.confirm(record)
         if record.state == PENDING and not record.rules.has_conditions and _CONDITIONS.isdisjoint(record.__dict__):
             adopted = self._terms.adopt(record, agent_id)
-            if adopted is record:  # as for most tasks, nothing below applies
-                return record.claim(agent_id, now) if wanted is ANYTHING or wanted.takes(record) else record
+            if adopted is record and not self._controls.active:  # as for most tasks, nothing below applies
+                fits = wanted is ANYTHING or wanted.takes(record)
+                return record.claim(agent_id, now, self._terms.place) if fits else record
         if record.assigned_to == agent_id and self._cache.claims.holds(record):
             return record
         if record.journal_kind is not None and self._terms.is_of_other_kind(record, agent_id):
@@ -185,7 +191,10 @@ class MovePlanner:
         if is_due and record.is_pending:
             return record.miss_deadline(now)
         adopted = self._terms.adopt(record, agent_id)
-        claimed = adopted.try_claim(agent_id, now, fits=fits and not adopted.needs_slot, is_expired=is_due)
+        fits = fits and not adopted.needs_slot
+        if fits and self._controls.active and (record.is_pending or is_due):
+            fits = self._controls.try_start(adopted)
+        claimed = adopted.try_claim(agent_id, now, fits=fits, is_expired=is_due, place=self._terms.place)
         return record if claimed is adopted else claimed
 
     def _sorted(self, new: Mapping[str, TaskRecord], existing: Collection[str]) -> dict[str, TaskRecord]:

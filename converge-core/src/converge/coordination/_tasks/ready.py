@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import lru_cache
 from heapq import merge, nsmallest
 from itertools import groupby, islice
@@ -19,7 +19,7 @@ from converge.core.plain import MAX_INT
 from converge.core.topic import Topic
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Iterable, Iterator
 
     from converge.coordination._tasks.heads import LaneHeads
     from converge.coordination._tasks.record import TaskRecord
@@ -77,14 +77,15 @@ class Filter:
 
 @frozen
 class AgentFilter(Filter):
-    """A filter that also leaves out the tasks which another kind of worker has begun."""
+    """A filter that also leaves out the tasks which another kind of worker has begun, and those that are paused."""
 
     journal_kind: str | None = None
+    allows: Callable[[Collection[str]], bool] | None = field(default=None, eq=False)
 
     def takes(self, record: TaskRecord | _Route) -> bool:
         """Return whether the kind fits too."""
         fits = record.journal_kind is None or can_resume(self.journal_kind, record.journal_kind)
-        return fits and super().takes(record)
+        return fits and super().takes(record) and (self.allows is None or self.allows(record.required_capabilities))
 
 
 ANYTHING = Filter()

@@ -31,7 +31,7 @@ from converge.core._digits import DIGITS
 from converge.core._exact_form import plain_inputs
 from converge.core._lineage import CLEANUP_KIND, LINEAGE, cleanup_id, journal_id, once_key_of
 from converge.core._store.lanes import LANE
-from converge.core._store.task_layout import TASK
+from converge.core._store.task_layout import INDEX, TASK
 from converge.core._task_text import call_text, shorten_ids
 from converge.core.clock import backoff
 from converge.core.plain import Plain, check, copied, pack, repack, same, unpack_own
@@ -62,6 +62,9 @@ MAX_RETRY_PAUSE_SEC = 3600.0
 MAX_HISTORY = 100
 """The number of events kept per task: the first and the latest ones."""
 
+MAX_TRACED = 20
+"""The number of failed attempts whose details are kept: the first and the latest ones."""
+
 _MAX_REASON_IN_HISTORY = 500
 _MAX_REASON_IN_LOG = 300
 _WHOLE_SEC = 100  # a longer pause is logged in whole seconds
@@ -72,7 +75,8 @@ _MAX_DEATHS = 5  # a task that kills its process takes the work of others with i
 PENDING, ASSIGNED = TaskState.PENDING.value, TaskState.ASSIGNED.value  # .value is a property, slow in a hot path
 _COMPLETED, _FAILED = TaskState.COMPLETED.value, TaskState.FAILED.value
 _UNKNOWN = "_unknown"
-_ENDED_BY_REPORT = ("lease_expires_at", "not_before", "waits_for", "error", "journal_kind")
+_ENDED_BY_CLAIM = ("not_before", "blocked", "waits_for", "ready_at")
+_ENDED_BY_REPORT = ("lease_expires_at", "not_before", "waits_for", "error", "journal_kind", "waited")
 _NUMBER = (int, float)
 OPEN = frozenset({PENDING, ASSIGNED})
 _STATE_NAMED = {state.value: state for state in TaskState}
@@ -87,6 +91,9 @@ _SHAPE: dict[str, tuple[type, ...]] = {
     **dict.fromkeys(("id", "evaluator", "state"), (str,)),
     **dict.fromkeys(("pool_id", "assigned_to", "error", "idempotency_key"), (str, NoneType)),
     **dict.fromkeys(("traceparent", "submitted_by", "token", "waits_for", "queue", "journal_kind"), (str, NoneType)),
+    **dict.fromkeys(("indexed", "cause"), (str, NoneType)),
+    **dict.fromkeys(("ready_at", "waited"), (int, float, NoneType)),
+    **dict.fromkeys(("places", "traced", "input_names"), (list, NoneType)),
     "blocked": (bool, NoneType),
     **dict.fromkeys(("retried", "admitted", "releases"), (int, NoneType)),
     **dict.fromkeys(("inputs", "constraints"), (dict,)),
@@ -227,6 +234,20 @@ class TaskRecord(_WithRules):
     """The kind of worker that has begun its journal. No other agent can claim it."""
     retried: int | None = None
     """For a task that was requeued, the version at which it failed; True if that is not known."""
+    ready_at: float | None = None
+    """When it last became ready without an event in its history; see `ready_since`."""
+    waited: float | None = None
+    """For how many seconds it was ready before its present attempt."""
+    places: list[list[Any]] | None = None
+    """`[attempt, host, build]` for each attempt that ran elsewhere than the one before; see `place_of`."""
+    cause: str | None = None
+    """The class and the place of the error with which it has FAILED."""
+    traced: list[int] | None = None
+    """The failed attempts that have details in a side record."""
+    indexed: str | None = None
+    """The fields by which it can be looked up, with commas."""
+    input_names: list[str] | None = None
+    """The names of its inputs, if those are in a side record."""
     stamp: list[Plain] | None = field(default=None, eq=False)
     """When this was stored, for processes on the same host; see `AwakeClock`."""
 
@@ -314,7 +335,7 @@ class TaskRecord(_WithRules):
             return is_same_session and same(self.objective, other.objective)
         adopted = {*(self.adopted or ())} - other.constraints.keys()
         ignored = dict.fromkeys(
-            (DIGITS, INHERITED, LIMITS, *LINEAGE, *adopted, *(FINISH if self.may_be_shared else ()))
+            (DIGITS, INHERITED, LIMITS, INDEX, *LINEAGE, *adopted, *(FINISH if self.may_be_shared else ()))
         )
         return same(self.constraints | ignored, other.constraints | ignored) and all(
             same(getattr(self, name), getattr(other, name))
@@ -412,6 +433,18 @@ class TaskRecord(_WithRules):
         """The Unix time of the latest event: for a task that has ended, its end."""
         latest = self.history[-1] if self.history else None
         return latest[0] if isinstance(latest, list) and isinstance(latest[0], _NUMBER) else self.submitted_at
+
+    @property
+    def ready_since(self) -> float:
+        """The Unix time from which a ready task could have been claimed."""
+        return max(self.ended_at, self.ready_at or 0.0, self.not_before or 0.0)
+
+    def place_of(self, attempt: int) -> tuple[str | None, str | None]:
+        """Return the host and the build of an attempt, as far as they are known."""
+        for first, host, build in reversed(self.places or ()):
+            if first <= attempt:
+                return host, build
+        return None, None
 
     def events(self) -> list[TaskEvent]:
         """Return the history, without entries that this version cannot read."""
@@ -536,7 +569,9 @@ class TaskRecord(_WithRules):
 
     # -- transitions
 
-    def try_claim(self, agent_id: str, now: float, *, fits: bool, is_expired: bool) -> TaskRecord:
+    def try_claim(
+        self, agent_id: str, now: float, *, fits: bool, is_expired: bool, place: Sequence[str | None] = ()
+    ) -> TaskRecord:
         """Return the record after a claim by `agent_id`: claimed, ended for lack of attempts, or unchanged.
 
         `is_expired` says whether the current lease has run out. The agent's own claims that the caller knows of must be
@@ -545,25 +580,34 @@ class TaskRecord(_WithRules):
         own, record = self.assigned_to == agent_id, self
         if record.state == ASSIGNED:
             if own and record.is_awarded and not is_expired:
-                return record.start(now)
+                return record.start(now)._with(places=record._places_with(record.attempt, place))
             if not own and not is_expired:
                 return record
             record = record.expire(now, "lease expired" if is_expired else "taken over by its agent")
         if record.state != PENDING or not fits or now >= record.deadline or (self.rules.is_award_only and not own):
             return self if record.is_open else record
-        return record.claim(agent_id, now)
+        return record.claim(agent_id, now, place)
 
-    def claim(self, agent_id: str, now: float) -> TaskRecord:
-        """Assign the task to `agent_id` under the next attempt. The task must be PENDING."""
+    def claim(self, agent_id: str, now: float, place: Sequence[str | None] = ()) -> TaskRecord:
+        """Assign a PENDING task to `agent_id` under the next attempt. `place` is the agent's host and build."""
         attempt = self.attempt + 1
-        claimed: dict[str, Plain] = {
+        is_new = len(self.history) == 1 and self.ready_at is None and self.not_before is None
+        claimed: dict[str, Any] = {
             "state": ASSIGNED,
             "assigned_to": agent_id,
             "attempt": attempt,
             "claimed_at": now,
             "lease_expires_at": now + self.rules.lease_sec,
+            "waited": now - (self.submitted_at if is_new else self.ready_since),
         }
-        return self._after([now, "claimed", agent_id, attempt, None], claimed, ("not_before", "blocked", "waits_for"))
+        if place:
+            claimed["places"] = [[attempt, *place]] if self.places is None else self._places_with(attempt, place)
+        return self._after([now, "claimed", agent_id, attempt, None], claimed, _ENDED_BY_CLAIM)
+
+    def _places_with(self, attempt: int, place: Sequence[str | None]) -> list[list[Any]] | None:
+        if not place or (self.places and self.places[-1][1:] == [*place]):
+            return self.places
+        return [*(self.places or ())[1 - MAX_TRACED :], [attempt, *place]]
 
     def start(self, now: float) -> TaskRecord:
         """Start an awarded task, under the attempt of the award."""
@@ -615,10 +659,27 @@ class TaskRecord(_WithRules):
         *,
         retry: bool = True,
         types: Sequence[str] = (),
+        details: Mapping[str, str] | None = None,
     ) -> TaskRecord:
         """Fail the claimant's attempt: PENDING again while `retry` and `max_retries` allow, else FAILED."""
         self._check_claimant(agent_id, attempt)
-        return self._fail("failed", _storable(reason), [*map(_storable, types)], now, retry=retry)
+        failed = self._fail("failed", _storable(reason), [*map(_storable, types)], now, retry=retry)
+        return failed.with_details(details)
+
+    def with_details(self, details: Mapping[str, str] | None) -> TaskRecord:
+        """Return the record with the `cause`, `traceback` and `log` of the attempt that has just failed.
+
+        The latter two go to a side record when it is written.
+        """
+        if not details:
+            return self
+        texts = {name: _storable(text) for name, text in details.items() if text}
+        record = self._with(cause=texts.pop("cause", None) if self.is_dead else None)
+        if not (texts := {name: text for name, text in texts.items() if name != "cause"}):
+            return record
+        traced = [*(self.traced or ()), self.attempt]
+        dropped = traced[1 : max(1, len(traced) + 1 - MAX_TRACED)]
+        return record._with(traced=[each for each in traced if each not in dropped], _details=(texts, dropped))
 
     def time_out(self, agent_id: str, attempt: int | None, now: float) -> TaskRecord:
         """Like `fail`, because the attempt has taken `timeout_sec`."""
@@ -657,10 +718,15 @@ class TaskRecord(_WithRules):
             "waiting", text, now, now + after_sec
         )
 
-    def wake(self, _now: float) -> TaskRecord:
+    def wake(self, now: float) -> TaskRecord:
         """End the pause of a parked task. Any other task is unchanged."""
         is_parked = self.waits_for is not None and self.not_before is not None
-        return self._with(not_before=None, waits_for=None) if is_parked else self
+        return self._with(not_before=None, waits_for=None, ready_at=now) if is_parked else self
+
+    def end_backoff(self, now: float) -> TaskRecord:
+        """End the pause before the next attempt. Any other task is unchanged."""
+        is_paused = self.is_pending and self.attempt > 0 and self.waits_for is None and self.not_before is not None
+        return self._with(not_before=None, ready_at=now) if is_paused else self
 
     @property
     def lost_attempts(self) -> int:

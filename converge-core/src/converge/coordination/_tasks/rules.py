@@ -10,6 +10,7 @@ from converge.coordination._tasks.limits import LIMITS
 from converge.core._budgets import INHERITED, budgets_of, check_budget
 from converge.core._digits import DIGITS
 from converge.core._lineage import LINEAGE, check_lineage, parent_of
+from converge.core._store.task_layout import INDEX
 from converge.core.plain import _repack, unpack_own
 from converge.core.text import did_you_mean
 
@@ -28,7 +29,7 @@ DEFAULT_MAX_ATTEMPTS = 20
 FINISH = ("finish_by", "finish_within_sec")
 CONSTRAINTS = frozenset(
     {"timeout_sec", "deadline", "claim_ttl_sec", "max_retries", "retry_backoff_sec", "max_attempts", "award_only"}
-    | {"cpu", "memory_mb", "budget", "delay_sec", "session", DIGITS, INHERITED, LIMITS, *LINEAGE, *FINISH}
+    | {"cpu", "memory_mb", "budget", "delay_sec", "session", DIGITS, INHERITED, LIMITS, INDEX, *LINEAGE, *FINISH}
 )
 _MAX_REMEMBERED_BYTES = 512
 
@@ -82,6 +83,9 @@ def _check_submitted(constraints: Mapping[str, Plain]) -> None:
     if isinstance(timeout, int | float) and timeout < _SHORTEST_SEC:
         raise ValueError(f"the constraint timeout_sec must be at least {_SHORTEST_SEC}, not {timeout!r}")
     check_lineage(constraints)
+    fields = constraints.get(INDEX, [])
+    if not isinstance(fields, list) or not all(isinstance(each, str) and each and "," not in each for each in fields):
+        raise ValueError(f'the constraint {INDEX} must list inputs, such as ["customer"], not {fields!r}')
     for name in constraints.keys() & FINISH:
         seconds = constraints[name]
         if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not math.isfinite(seconds):

@@ -7,6 +7,7 @@ import os
 import threading
 import time
 from collections import OrderedDict
+from contextlib import suppress
 from functools import partial
 from heapq import nlargest
 from itertools import compress
@@ -24,7 +25,14 @@ from converge.core._store.packing import CheckedWrites
 from converge.core._store.records import decoded
 from converge.core._store.task_layout import ENDED, INPUT, TASK
 from converge.core._store.updates import read_some, resolve
-from converge.core.errors import ForeignRecord, OutcomeUnknown, StoreCorruption, StoreUnavailable, VersionConflict
+from converge.core.errors import (
+    ForeignRecord,
+    OutcomeUnknown,
+    StoreCorruption,
+    StoreError,
+    StoreUnavailable,
+    VersionConflict,
+)
 from converge.core.store import MAX_KEY_BYTES, Store, Write, versioned
 
 if TYPE_CHECKING:
@@ -280,9 +288,12 @@ class TaskStore:
         places: list[int] = []  # in the batch
         records: list[TaskRecord] = []  # as stored
         sides: dict[int, tuple[TaskRecord, Collection[str]]] = {}  # by the place of their task
+        traces: dict[int, tuple[str, list[str]]] = {}  # by the place in `writes`: the new key, and outdated ones
         stamp, token = self._clock.stamp(), os.urandom(16).hex()
         for record, version in writes:
             record.__dict__["stamp"] = stamp  # the record is new, and nobody else has it yet
+            if "_details" in record.__dict__:
+                batch.append(self._details_of(record, len(places), traces))
             value: dict[str, Any] = record.to_plain()
             if not version and (own := layout.split(value, f"{token}{len(batch)}")):
                 batch += [Write(key, side, 0) for key, side in own.items()]
@@ -310,7 +321,29 @@ class TaskStore:
                 self._count("contended", len(lost))
         if sides:
             self._remove_unused([each for place, each in sides.items() if results[place] is None])
+        if traces:
+            self._remove_traces(traces, records, versions)
         return versions
+
+    def _details_of(self, record: TaskRecord, place: int, traces: dict[int, tuple[str, list[str]]]) -> Write:
+        """Take the details of a failed attempt from its record, and return their write."""
+        texts, dropped = record.__dict__.pop("_details")
+        key, *outdated = (
+            layout.failure_key(record.id, record.submitted_at, each) for each in (record.attempt, *dropped)
+        )
+        traces[place] = key, outdated
+        return Write(key, {"task": record.id, **texts}, 0)
+
+    def _remove_traces(
+        self, traces: dict[int, tuple[str, list[str]]], records: list[TaskRecord], versions: list[int | None]
+    ) -> None:
+        """Delete the outdated details of stored failures, and the new ones of failures that came too late."""
+        keys = [key for place, (_, outdated) in traces.items() if versions[place] is not None for key in outdated]
+        if late := {records[place].id: place for place in traces if versions[place] is None}:
+            with suppress(StoreError, OSError):  # the next round reads them too, and reports the error
+                kept = {each.id for each, _ in self.read_each([*late]) if each.traced == records[late[each.id]].traced}
+                keys += [traces[place][0] for task_id, place in late.items() if task_id not in kept]
+        self.remove_sides(keys)
 
     def _write(self, writes: list[Write]) -> list[int | None]:
         try:
@@ -356,6 +389,9 @@ class TaskStore:
                 if (parent := parent_of(record.constraints)) is not None:
                     owners[layout.call_prefix(parent.id, record.constraints) + record.token] = key
                     owners[layout.WANTED + record.token] = key
+                owners |= dict.fromkeys(layout.find_keys(record.token, record.indexed) if record.indexed else (), key)
+            for attempt in {*(record.traced or ()), *[record.attempt][: record.has_failed]}:  # the last may be a stray
+                owners[layout.failure_key(record.id, record.submitted_at, attempt)] = key
             if record.is_award_only:
                 owners[_CONTRACT + record.id] = key
         found = self.store.versions_of([*owners, *owners.values()]) if owners else {}

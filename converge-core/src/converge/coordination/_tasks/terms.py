@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import os
+import platform
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
 from converge.coordination._tasks.limits import LIMITS, Limits
 from converge.core._lineage import can_resume
 from converge.core._shapes import PARAMETERS
+from converge.core._store.task_layout import INDEX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable, Mapping
 
     from converge.coordination._tasks.record import TaskRecord
     from converge.core.capability import Capability
@@ -18,8 +21,10 @@ if TYPE_CHECKING:
 APP_CLAIM_TTL_SEC: Final = 27.0
 """With the time to notice, another agent of an app takes over within 30 s when a process has died."""
 
+BUILD_VARIABLE: Final = "CONVERGE_BUILD"
+
 FUNCTION_CONSTRAINTS: Final = ("max_retries", "max_attempts", "retry_backoff_sec", "timeout_sec", "claim_ttl_sec")
-_ADOPTED = (*FUNCTION_CONSTRAINTS, "budget", LIMITS)
+_ADOPTED = (*FUNCTION_CONSTRAINTS, "budget", LIMITS, INDEX)
 
 
 def function_constraints(published: dict[str, Any]) -> dict[str, Any]:
@@ -33,13 +38,20 @@ class Terms:
     def __init__(self) -> None:
         self._functions: dict[str, dict[str, dict[str, Any]]] = {}  # their constraints, by agent and name
         self.journal_kinds: dict[str, str | None] = {}
+        self._parameters: dict[str, Any] = {}  # as published, by function
         self.app_agents: set[str] = set()
+        self.details_of: dict[str, Callable[[str], Mapping[str, str] | None]] = {}
+        """By agent: returns the `cause`, `traceback` and `log` of a task that is timing out. For any thread."""
+        self.place = platform.node(), os.environ.get(BUILD_VARIABLE) or None
+        """The host and the build of this process."""
         self.version = 0
         self._offered = lru_cache(1024)(self._offer)
 
     def add(self, agent_id: str, capabilities: Iterable[Capability], journal_kind: str | None = None) -> None:
         """Note an agent that starts."""
         self.journal_kinds[agent_id] = journal_kind
+        capabilities = [*capabilities]
+        self._parameters |= {each.name: each.constraints.get(PARAMETERS) for each in capabilities}
         self._functions[agent_id] = {each.name: function_constraints(each.constraints) for each in capabilities}
         self.version += 1
 
@@ -47,6 +59,7 @@ class Terms:
         """Undo `add`."""
         self._functions.pop(agent_id, None)
         self.journal_kinds.pop(agent_id, None)
+        self.details_of.pop(agent_id, None)
         self.version += 1
 
     def is_of_other_kind(self, record: TaskRecord, agent_id: str) -> bool:
@@ -60,6 +73,11 @@ class Terms:
             for name, constraints in functions.items():
                 found[name] = constraints.get(LIMITS) or found.get(name, [])
         return found
+
+    def may_have_input(self, function: str, name: str) -> bool:
+        """Return False if the tasks of a function are known to have no input of this name."""
+        parameters = self._parameters.get(function)
+        return not isinstance(parameters, dict) or name in parameters
 
     def adopt(self, record: TaskRecord, agent_id: str) -> TaskRecord:
         """Return the record with the agent's constraints where it has none of its own."""
@@ -79,4 +97,5 @@ class Terms:
         offered: dict[str, Any] = {"claim_ttl_sec": APP_CLAIM_TTL_SEC} if is_of_app else {}
         for name in required:
             offered.update(functions.get(name, ()))
+        offered.pop(INDEX, None)  # only its submitter can index a task
         return offered

@@ -20,8 +20,10 @@ submitted again under the same id shares none with the earlier one.
 - `task-needs:<token>:<n>`, in the lane `needs/<id>`, stands for a dependency until that has ended. Other
   edges in that lane cancel a subtask, wake a parent or withdraw an approval; see `Dependents`.
 - `child:<parent>:<call>:<token>` lists a subtask under its parent.
+- `find:<token>:<n>`, in the lane `find/<digest of a field and its value>`, lets a search find the task.
 - `task-turn:<token>`, in the lane of its `session_name`, is the place of a task in its session.
 
+`failure:<digest>:<attempt>` has the traceback and the log of a failed attempt, and is written in the same commit.
 `task-wanted:<token>` lists the parents that want a shared subtask, once that is no longer just the first.
 `task-wake:<random>`, in the lane `wake-ups`, asks any process to make a parked task ready. A task's journal, events and
 stream are under the prefixes of `owned`.
@@ -33,11 +35,15 @@ import hashlib
 import json
 import os
 from functools import lru_cache
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from converge.core._exact_form import plain_part
 from converge.core._lineage import digest, parent_of
 from converge.core._store.lanes import LANE
 from converge.core.plain import MAX_INT, Plain, _repack, repack
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
 
 PREFIX: Final = "task"
 TASK, INPUT, DUE, EDGE = "task:", "input:", "task-due:", "task-needs:"
@@ -47,12 +53,19 @@ CHILDREN, JOURNAL, EVENTS, STREAM = "child:", "journal:", "event:", "stream:"
 LIMITED, SLOTS = WAITING + "limit/", "task-slots:"
 WANTED: Final = "task-wanted:"
 TURN, SESSION = "task-turn:", "agent-session:"
+CONTROL: Final = "task-control:"
+CONTROLS: Final = "controls"  # their lane
+FIND: Final = "find"
+INDEX: Final = "index"
+"""The constraint that lists the fields of its inputs by which a task can be looked up."""
+MISSING: Final = object()
 MAX_INLINE_BYTES: Final = 2048
 SUBMITTING_SEC: Final = 3_600.0
 """How long a side record may wait for its task, which a store without commits writes separately."""
 
 _REQUEST = ("objective", "inputs", "outputs")
 _MAX_NAME_LENGTH = 400
+_MAX_NAMES = 20
 _MAX_TIMED_PRIORITY = 2**18
 
 
@@ -92,11 +105,15 @@ def route_of(lane: str) -> list[Any] | None:
 def split(task: dict[str, Any], token: str) -> dict[str, Any]:
     """Return the side records of a new task by key, and change `task` to refer to them."""
     sides: dict[str, Any] = {}
+    if INDEX in (rules := task.get("constraints", {})) or "limits" in rules:
+        sides |= _index(task, rules, token)
     if len(_repack(task)) > MAX_INLINE_BYTES:
         sizes = {name: len(repack(task[name])) for name in _REQUEST if name in task}
         if large := {name: task.pop(name) for name, size in sizes.items() if size > MAX_INLINE_BYTES}:
             sides[INPUT + token] = {"task": task["id"], "at": task["submitted_at"], **large}
             task["input_bytes"] = sum(sizes[name] for name in large)
+            if "inputs" in large:
+                task["input_names"] = [*large["inputs"]] if len(large["inputs"]) <= _MAX_NAMES else ["*"]
     deadline = task.get("constraints", {}).get("deadline")
     if "finish_by" in task:
         deadline = task["finish_by"] if deadline is None else min(deadline, task["finish_by"])
@@ -107,7 +124,7 @@ def split(task: dict[str, Any], token: str) -> dict[str, Any]:
         for needed, key in edge_keys(token, task["depends_on"]).items():
             sides[key] = {"task": task["id"], "at": task["submitted_at"], LANE: [NEEDS + needed, 0]}
         task["blocked"] = True
-    if "parent" in (rules := task.get("constraints", {})) and (parent := parent_of(rules)) is not None:
+    if "parent" in rules and (parent := parent_of(rules)) is not None:
         sides[call_prefix(parent.id, rules) + token] = {"task": task["id"]}
         if not rules.get("detached") and not rules.get("protected"):
             action = "abandon" if parent.attempt is None else "cancel"
@@ -118,6 +135,31 @@ def split(task: dict[str, Any], token: str) -> dict[str, Any]:
     if sides:
         task["token"] = token
     return sides
+
+
+def field_of(inputs: Mapping[str, Any], constraints: Mapping[str, Any], field: str) -> Any:  # noqa: ANN401  # as stored
+    """Return an input, or with dots a part of one, or `MISSING`. A limit may name the default of its parameter."""
+    name, *path = (field,) if field in inputs else field.split(".")
+    defaults = (each["default"] for each in _limits_in(constraints) if each.get("per") == name and "default" in each)
+    value = plain_part(inputs[name]) if name in inputs else next(defaults, MISSING)
+    for step in path:
+        value = plain_part(value[step]) if isinstance(value, dict) and step in value else MISSING
+    return value
+
+
+def find_lane(field: str, value: Plain) -> str:
+    """Return the lane that lists the tasks with this value."""
+    return f"{FIND}/{digest(field, value)}"
+
+
+def find_keys(token: str, indexed: str) -> list[str]:
+    """Return the keys of the side records for the `indexed` fields of a task."""
+    return [f"{FIND}:{token}:{number}" for number in range(indexed.count(",") + 1)]
+
+
+def failure_key(task_id: str, submitted_at: float, attempt: int) -> str:
+    """Return the key of the details of a failed attempt."""
+    return f"failure:{digest(task_id, submitted_at)}:{attempt}"
 
 
 def edge(needed: str, action: str, target: str, now: float, attempt: int | None = None) -> dict[str, Any]:
@@ -164,6 +206,26 @@ def edge_keys(token: str, depends_on: list[str]) -> dict[str, str]:
 def milliseconds(seconds: float) -> int:
     """Return a time as a rank."""
     return int(max(-MAX_INT, min(seconds * 1000, MAX_INT)))
+
+
+def _index(task: dict[str, Any], rules: Mapping[str, Any], token: str) -> dict[str, Any]:
+    """Return the side records by which a search finds a task, and note their fields in it."""
+    declared = rules.get(INDEX) if isinstance(rules.get(INDEX), list) else []
+    fields = {*(declared or ()), *(each.get("per") for each in _limits_in(rules))}
+    names = sorted(each for each in fields if isinstance(each, str) and each and "," not in each)
+    if not names:
+        return {}
+    task["indexed"], rank = ",".join(names), milliseconds(task["submitted_at"])
+    values = [field_of(task.get("inputs", {}), rules, name) for name in names]
+    return {
+        key: {"task": task["id"]} | ({} if value is MISSING else {LANE: [find_lane(name, value), rank]})
+        for key, name, value in zip(find_keys(token, task["indexed"]), names, values, strict=True)
+    }
+
+
+def _limits_in(constraints: Mapping[str, Any]) -> list[dict[str, Any]]:
+    limits = constraints.get("limits")
+    return [each for each in limits if isinstance(each, dict)] if isinstance(limits, list) else []
 
 
 @lru_cache(1024)
