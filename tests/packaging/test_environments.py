@@ -85,7 +85,7 @@ DOCUMENTED: dict[str, dict[str, str]] = {
         "converge.runtime.loop": "AgentRuntime Inbox",
         "converge.runtime.scheduler": "Scheduler",
     },
-    CLI: {"converge.cli.main": "cli main"},
+    CLI: {"converge.cli.main": "cli main", "converge.ops": "Operator read_audit"},
     FILE: {"converge.extensions.storage.file": "FileStore"},
     POSTGRES: {"converge.extensions.storage.postgres": "PostgresStore"},
     SQLITE: {"converge.extensions.storage.sqlite": "SQLiteStore"},

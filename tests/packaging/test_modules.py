@@ -37,6 +37,7 @@ PUBLIC = {
     "converge.network.transport": "base local store",
     "converge.network.transport.websocket": ".",
     "converge.observability": ". errors http logging metrics replay tracing",
+    "converge.ops": ".",
     "converge.plugins": ". processes",
     "converge.policy": ". admission approval errors governance limits safety trust",
     "converge.pydantic_ai": ".",

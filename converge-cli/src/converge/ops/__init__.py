@@ -1,0 +1,9 @@
+"""What the person on call does, for programs: act on all tasks that match, pause and limit, and read who did what."""
+
+from __future__ import annotations
+
+from converge.ops._audit import AuditEntry, read_audit
+from converge.ops._operator import Operator, Outcome, Preview
+from converge.ops._text import parse_selector, selector_text
+
+__all__ = ["AuditEntry", "Operator", "Outcome", "Preview", "parse_selector", "read_audit", "selector_text"]

@@ -1,0 +1,112 @@
+"""The audit trail: a record in the store for each thing that a person has done."""
+
+from __future__ import annotations
+
+import logging
+import math
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, Self
+from uuid import uuid4
+
+from attrs import asdict, evolve, fields_dict, frozen
+
+from converge.core.errors import ConvergeError
+from converge.core.store import versioned
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from converge.core.store import Store
+
+__all__ = ["AuditEntry", "Recording", "read_audit"]
+
+_PREFIX: Final = "audit:"
+_LANE: Final = "audit"
+_PAGE: Final = 200
+_MAX_TEXT: Final = 2_000
+_log = logging.getLogger(__name__)
+
+
+@frozen
+class AuditEntry:
+    """One action: its Unix time, who did it, its `target` (a selector, ids or a name), and how much it changed.
+
+    While it runs, and for good if it was interrupted, `is_finished` is false and `count` is a lower bound.
+    """
+
+    at: float
+    who: str
+    action: str
+    target: str
+    count: int
+    reason: str | None = None
+    is_finished: bool = True
+
+
+class Recording:
+    """The entry of one action. As a context manager it is written before the action, and finished after it.
+
+    A failed write is logged as an error and stops nothing: on a full disk, tasks must still be deleted.
+    """
+
+    def __init__(self, store: Store, entry: AuditEntry) -> None:
+        self._store = store
+        self._key = f"{_PREFIX}{entry.at:.6f}-{uuid4().hex[:8]}"
+        self._entry = evolve(
+            entry, who=_text(entry.who), target=_text(entry.target), reason=entry.reason and _text(entry.reason)
+        )
+        self._has_failed = False
+
+    def __enter__(self) -> Self:
+        self.write(is_finished=False)
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.write(is_finished=kind is None)
+
+    def add(self, count: int) -> None:
+        """Count what the action has just changed."""
+        self._entry = evolve(self._entry, count=self._entry.count + count)
+        if count:
+            self.write(is_finished=False)
+
+    def write(self, *, is_finished: bool) -> None:
+        """Store the entry as it is now."""
+        entry = evolve(self._entry, is_finished=is_finished)
+        rank = -round(entry.at * 1e6)  # lanes are paged from their start, and the newest entry is read first
+        try:
+            self._store.put(self._key, asdict(entry) | {"_lane": [_LANE, rank]})
+        except (ConvergeError, OSError) as error:
+            if not self._has_failed:
+                _log.error("could not write the audit entry for `%s %s`: %s", entry.action, entry.target, error)  # noqa: TRY400  # one line is enough
+            self._has_failed = True
+
+
+def read_audit(store: Store, *, since: float | None = None, limit: int | None = None) -> Iterator[AuditEntry]:
+    """Yield up to `limit` entries from the Unix time `since` on, newest first, in constant memory."""
+    return islice(_entries(store, -math.inf if since is None else since), limit)
+
+
+def _entries(store: Store, since: float) -> Iterator[AuditEntry]:
+    records = versioned(store)
+    lanes = records.lanes(_PREFIX)
+    after, last_key = None, None
+    while page := [each for each in lanes.read([_LANE], _PAGE, after=after) if each.key != last_key]:
+        found: dict[str, Any] = records.get_many(each.key for each in page)
+        for key in (each.key for each in page if each.key in found):
+            try:
+                entry = AuditEntry(
+                    **{name: it for name, it in found[key][0].items() if name in fields_dict(AuditEntry)}
+                )
+                if entry.at < since:
+                    return
+            except TypeError as error:
+                _log.warning("ignoring the record %r, which is not an audit entry: %s", key, error)
+            else:
+                yield entry
+        after, last_key = page[-1][:2], page[-1].key  # an entry whose count is updated comes again
+
+
+def _text(text: str) -> str:
+    text = text.encode(errors="backslashreplace").decode()  # an argument may not be UTF-8
+    return text if len(text) <= _MAX_TEXT else f"{text[: _MAX_TEXT - 1]}…"
