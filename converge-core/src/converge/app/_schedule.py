@@ -6,18 +6,17 @@ import asyncio
 import logging
 import math
 import time
-import warnings
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from converge.coordination._schedule import Schedule, task_key
 from converge.coordination.errors import TaskConflict
 from converge.core.errors import VersionConflict
 from converge.core.store import versioned
 from converge.core.task import TaskState
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Mapping
 
     from converge.coordination.task_manager import TaskManager
     from converge.core.store import Store, VersionedStore
@@ -26,119 +25,10 @@ if TYPE_CHECKING:
 
 __all__ = ["Schedule", "Timetable"]
 
-_MIN_INTERVAL_SEC = 1.0
 _MAX_CLOCK_SKEW_SEC = 900.0  # between hosts, at most
 _MAX_SLEEP_SEC = 30.0  # a clock that was set, and a computer that slept, are noticed after that time
 _ROUNDING_SEC = 0.001
-_NICKNAMES = {
-    "@hourly": "0 * * * *",
-    "@daily": "0 0 * * *",
-    "@midnight": "0 0 * * *",
-    "@weekly": "0 0 * * 0",
-    "@monthly": "0 0 1 * *",
-    "@yearly": "0 0 1 1 *",
-    "@annually": "0 0 1 1 *",
-}
 _log = logging.getLogger(__name__)
-
-
-class Schedule:
-    """The times of a cron expression, or the multiples of an interval.
-
-    An expression has the five fields of cron, or six with the seconds first, or is a nickname such as `@daily`. It is
-    read as Debian's cron reads it, in `timezone`. An interval, a timedelta or a number of seconds, is counted from
-    1970-01-01 00:00 UTC, so that all processes agree: 3600 is at each full hour. Raises `ValueError` for anything else.
-    """
-
-    def __init__(self, when: str | float | timedelta, timezone: str = "UTC") -> None:
-        from zoneinfo import ZoneInfo, ZoneInfoNotFoundError  # most programs have no schedule
-
-        from cronsim import CronSim, CronSimError
-
-        try:
-            self._zone = UTC if timezone == "UTC" else ZoneInfo(timezone)
-        except (ZoneInfoNotFoundError, ValueError, OSError):
-            raise ValueError(
-                f"there is no time zone {timezone!r}; write one such as Europe/Berlin, or install tzdata"
-            ) from None
-        self._expression, self._interval = "", 0.0
-        if isinstance(when, str):
-            self._expression = _expanded(when)
-            try:
-                next(CronSim(self._expression, datetime.now(UTC)))
-            except (CronSimError, StopIteration) as error:
-                reason = str(error) or "it is never due"
-                raise ValueError(
-                    f"{when!r} is not a cron expression: {reason}; write minute, hour, day, month and day of the week, "
-                    "such as '*/5 * * * *'"
-                ) from None
-            return
-        self._interval = when.total_seconds() if isinstance(when, timedelta) else float(when)
-        if not _MIN_INTERVAL_SEC <= self._interval < float("inf"):
-            raise ValueError(f"an interval must be at least {_MIN_INTERVAL_SEC:g} s, not {when!r}")
-        if timezone != "UTC":
-            warnings.warn(
-                f"timezone={timezone!r} is not applied: an interval is counted in UTC; "
-                "for local times, write a cron expression such as '0 */6 * * *'",
-                stacklevel=3,
-            )
-
-    def __str__(self) -> str:
-        return f"every {self._interval} s" if self._interval else f"{self._expression} {self._zone}"
-
-    def latest(self, now: float) -> float:
-        """Return the last scheduled time up to `now`, in Unix seconds."""
-        if self._interval:
-            return self._periods(now) * self._interval
-        return max(self._nearest(now, reverse=True))
-
-    def following(self, now: float) -> float:
-        """Return the first scheduled time after `now`."""
-        if self._interval:
-            return (self._periods(now) + 1) * self._interval
-        return min(self._nearest(now, reverse=False))
-
-    def _periods(self, now: float) -> int:
-        count = int(now // self._interval)
-        return count + ((count + 1) * self._interval <= now)  # the product may be rounded down to `now`
-
-    def _nearest(self, now: float, *, reverse: bool) -> Iterator[float]:
-        """Yield the nearest scheduled times, searching from each UTC offset that the present local time has.
-
-        CronSim gets naive times only: with a zone, it returns past times in a repeated hour.
-        """
-        from cronsim import CronSim  # as in `__init__`
-
-        here = datetime.fromtimestamp(int(now), self._zone)
-        for offset in {here.replace(fold=fold).utcoffset() or timedelta() for fold in (0, 1)}:
-            # in reverse, a microsecond makes it begin with this very second
-            start = (here.astimezone(UTC) + offset).replace(tzinfo=None, microsecond=1)
-            for local in CronSim(self._expression, start, reverse=reverse):
-                if found := [at for at in self._instants(local) if (at <= now) == reverse]:
-                    yield from found
-                    break
-
-    def _instants(self, local: datetime) -> list[float]:
-        """Return when a matching local time is due, which a clock change may skip or repeat."""
-        first, second = (local.replace(tzinfo=self._zone, fold=fold).timestamp() for fold in (0, 1))
-        if any(field.startswith("*") for field in self._expression.split()[-5:-3]):  # minute and hour
-            return [first, second] if first <= second else []
-        while first > second:  # a skipped time is due when the gap ends
-            local = local.replace(second=0) + timedelta(minutes=1)
-            first, second = (local.replace(tzinfo=self._zone, fold=fold).timestamp() for fold in (0, 1))
-        return [first]
-
-
-def _expanded(expression: str) -> str:
-    """Return the fields of a cron expression or nickname, separated by single spaces."""
-    text = " ".join(expression.lower().split())
-    if text == "@reboot":
-        raise ValueError(
-            "'@reboot' names no time; submit the task when your program starts, or use an agent's on_start"
-        )
-    if text.startswith("@") and text not in _NICKNAMES:
-        raise ValueError(f"{expression!r} is not a cron expression; the nicknames are {', '.join(_NICKNAMES)}")
-    return _NICKNAMES.get(text, text)
 
 
 class Timetable:
@@ -148,7 +38,7 @@ class Timetable:
     for each. A period is skipped while a task waits for a worker; without `overlaps`, until it has ended.
 
     The store keeps the last period (`at`), and the time that each version of the schedule waits for (`awaited`): during
-    a deploy there are two. Only a version that was waited for catches up, with one task.
+    a deploy there are two, and `newest` has started last. Only a version that was waited for catches up, with one task.
 
     `make_task` returns the task for an idempotency key.
     """
@@ -180,8 +70,11 @@ class Timetable:
             begun = record.pop("submitting", None)  # by a process that has died, or is about to store that task
             before = tasks.get_task(str(last["task"]))
             if before is None or (before.state is not TaskState.PENDING if self._overlaps else before.state.is_final):
-                task_key = f"{self.name} at {due:.0f}" + (f" ({last['era']})" if last["era"] else "")
-                task = self._make_task(begun if begun and before is None else task_key)
+                key, at = task_key(self.name, due, last["era"]), due
+                if begun and before is None:
+                    key, at = begun, float(begun.removeprefix(f"{self.name} at ").split()[0])
+                task = self._make_task(key)
+                task.evaluator = self._schedule.evaluator(at)
                 record["task"] = task.id
                 if not self._overlaps:  # so that no task exists that the next period does not know of
                     version = store.compare_and_set(self._key, {**record, "submitting": task.idempotency_key}, version)
@@ -192,6 +85,8 @@ class Timetable:
         others = {} if self._awaited is None else last.get("awaited", {})
         record["awaited"] = {text: at for text, at in others.items() if at > now} | {str(self._schedule): following}
         record["next"] = min(record["awaited"].values())  # for `converge tasks`
+        if self._awaited is None or record.get("newest") not in record["awaited"]:  # for `converge submit --at`
+            record |= {"newest": str(self._schedule), "pool": self._make_task(self._key).pool_id}
         if record != last:
             store.compare_and_set(self._key, record, version)
         self._awaited = following

@@ -7,6 +7,7 @@ import inspect
 from collections.abc import Callable
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from datetime import datetime
 from itertools import count
 from types import MethodType
 from typing import (
@@ -347,8 +348,17 @@ class ToolCall:
     traceparent: str | None = None
     budgets: dict[str, Plain] | None = field(default=None, eq=False, repr=False)
     once_key: str = field(default=Factory(lambda call: call.idempotency_key, takes_self=True), eq=False, repr=False)
+    _evaluator: str = field(default="", eq=False, repr=False)  # of the task; a schedule writes its time there
     _made: dict[str, count[int]] = field(factory=dict, init=False, eq=False, repr=False)
     _innermost: Callable[[], ToolCall] | None = field(default=None, init=False, eq=False, repr=False)
+
+    @property
+    def scheduled_at(self) -> datetime | None:
+        """The time for which a schedule has submitted the task, with the UTC offset of its zone; otherwise None."""
+        kind, _, at = self._evaluator.partition(" ")
+        with suppress(ValueError):  # a program may name any evaluator
+            return datetime.fromisoformat(at) if kind == "schedule" else None
+        return None
 
     def _next_key(self, name: str, arguments: Plain) -> str:
         """Return the `once_key` of the next call that this one makes. Thread-safe."""

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import IO, TYPE_CHECKING, Any, Final, cast
+
+from attrs import evolve
 
 from converge.coordination._tasks.record import TaskRecord, pack_request
 from converge.coordination._tasks.rules import DEFAULT_MAX_ATTEMPTS
 from converge.coordination._tasks.terms import FUNCTION_CONSTRAINTS, function_constraints
+from converge.coordination.errors import TaskConflict
 from converge.core._digits import DIGITS, split_digits
 from converge.core._exact_form import refuse_exact
 from converge.core._shapes import PARAMETERS
@@ -93,6 +97,43 @@ class TaskSubmitter:
         if session is not None:
             task.constraints["session"] = session
         return self._tasks.submit(task)
+
+    def submit_at(self, name: str, times: str, *, by: str | None = None) -> dict[str, bool]:
+        """Store the tasks of the scheduled function `name` for past `times`. Return, by id, whether each is new.
+
+        `times` is an ISO date or time, or `FIRST..LAST` with both included, in the zone of the schedule; `LAST` may
+        be "now". A time whose task is still in the store is left alone, however that has ended. Raises `LookupError` if
+        the store has no such schedule, and `ValueError` unless `times` has 1 to 10,000 scheduled times, all passed.
+        """
+        from converge.coordination._schedule import Schedule, task_key  # as above
+
+        stored: Any = self._tasks.store.get(f"schedule:{name}") or {}
+        if not (versions := [*stored.get("awaited", ())]):
+            others = sorted({key.removeprefix("schedule:") for key in self._tasks.store.list("schedule:")} - {name})
+            raise LookupError(
+                f"the store has no schedule for {name!r}; check that it has @app.every, and start a worker for it once"
+                + (f". It has schedules for: {', '.join(others[:20])}" if others else "")
+            )
+        schedule = Schedule.parse(stored["newest"] if stored.get("newest") in versions else versions[-1])
+        model = Task(
+            objective=name, pool_id=stored.get("pool"), required_capabilities=[name], submitted_by=by or current_user()
+        )
+        self._set_constraints(model, None, None, None)
+
+        def task_of(at: float, era: int) -> Task:
+            return evolve(model, id=None, idempotency_key=task_key(name, at, era), evaluator=schedule.evaluator(at))
+
+        is_new: dict[str, bool] = {}
+        left = schedule.times_in(times, self._tasks._clock.time())
+        while left:
+            candidates = [[task_of(at, era) for era in range(stored["era"] + 1)] for at in left[:_BATCH_ROWS]]
+            known = self._tasks._tasks.versions([task.id for tasks in candidates for task in tasks])
+            chosen = [next((task for task in tasks if task.id in known), tasks[-1]) for tasks in candidates]
+            with suppress(TaskConflict):  # the schedule has just submitted one of them, which the next round finds
+                self._tasks.submit_many(task for task in chosen if task.id not in known)
+                is_new |= {task.id: task.id not in known for task in chosen}
+                del left[:_BATCH_ROWS]
+        return is_new
 
     def parameters(self, name: str) -> dict[str, set[str]] | None:
         """Return the kinds of value that each parameter of the function `name` takes, or None if it is an agent.

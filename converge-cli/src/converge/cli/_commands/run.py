@@ -26,6 +26,7 @@ __all__ = ["run"]
 _CONFIG = "converge.toml"
 _LISTENING = "/health, /ready and /metrics at {}"
 _MAX_NAMES = 5
+_MAX_BUILD_LENGTH = 200
 _LEVELS = ("debug", "info", "warning", "error")
 
 
@@ -36,6 +37,7 @@ _LEVELS = ("debug", "info", "warning", "error")
 )
 @click.option("--processes", type=click.IntRange(1, 256), help="Run the agents in this many processes.")
 @click.option("--only", multiple=True, metavar="NAME", help="Run only these agents of FILE here; may be repeated.")
+@click.option("--build", metavar="TEXT", help="Name this version of the code, such as 41.  [env: CONVERGE_BUILD]")
 @click.option("--set", "settings", multiple=True, metavar="TABLE.KEY=VALUE", help="Override a value of the config.")
 @click.option("--http", metavar="HOST:PORT", help="Serve /health, /ready and /metrics there; port 0 picks a free one.")
 @click.option(
@@ -50,6 +52,7 @@ def run(
     store: str | None,
     processes: int | None,
     only: tuple[str, ...],
+    build: str | None,
     settings: tuple[str, ...],
     http: str | None,
     progress: bool | None,
@@ -68,6 +71,13 @@ def run(
         raise FileNotFoundError(
             f"there is no {_CONFIG} here; name a program, such as `converge run hello.py`, or a configuration"
         )
+    if build is not None:
+        if not 0 < len(build) <= _MAX_BUILD_LENGTH or build != build.strip() or not build.isprintable():
+            raise click.UsageError(
+                f"--build takes 1 to {_MAX_BUILD_LENGTH} printable characters without spaces at an end, such as a "
+                f"version or a commit, not {build!r:.60}"
+            )
+        os.environ["CONVERGE_BUILD"] = build
     if processes is not None:
         settings = (f"run.processes={processes}", *settings)
     if (

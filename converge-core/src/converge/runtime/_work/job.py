@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination.task_manager import TaskManager
     from converge.core.agent import Agent
+    from converge.runtime._work.failure_details import LogTail
     from converge.runtime._work.slots import Slot
     from converge.runtime.context import AgentContext
 
@@ -160,6 +161,10 @@ class Attempt(AgentJob):
     """The span of the work."""
     writes_elsewhere: tuple[Callable[[], Awaitable[None]], ...] = ()
     """Each waits for something that the job has submitted to another store, which has to precede its result."""
+    log: LogTail | None = None
+    """The end of what it has logged."""
+    body: asyncio.Task[Any] | None = None
+    """The asyncio task that runs the user's code, if that is not `future`."""
     is_lost = False
     """Whether the worker no longer holds the task."""
     _subtasks: list[Task] | None = None  # awaited, and not tied to this attempt yet
@@ -275,9 +280,8 @@ def call_for(agent: Agent, task: Task | TaskRecord, traceparent: str | None) -> 
     """Return the call in which `agent` works on `task`."""
     budgets, once_key = budgets_of(task.id, task.constraints), once_key_of(task.id, task.constraints)
     name, key = agent._task_name or agent.name, f"{task.id}:{task.attempt}"
-    return ToolCall(
-        name, agent.id, key, task.id, task.attempt, None, traceparent, budgets and deepcopy(budgets), once_key
-    )
+    budgets = budgets and deepcopy(budgets)
+    return ToolCall(name, agent.id, key, task.id, task.attempt, None, traceparent, budgets, once_key, task.evaluator)
 
 
 def note_wait(task_id: str, is_waiting: bool) -> None:
