@@ -24,6 +24,7 @@ from converge.runtime._tools.frames import MAX_CALLS
 from converge.runtime._tools.limits import ToolLimits
 from converge.runtime._tools.reference import ToolReference, _origin, can_isolate
 from converge.runtime._work.job import call_for
+from converge.runtime._work.origins import Origin, origin_of, with_origin
 
 if TYPE_CHECKING:
     from converge.core.plain import Plain
@@ -60,7 +61,7 @@ class ProcessBatch:
         """Like `call_in_process`, for the next of the calls. Raises `NotBegun` if it has to be sent again."""
         worker = self._worker
         try:
-            return _result_of(await worker.next_result(task_id, _MAX_RESULT_BYTES))
+            return _result_of(await worker.next_result(task_id, _MAX_RESULT_BYTES), worker)
         except ToolFailed as error:
             from converge.runtime._tools.pool import NotStarted  # these processes import this module, too
 
@@ -122,16 +123,16 @@ async def call_in_process(
     """
     from converge.runtime._tools.pool import LOAD_TIMEOUT_SEC, NotStarted  # these processes import this module, too
 
-    async def call_in(worker: ToolWorker) -> object:
+    async def call_in(worker: ToolWorker) -> tuple[object, ToolWorker]:
         number = worker.functions.get(reference)
         if number is None:
             number = worker.functions[reference] = await _import(worker, reference, call, context, hooks)
         send = partial(worker.call, _RUNNER, call, (number, inputs), timeout=None, max_result_bytes=_MAX_RESULT_BYTES)
         if slot is None or len(slot.jobs) == 1 or not (more := _calls_behind(slot, number)):
-            return await send()
+            return await send(), worker
         slot.sent = ProcessBatch(pool, worker, slot)
         try:
-            return await send(more=more)
+            return await send(more=more), worker
         finally:
             if not worker.behind:
                 slot.sent = None
@@ -142,7 +143,7 @@ async def call_in_process(
         await asyncio.wait(cleanups)
         begin_in(0.0, call, context)
     try:
-        return _result_of(await pool.run(_NO_LIMITS, call_in))
+        return _result_of(*await pool.run(_NO_LIMITS, call_in))
     except NotStarted as error:
         _log.warning("task %s is put back, as no process starts: %s", call.task_id, error)
         raise Retry(1.0) from error
@@ -175,21 +176,23 @@ async def _import(
     begin_in(LOAD_TIMEOUT_SEC, call, context)
     answer = await worker.call(_RUNNER, call, params, timeout=None, max_result_bytes=_MAX_RESULT_BYTES, is_import=True)
     begin_in(0.0, call, context)
-    return cast("int", _result_of(answer))
+    return cast("int", _result_of(answer, worker))
 
 
-def _result_of(answer: object) -> Plain:
+def _result_of(answer: object, worker: ToolWorker) -> Plain:
     match answer:
         case ["done", result]:
             return cast("Plain", result)
+    worker.log.read()  # an answer can overtake the last records
+    match answer:
         case ["retry", float(after)]:
             raise Retry(after)
-        case ["give up", str(text), list(types)]:
-            raise with_types(GiveUp(text), types)
+        case ["give up", str(text), list(types), str(cause), str(traceback)]:
+            raise with_origin(with_types(GiveUp(text), types), Origin(cause, traceback))
         case ["not importable", str(text)]:
             raise NotImportable(text)
-        case ["failed", str(reason), details, list(types)]:
-            failure = with_types(ToolFailed(reason), types)
+        case ["failed", str(reason), details, list(types), str(cause), str(traceback)]:
+            failure = with_origin(with_types(ToolFailed(reason), types), Origin(cause, traceback))
             if isinstance(details, str):
                 failure.add_note(details)
             raise failure
@@ -222,12 +225,18 @@ class _Runner:
             function, hooks = self._functions[named]
             return ["done", function.to_result(hooks.call(function.call, inputs))]
         except GiveUp as error:
-            return ["give up", str(error), [*types_of(error)]]
+            return ["give up", str(error), [*types_of(error)], *_sendable(origin_of(error))]
         except Retry as error:
             return ["retry", float(error.after)]
         except BaseException as raised:  # noqa: BLE001  # reported as the reason for the failure
             failure = as_exception(raised)
-            return ["failed", reason_of(failure), details_of(failure), [*types_of(failure)]]
+            return [
+                "failed",
+                reason_of(failure),
+                details_of(failure),
+                [*types_of(failure)],
+                *_sendable(origin_of(failure)),
+            ]
 
     def _import(self, reference: ToolReference, origins: list[list[Any]]) -> list[Plain]:
         try:
@@ -240,6 +249,10 @@ class _Runner:
         hooks.start()
         self._functions.append((function, hooks))
         return ["done", len(self._functions) - 1]
+
+
+def _sendable(origin: Origin) -> list[str]:
+    return [text.encode(errors="backslashreplace").decode() for text in origin]
 
 
 def _hooks_of(function: object, origins: list[list[Any]]) -> TaskHooks:

@@ -17,7 +17,9 @@ from converge.core.agent import Agent
 from converge.core.decisions import ClaimTask, Decision, FailTask, ReleaseTask, ReportTask, SubmitBid, Vote
 from converge.core.tools import _current
 from converge.observability.tracing import continuing, get_current_traceparent, is_tracing, trace
+from converge.runtime._work.failure_details import failure_details
 from converge.runtime._work.job import AgentJob, Attempt, current_job
+from converge.runtime._work.origins import origin_of
 from converge.runtime._work.slots import CLEANUP_SEC, Slots
 
 if TYPE_CHECKING:
@@ -275,13 +277,16 @@ class Worker(BackgroundAgent):
             return ReleaseTask(task.id, after_sec=parked.after, waits_for=parked.waits_for, _attempt=number)
         except GiveUp as error:
             reason = str(error) or "the worker gave up"
-            return FailTask(task.id, reason, retry=False, _error_types=types_of(error), _attempt=number)
+            kept = failure_details(origin_of(error), attempt.log)
+            return FailTask(task.id, reason, retry=False, _error_types=types_of(error), _attempt=number, _kept=kept)
         except Retry as error:
             return ReleaseTask(task.id, after_sec=error.after, _attempt=number)
         except Exception as error:  # noqa: BLE001  # the task has failed, not the worker
-            reason, details = reason_of(error), details_of(error)
-            return FailTask(task.id, reason, details=details, _error_types=types_of(error), _attempt=number)
-        return ReportTask(task.id, result, _attempt=number)  # the runtime fails the task if this cannot be stored
+            reason, details, types = reason_of(error), details_of(error), types_of(error)
+            kept = failure_details(origin_of(error), attempt.log)
+            return FailTask(task.id, reason, details=details, _error_types=types, _attempt=number, _kept=kept)
+        # The runtime fails the task if the result cannot be stored.
+        return ReportTask(task.id, result, _attempt=number, _log=attempt.log)
 
     async def _take_turn(self, task: Task) -> None:
         """Park `task` until the earlier tasks of its session have ended."""

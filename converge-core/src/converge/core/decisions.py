@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from attrs import field, frozen
 
@@ -91,6 +92,8 @@ class ReportTask(Decision):
     task_id: str
     result: Plain
     _attempt: int | None = field(default=None, kw_only=True, repr=False, eq=False, alias="_attempt", metadata=_UNSTORED)
+    # The `LogTail` of the attempt, in case the result cannot be stored.
+    _log: Any = field(default=None, kw_only=True, repr=False, eq=False, alias="_log", metadata=_UNSTORED)
 
 
 @frozen
@@ -98,7 +101,7 @@ class FailTask(Decision):
     """Report that the agent's attempt at a task failed.
 
     The task is tried again while its `max_retries` allows; with `retry=False` it is FAILED for good. Then `details`,
-    such as a traceback, are in the log, below the reason.
+    such as a traceback, are in the log, below the reason. Up to 8 KiB of them are stored with each failed attempt.
     """
 
     task_id: str
@@ -107,6 +110,10 @@ class FailTask(Decision):
     details: str | None = field(default=None, kw_only=True, repr=False)
     _error_types: Sequence[str] = field(
         default=(), kw_only=True, repr=False, eq=False, alias="_error_types", metadata=_UNSTORED
+    )
+    # The cause, the traceback and the log, as they are stored.
+    _kept: dict[str, str] | None = field(
+        default=None, kw_only=True, repr=False, eq=False, alias="_kept", metadata=_UNSTORED
     )
     _attempt: int | None = field(default=None, kw_only=True, repr=False, eq=False, alias="_attempt", metadata=_UNSTORED)
 

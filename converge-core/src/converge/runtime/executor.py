@@ -59,6 +59,8 @@ from converge.runtime._agent.tracing import MoveTrace, trace_tool_call
 from converge.runtime._emitting import StreamWriter
 from converge.runtime._tools.calls import DEFAULT_TOOL_TIMEOUT_SEC, ToolCalls
 from converge.runtime._tools.limits import MAX_RESULT_BYTES, ToolLimits
+from converge.runtime._work.failure_details import failure_details
+from converge.runtime._work.origins import Origin
 from converge.runtime.errors import Refused
 
 if TYPE_CHECKING:
@@ -515,8 +517,9 @@ class StandardExecutor:
         return ReportMove(self.agent_id, decision.task_id, decision.result, self._claim_of(decision))
 
     def _fail(self, decision: FailTask) -> Move:
-        claim = self._claim_of(decision)
-        return FailMove(self.agent_id, decision.task_id, decision.reason, decision.retry, claim, decision._error_types)
+        claim, types = self._claim_of(decision), decision._error_types
+        details = decision._kept or failure_details(Origin("", str(decision.details or "")))
+        return FailMove(self.agent_id, decision.task_id, decision.reason, decision.retry, claim, types, details)
 
     def _release(self, decision: ReleaseTask) -> Move:
         claim = self._claim_of(decision)

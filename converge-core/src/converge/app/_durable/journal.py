@@ -26,6 +26,7 @@ from converge.core.plain import Plain, check, check_text, pack, unpack_own
 from converge.core.task import TaskState
 from converge.core.tools import calling, current_call
 from converge.observability.logging import log_with_details
+from converge.runtime._work.origins import Origin, origin_of, with_origin
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -194,7 +195,9 @@ class Journal:
                     _log, logging.WARNING, f"task {replay.attempt.task.id}: {reason}{again}", details_of(error)
                 )
                 if pause is None:
-                    return {"error": reason, "final": is_final, "state": type(error).__name__, "types": types_of(error)}
+                    cause, self._tracebacks[cause, reason] = origin_of(error)
+                    kind, types = type(error).__name__, types_of(error)
+                    return {"error": reason, "final": is_final, "state": kind, "types": types, "cause": cause}
             replay.record(call, tries=failures + 1, until=time.time() + pause)
             await replay.writer.flush()
 
@@ -212,7 +215,15 @@ class Journal:
             return cast("Plain", _storable(await tries.once(body)))
 
     def _error_of(self, entry: Entry) -> Exception:
-        return StepFailed(self._replay.writer.id, TaskState.FAILED, entry["error"], entry.get("types", ()))
+        failed = StepFailed(self._replay.writer.id, TaskState.FAILED, entry["error"], entry.get("types", ()))
+        if "types" not in entry or (cause := entry.get("cause")) is None:  # a denial, or an earlier release
+            return failed
+        return with_origin(failed, Origin(cause, self._tracebacks.get((cause, entry["error"]), "")))
+
+    @cached_property
+    def _tracebacks(self) -> dict[tuple[str, str], str]:
+        """Those of the steps that have failed in this attempt, by cause and reason. The journal has only the cause."""
+        return {}
 
     @cached_property
     def _events(self) -> Events:

@@ -26,6 +26,7 @@ from converge.core._digits import DIGITS
 from converge.core._user_code import call_user_code
 from converge.core.errors import CallFailed
 from converge.core.tools import calling, current_call
+from converge.runtime._work.origins import origin_of, with_origin
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -105,6 +106,7 @@ class Run:
         body = call_user_code(work, task) if replay.cleanup is None else self._clean_up(work, task)
         replay.main = main = asyncio.Task(body, context=context)
         replay.body.branches[main] = replay.body.root
+        self._attempt.body = main
         main.add_done_callback(lambda _, changed=replay.body.changed: changed.set())  # type: ignore[misc]  # its type is unknown
         if replay.cleanup is not None:
             replay.order.cancel_at_end(replay.loop_events.cancel_body)
@@ -195,9 +197,9 @@ class Run:
         try:
             self._record(failures.after_retry(error) if isinstance(error, Retry) else failures.after_error(error))
         except GiveUp as doubt:
-            raise with_types(GiveUp(f"{reason_of(error)}; {doubt}"), types_of(error)) from None
+            raise _give_up(f"{reason_of(error)}; {doubt}", error) from None
         if is_final and not isinstance(error, GiveUp | Retry):
-            raise with_types(GiveUp(reason_of(error)), types_of(error))
+            raise _give_up(reason_of(error), error)
         if was_hidden and not isinstance(error, GiveUp | Retry):  # this retry has only finished its handler
             raise Retry
         raise error
@@ -234,6 +236,7 @@ class Run:
     async def _close(self) -> None:
         replay, body, main = self._replay, self._replay.body, self._replay.main
         replay.is_closing, is_over = True, main.done() and _has_result(main) and replay.error is None
+        self._attempt.body = None  # it would form a cycle
         try:
             self._warn_of_omissions()
             replay.order.close()
@@ -252,6 +255,10 @@ class Run:
                 self._writer.push()
             await self._writer.close(_CLEANUP_SEC if this_task().cancelling() else None)
             replay.close()
+
+
+def _give_up(reason: str, error: Exception) -> GiveUp:
+    return with_origin(with_types(GiveUp(reason), types_of(error)), origin_of(error))
 
 
 def _has_result(main: asyncio.Future[object]) -> bool:

@@ -12,15 +12,18 @@ import logging
 import os
 import select
 import struct
+import weakref
 from contextlib import suppress
 from contextvars import Context
 from typing import TYPE_CHECKING, Any
 
 from converge.observability.logging import _portable, logged_agent
 from converge.observability.tracing import continuing
+from converge.runtime._work.job import Attempt, current_job
 
 if TYPE_CHECKING:
     from converge.core.tools import ToolCall
+    from converge.runtime._work.slots import Slots
 
 __all__ = ["LogReceiver", "LogSender", "describe_loggers"]
 
@@ -86,7 +89,7 @@ class LogSender(logging.Handler):
         fields, call = _portable(record), self.call
         if call is not None and call.task_id is not None:
             fields.setdefault("task_id", call.task_id)
-        data = json.dumps([fields, (call and call.traceparent) or ""]).encode()
+        data = json.dumps([fields, (call and call.traceparent) or "", call and (call.task_id, call.epoch)]).encode()
         size = select.PIPE_BUF - _HEADER.size
         with suppress(OSError):  # the runtime has ended
             for start in range(0, len(data), size):
@@ -97,24 +100,36 @@ class LogSender(logging.Handler):
 
 
 class LogReceiver:
-    """In the runtime: logs what arrives from one worker, also between calls, as part of `agent`."""
+    """In the runtime: logs what arrives from one worker, also between calls, as part of its latest caller."""
 
     def __init__(self, pipe: int) -> None:
-        self.agent: str | None = None
+        self._agent: str | None = None
+        self._slots: weakref.ref[Slots] | None = None  # of the worker whose jobs the process runs
         self._pipe = pipe
+        self._is_closed = False
         self._received = bytearray()
         self._records: dict[int, bytes] = {}  # incomplete ones, by process id
         self._loop = asyncio.get_running_loop()
         os.set_blocking(pipe, False)
-        self._loop.add_reader(pipe, self._read)
+        self._loop.add_reader(pipe, self.read)
+
+    def follow_caller(self) -> None:
+        """Log further records as part of the running agent, and of its attempts."""
+        attempt = Attempt.current()
+        self._agent = logged_agent.get()
+        self._slots = None if attempt is None else weakref.ref(attempt.slot.slots)
 
     def close(self) -> None:
         """Log what is left, and close the pipe."""
-        self._read()
+        self.read()
+        self._is_closed = True
         self._loop.remove_reader(self._pipe)
         os.close(self._pipe)
 
-    def _read(self) -> None:
+    def read(self) -> None:
+        """Log what has arrived."""
+        if self._is_closed:
+            return
         try:
             part = os.read(self._pipe, _READ_BYTES)
         except BlockingIOError:
@@ -135,8 +150,10 @@ class LogReceiver:
             with suppress(json.JSONDecodeError):  # a signal handler has logged in the middle of it
                 Context().run(self._log, *json.loads(record))
 
-    def _log(self, fields: dict[str, Any], traceparent: str) -> None:
+    def _log(self, fields: dict[str, Any], traceparent: str, call: list[Any] | None) -> None:
         record = logging.makeLogRecord(fields)
-        logged_agent.set(self.agent)
+        logged_agent.set(self._agent)
+        if call is not None and (slots := self._slots and self._slots()) is not None:
+            current_job.set(slots.job_of(*call))
         with continuing(traceparent):
             logging.getLogger(record.name).handle(record)

@@ -20,7 +20,6 @@ from converge.core._user_code import GRACE_SEC
 from converge.core.errors import ToolFailed
 from converge.core.plain import repack, unpack
 from converge.core.tools import ToolCall
-from converge.observability.logging import logged_agent
 from converge.plugins._reaper import signal_group
 from converge.runtime._tools.backends import END_TIMEOUT_SEC
 from converge.runtime._tools.frames import (
@@ -35,6 +34,7 @@ from converge.runtime._tools.frames import (
 )
 from converge.runtime._tools.logs import LogReceiver, describe_loggers
 from converge.runtime._tools.remote import REQUESTS, serve_request
+from converge.runtime._work.origins import Origin, with_origin
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Sequence
@@ -74,8 +74,8 @@ class ToolWorker:
             theirs.enter_context(self._lifeline.far_end)
             records, log = os.pipe()
             theirs.callback(os.close, log)
-            self._log = LogReceiver(records)
-            ours.callback(self._log.close)
+            self.log = LogReceiver(records)
+            ours.callback(self.log.close)
             flags = _open_unnamed_file()
             theirs.callback(os.close, flags)
             os.ftruncate(flags, FLAG_BYTES)
@@ -132,7 +132,8 @@ class ToolWorker:
         tool = astuple(reference) if number is None else number
         others = repack([(_call_fields(each), its_params) for each, its_params in more]) if more else None
         request = encode([tool, _call_fields(call), params, max_result_bytes, is_import, loggers, others])
-        self._log_level, self._log.agent = level, logged_agent.get()
+        self._log_level = level
+        self.log.follow_caller()
         self._number = self._flags[STARTED] = 0
         if more:
             self.behind.extend([each for each, _ in more])
@@ -181,7 +182,9 @@ class ToolWorker:
             self.behind.clear()  # before the wait, so that they can go to other processes
             reason = await self._why_it_ended(error)
             has_begun = self._flags[STARTED] >= self._number
-            raise (ToolFailed if has_begun or self._stopping else NotStarted)(reason) from error
+            self.log.read()
+            kind = ToolFailed if has_begun or self._stopping else NotStarted
+            raise with_origin(kind(reason), Origin("process died")) from error
         finally:
             if self.behind and answer[3:] != [True]:  # the process does not go on
                 self.revoke()
@@ -193,7 +196,8 @@ class ToolWorker:
                 return unpack(packed)
             case ["failed", str(text), bool(is_reusable), bool()]:
                 self.reusable = is_reusable
-                raise ToolFailed(text)
+                self.log.read()
+                raise with_origin(ToolFailed(text), Origin(text.partition(":")[0]))  # it begins with the class
         self.behind.clear()
         raise ToolFailed("its process sent an invalid answer and was killed")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import sys
 from contextvars import copy_context
@@ -15,7 +16,9 @@ from converge.core.decisions import Decision, FailTask
 from converge.core.task import TaskState
 from converge.observability.tracing import continuing
 from converge.runtime._work.ahead import AHEAD_SEC, ClaimsAhead
+from converge.runtime._work.failure_details import failure_details, follow_handlers, follow_loggers
 from converge.runtime._work.job import Attempt, current_job
+from converge.runtime._work.origins import origin_of_timeout
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -36,6 +39,7 @@ _AWAITED_SEC = 0.25  # how often a worker with waiting jobs looks for awaited ta
 _BATCH_SEC = 2 * AHEAD_SEC  # after that, the jobs of a slot that have not begun go back to the queue
 _SETTLE_SEC, _SETTLE_CHECKS = 0.005, 100  # how long a stop waits for the answers that a process has sent
 _Key = tuple[str, int]  # the id of a task, and the attempt
+_log = logging.getLogger(__name__)
 
 
 class SentCalls(Protocol):
@@ -105,6 +109,7 @@ class Slots:
         self._reserved = 0  # processes of the share
         self._variables = copy_context()  # which jobs inherit: those of the latest turn, outside its trace
         self._stopped: list[asyncio.Task[None]] = []  # the slots that were running at `close`
+        follow_loggers()
 
     # -- room
 
@@ -235,6 +240,7 @@ class Slots:
         if new := [task for key, task in held.items() if key not in known and task.id not in ahead.queue]:
             self._variables = copy_context()
             self._variables.run(continuing(None).__enter__)
+            follow_handlers(logging.root.handlers)  # logging may be set up after the worker has started
         for task in new:
             if task.id not in ahead.ids:
                 self._start([task])
@@ -259,6 +265,19 @@ class Slots:
             decision or FailTask(task_id, "its work was cancelled, but not by a stop", _attempt=attempt)
             for (task_id, attempt), decision in ended.items()
         ]
+
+    def job_of(self, task_id: str, attempt: int) -> Attempt | None:
+        """Return the job of this attempt, if it is in a slot."""
+        return self._jobs.get((task_id, attempt))
+
+    def timeout_details(self, task_id: str) -> dict[str, str]:
+        """Return what to store of the attempt at a task that is timing out. For any thread."""
+        job = next((job for key, job in self._jobs.copy().items() if key[0] == task_id), None)
+        try:
+            return failure_details(origin_of_timeout(job and (job.body or job.future)), job and job.log)
+        except Exception:  # noqa: BLE001  # the job goes on meanwhile, and the timeout has to be stored in any case
+            _log.exception("could not find out where task %s has timed out", task_id)
+            return {}
 
     def take_back(self) -> None:
         """Return to the queue all jobs that wait behind others in their slots."""

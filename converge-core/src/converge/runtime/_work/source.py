@@ -92,6 +92,8 @@ class TaskSource:
         """Begin, once the agent is bound."""
         if self._tasks is not None:
             self._tasks._terms.add(self._agent.id, self._agent.capabilities, self._agent._journal_kind)
+            if self.slots is not None:
+                self._tasks._terms.details_of[self._agent.id] = self.slots.timeout_details
 
     @property
     def is_draining(self) -> bool:

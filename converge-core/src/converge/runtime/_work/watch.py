@@ -12,6 +12,7 @@ import traceback
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, NamedTuple
 
+from converge.coordination._tasks.moves import FailMove
 from converge.coordination.errors import TaskError
 from converge.core._store.notices import as_of_now
 from converge.core._user_code import _is_own, describe
@@ -141,7 +142,8 @@ def _keep_claims(tasks: TaskManager, workers: dict[str, Slots], blocker: _Blocke
             with suppress(TaskError):  # it was cancelled
                 if record.id == task_id:
                     if checks >= MAX_CHECKS:
-                        tasks.fail_task(record.id, blocker.text(checks), agent_id=agent_id)
+                        details = slots.timeout_details(record.id)
+                        tasks._move(FailMove(agent_id, record.id, blocker.text(checks), details=details))
                 elif record.id in slots.ahead.queue and checks > 1:  # it is overdue, and will not start here
                     tasks._put_back(agent_id, [record.id])
                 elif blocker.is_known:
