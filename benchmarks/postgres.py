@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 DELAY_SEC = 0.005  # added to each round trip
 WRITE = """
 CALL converge.write_all(
-    'converge', %b, %b, %b::bigint[], %b, %b::bigint[], %b::bigint[], %b, 50000, 15000, 1, %b, NULL
+    'converge', %b, %b, %b::bigint[], %b, %b::bigint[], %b, %b::bigint[], %b, 50000, 15000, 1, %b, NULL
 )
 """
 SCHEMAS = (f"?schema=bench_{number}" for number in itertools.count())
@@ -71,7 +71,7 @@ def calls(server: LocalPostgres, rounds: int) -> Iterator[Figure]:
 
         def same(number: int) -> None:
             plain.execute(
-                WRITE, ([b"plain:%d" % number], [value], [-1], [b""], [0], [1], notice, number), binary=True
+                WRITE, ([b"plain:%d" % number], [value], [-1], [b""], [0], [b""], [1], notice, number), binary=True
             ).fetchall()
 
         def insert(number: int) -> None:

@@ -78,7 +78,7 @@ def begin_write(connection, schema, *keys, value=b"\x01"):
     connection.execute(f"SET LOCAL search_path = {schema}")
     count = len(keys)
     arrays = [key.encode() for key in keys], [value] * count, [-1] * count, [b""] * count, [0] * count, [count]
-    call = "SELECT ticket, newest FROM apply_writes(%b, %b, %b::bigint[], %b, %b::bigint[], %b::bigint[], %b, 1)"
+    call = "SELECT ticket, newest FROM apply_writes(%b, %b, %b::bigint[], %b, %b::bigint[], NULL, %b::bigint[], %b, 1)"
     return connection.execute(call, [*arrays, secrets.randbits(63)]).fetchone()
 
 

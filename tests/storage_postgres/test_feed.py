@@ -247,7 +247,7 @@ def test_a_client_that_stops_reading_its_answer_holds_up_nobody(server, schema, 
     store.put("task:large", {**READY, "text": "x" * 12_000_000} if call != "write" else READY)
     store.put("task:small", READY)
     statement = {
-        "write": f"CALL {schema}.write_all('{schema}', '{{k}}', NULL, NULL, NULL, NULL, NULL, '', 9, 0, 1, 1, NULL)",
+        "write": f"CALL {schema}.write_all('{schema}', '{{k}}', {'NULL, ' * 6}'', 9, 0, 1, 1, NULL)",
         "offer": f"CALL {schema}.offer('{schema}', 'task', '{{ready}}', 1, 600000000, NULL, NULL, NULL)",
         "read": f"SELECT value FROM {schema}.entries",
     }[call]

@@ -91,9 +91,10 @@ class OlderProcess:
         self.cursor = 0
 
     def put(self, key, packed=b"\x01"):
-        arguments = "%b, %b, '{-1}', '{ready}', '{0}', '{1}', '', 50000, 0, %b, 1, NULL"
+        arguments = "%b, %b, '{-1}', %b, '{0}', '{1}', '', 50000, 0, %b, 1, NULL"
         call = f"CALL {self.schema}.write_batch('{self.schema}', {arguments})"
-        return self.connection.execute(call, [[key.encode()], [packed], secrets.randbits(63)]).fetchone()[0][0]
+        values = [key.encode()], [packed], [b"ready" if packed else b""], secrets.randbits(63)
+        return self.connection.execute(call, values).fetchone()[0][0]
 
     def changed_keys(self):
         query = f"SELECT version, key FROM {self.schema}.entries WHERE version > %s ORDER BY version"

@@ -61,6 +61,8 @@ def test_the_work_of_a_query_does_not_grow_with_a_lane(store):
         lanes.read(["ready"], 2, last=True)
         lanes.take(["ready"], 2, 0)
         lanes.changes(1, 2)
+        store.tally().counts()
+        store.tally().untagged(0, 2)
         return len(counted)
 
     store.put_many({f"k{number}": READY for number in range(10)})

@@ -12,7 +12,7 @@ import apsw
 import pytest
 
 from converge.core.errors import CursorExpired, StoreError, VersionConflict
-from converge.core.store import Store, Write
+from converge.core.store import Store, Write, pack_writes
 from converge.extensions.storage.sqlite import SQLiteStore, StoreFileError
 from converge.testing.store import StoreContract
 from tests.storage_sqlite.portable import open_without_flock
@@ -69,7 +69,7 @@ def test_readers_do_not_wait_for_a_writer(store: SQLiteStore, path: Path) -> Non
     cursor, _ = store.changes()
 
     def write_and_read_meanwhile(writer: Writer) -> None:
-        writer.put(b"k", b"\xc0")
+        writer.put_all(pack_writes([("k", None, 0)]))
         for reader in (store, other):
             assert reader.get("k") == "old"
             assert reader.list() == ["k"]
@@ -160,7 +160,7 @@ def test_an_exception_in_a_transaction_undoes_it_and_frees_the_lock(store: SQLit
     cursor, _ = store.changes()
 
     def fail_midway(writer: Writer) -> None:
-        writer.put(b"k", b"\xc0")
+        writer.put_all(pack_writes([("k", None, 0)]))
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):

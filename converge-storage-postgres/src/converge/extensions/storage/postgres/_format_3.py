@@ -3,7 +3,7 @@
 The routines are told their schema, as `place`: ALTER SCHEMA RENAME would not change a name in their text.
 """
 
-__all__ = ["FORMAT_3"]
+__all__ = ["ADD_TO_TALLY", "FORMAT_3"]
 
 _TABLES = """
 SELECT pg_advisory_xact_lock({lock_class}, '{schema}.entries'::regclass::oid::integer);  -- as older writers do
@@ -39,10 +39,10 @@ CREATE UNLOGGED TABLE {schema}.resting (
 -- The sum over all sessions is the number of tasks with a tag. Each writes its own rows, so none waits for another.
 ALTER TABLE {schema}.entries ADD tag bytea;
 CREATE INDEX entries_untagged ON {schema}.entries ((version + 1))
-    WHERE tag IS NULL AND lane IS NOT NULL AND substr(key, 1, 5) = 'task:';
+    WHERE tag IS NULL AND coalesce(lane, '') <> '' AND substr(key, 1, 5) = 'task:';  -- no other index fits this
 CREATE TABLE {schema}.tally (
     session bigint, tag bytea, present bigint NOT NULL, arrived bigint NOT NULL, written_at timestamptz NOT NULL,
-    PRIMARY KEY (session, tag)
+    digest bytea, PRIMARY KEY (session, digest)  -- a tag may be too long for an index
 ) WITH (fillfactor = 50, vacuum_truncate = off);
 
 DO $$
@@ -113,8 +113,8 @@ END $$;
 CREATE FUNCTION {schema}.count_tag(session_id bigint, changed bytea, change bigint) RETURNS text
 LANGUAGE plpgsql STRICT AS $$
 BEGIN
-    INSERT INTO tally VALUES (session_id, changed, change, greatest(change, 0), now())
-        ON CONFLICT (session, tag) DO UPDATE SET {add_to_tally};
+    INSERT INTO tally VALUES (session_id, changed, change, greatest(change, 0), now(), sha256(changed))
+        {add_to_tally};
     RETURN '';
 END $$;
 
@@ -126,9 +126,10 @@ BEGIN
             SELECT ctid FROM tally WHERE session >= 0 AND written_at < now() - interval '10 s' FOR UPDATE SKIP LOCKED
         )) RETURNING *
     )
-    INSERT INTO tally SELECT -1, part.tag, sum(part.present), sum(part.arrived), now() FROM gone, LATERAL (
-        VALUES (tag, present, 0), (substr(tag, 1, position(decode('1e', 'hex') IN tag) - 1), 0, arrived)
-    ) AS part (tag, present, arrived) GROUP BY part.tag ON CONFLICT (session, tag) DO UPDATE SET {add_to_tally};
+    INSERT INTO tally
+    SELECT -1, part.tag, sum(part.present), sum(part.arrived), now(), sha256(part.tag) FROM gone, LATERAL (
+        VALUES (tag, present, 0), (substr(tag, 1, position({details} IN tag || {details}) - 1), 0, arrived)
+    ) AS part (tag, present, arrived) GROUP BY part.tag {add_to_tally};
     DELETE FROM tally WHERE session = -1 AND present = 0 AND arrived = 0;
 END $$;
 
@@ -249,10 +250,11 @@ BEGIN
                 SELECT key, version, value, lane, rank, tag FROM items WHERE address IS NULL AND version IS NOT NULL
                 ORDER BY key
             ), counted AS (
-                INSERT INTO tally SELECT session_id, side.tag, sum(change), sum(greatest(change, 0)), now()
+                INSERT INTO tally
+                SELECT session_id, side.tag, sum(change), sum(greatest(change, 0)), now(), sha256(side.tag)
                 FROM items, LATERAL (VALUES (old_tag, -1), (items.tag, 1)) AS side (tag, change)
                 WHERE version IS NOT NULL AND old_tag IS DISTINCT FROM items.tag AND side.tag IS NOT NULL
-                GROUP BY side.tag ON CONFLICT (session, tag) DO UPDATE SET {add_to_tally}
+                GROUP BY side.tag {add_to_tally}
             )
             SELECT results || array_agg(version) INTO results FROM items;
             before := before + accepted;
@@ -434,6 +436,7 @@ BEGIN
 END $$;
 """
 
-_ADD = "present = tally.present + excluded.present, arrived = tally.arrived + excluded.arrived, written_at = now()"
+ADD_TO_TALLY = """ON CONFLICT (session, digest) DO UPDATE
+    SET present = tally.present + excluded.present, arrived = tally.arrived + excluded.arrived, written_at = now()"""
 
-FORMAT_3 = _TABLES + _WRITING.replace("{add_to_tally}", _ADD) + _OLDER_PROCESSES
+FORMAT_3 = _TABLES + _WRITING.replace("{add_to_tally}", ADD_TO_TALLY) + _OLDER_PROCESSES

@@ -41,6 +41,7 @@ ANY_VERSION = -1
 
 _LOCK_CLASS = int.from_bytes(b"cvrg")  # keeps our advisory locks apart from those of other applications
 _LANE_FIELD = b"\xa5_lane"  # as msgpack
+_DETAILS = b"\x1e"  # begins the part of a tag by which arrivals need not be counted
 
 _BEGIN_MIGRATION = """
 SET LOCAL idle_in_transaction_session_timeout = '30s';  -- a host that dies in the middle must not keep its locks
@@ -59,6 +60,7 @@ MIGRATIONS = [FORMAT_1, FORMAT_2, FORMAT_3]
 def statement(text: str, schema: str) -> bytes:
     """`text` with the name of the schema and our constants filled in."""
     names = {"lock_class": _LOCK_CLASS, "any_version": ANY_VERSION, "lane_field": _bytea(_LANE_FIELD)}
+    names["details"] = _bytea(_DETAILS)
     return sql.SQL(text).format(schema=sql.Identifier(schema), schema_name=schema, **names).as_bytes()
 
 

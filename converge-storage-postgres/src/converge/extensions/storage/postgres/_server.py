@@ -98,13 +98,17 @@ class Server:
 
         It gets three more values: the lock timeout, and the session's id and a number, which identify a repeat.
         """
-        self.require_writable()
-        if self.format < len(MIGRATIONS):
-            self.format = self._call(lambda connection, _: migrate(connection, self._address, len(MIGRATIONS)))
+        self.prepare_to_write()
         text, values = statement(query, self._address.schema), (*values, lock_timeout_ms(self._timeout_sec))
         return self._call(
             lambda connection, session: connection.execute(text, (*values, session.id, session.number)), writes=True
         )
+
+    def prepare_to_write(self) -> None:
+        """Migrate the store if needed. Raises `StoreError` if it was opened read-only."""
+        self.require_writable()
+        if self.format < len(MIGRATIONS):
+            self.format = self._call(lambda connection, _: migrate(connection, self._address, len(MIGRATIONS)))
 
     def _call(self, work: Callable[[Connection, _Session], _T], *, writes: bool = False) -> _T:
         """Run `work` in a free session, and repeat it on a new connection until the timeout."""

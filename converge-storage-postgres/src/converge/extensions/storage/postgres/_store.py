@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from attrs import field, frozen, validators
 
-from converge.core.errors import StoreCorruption, VersionConflict
+from converge.core.errors import StoreCorruption, StoreError, VersionConflict
 from converge.core.plain import MAX_INT, Plain, unpack
 from converge.core.store import DELETED, Change, VersionedStore, Write, check_key, pack_writes
 from converge.extensions.storage.postgres._address import parse
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from typing import Any, Self
 
-    from converge.core.errors import StoreError
     from converge.core.store import Lanes, Notices, Tally
 
 __all__ = ["PostgresOptions", "PostgresStore"]
@@ -228,6 +227,8 @@ class PostgresStore(VersionedStore):
                 self._value(key, packed)
             except StoreCorruption as error:
                 yield error
+        if not PostgresTally(self._server).is_sound():
+            yield StoreError(f"{self._address}: its counts of tasks do not match its records; copy it to a new store")
 
     def compact(self) -> int:
         """Run VACUUM, which blocks nobody; the bytes returned. Most of the space is kept for later writes."""

@@ -3,12 +3,12 @@
 
 from __future__ import annotations
 
-import secrets
 from typing import TYPE_CHECKING
 
 from converge.core.plain import MAX_INT
 from converge.core.store import LaneEntry, Tally
 from converge.extensions.storage.postgres._connection import bigint_array, bytea_array
+from converge.extensions.storage.postgres._format_3 import ADD_TO_TALLY
 from converge.extensions.storage.postgres._schema import LANES_FORMAT, MARKS_FORMAT
 
 if TYPE_CHECKING:
@@ -22,24 +22,36 @@ _COUNTS = "SELECT tag, sum(present)::bigint, sum(arrived)::bigint FROM {schema}.
 _UP_TO = """SELECT tag, count(*), min(rank) FROM {schema}.entries
     WHERE lane = $1 AND rank <= $2 AND tag IS NOT NULL GROUP BY tag"""
 _LAST = """SELECT rank, version, key FROM {schema}.entries
-    WHERE lane = $1 AND (rank, version) < ($2, $3) AND coalesce(tag = ANY ($4), position('task:' IN key) = 1)
+    WHERE lane = $1 AND (rank, version) < ($2, $3)
+        AND position('task:' IN key) = 1 AND (tag IS NULL OR tag = ANY ($4::bytea[]))
     ORDER BY rank DESC, version DESC LIMIT $5"""
 _UNTAGGED = """SELECT version, key FROM {schema}.entries
-    WHERE tag IS NULL AND lane IS NOT NULL AND substr(key, 1, 5) = 'task:' AND version + 1 > $1::bigint + 1
+    WHERE tag IS NULL AND coalesce(lane, '') <> '' AND substr(key, 1, 5) = 'task:' AND version + 1 > $1::bigint + 1
     ORDER BY version + 1 LIMIT $2"""
 _UNTAGGED_IN_FORMAT_2 = """SELECT version, key FROM {schema}.entries
     WHERE lane || '' IS NOT NULL AND position('task:' IN key) = 1 AND version > $1 ORDER BY version LIMIT $2"""
 # It does not wait for the disk or a standby, so its locks last only a moment. Lost tags are set again.
-_SET = """WITH tagged AS (
+# All callers share the rows of session 0, and lock them in one order.
+_SET = (
+    """WITH tagged AS (
         UPDATE {schema}.entries SET tag = given.tag
         FROM unnest($1::bigint[], $2::bytea[]) AS given (version, tag), LATERAL (
-            SELECT ctid AS address FROM {schema}.entries WHERE version = given.version AND tag || '' IS NULL
+            SELECT ctid AS address FROM {schema}.entries
+            WHERE version = given.version AND given.tag <> '' AND tag IS NULL
+                AND lane || '' IS NOT NULL AND position('task:' IN key) = 1
             FOR UPDATE SKIP LOCKED
         ) AS locked WHERE entries.ctid = address RETURNING given.tag
     ), counted AS (
-        INSERT INTO {schema}.tally SELECT $3, tag, count(*), 0, now() FROM tagged GROUP BY tag
-        ON CONFLICT (session, tag) DO UPDATE SET present = tally.present + excluded.present
+        INSERT INTO {schema}.tally SELECT 0, tag, count(*), 0, now(), sha256(tag) FROM tagged GROUP BY tag ORDER BY tag
+        {add_to_tally}
     ) SELECT set_config('synchronous_commit', 'off', true)"""
+).replace("{add_to_tally}", ADD_TO_TALLY)
+_WRONG = """SELECT count(*) FROM (
+    SELECT FROM (
+        SELECT tag, -1 AS present FROM {schema}.entries WHERE tag IS NOT NULL
+        UNION ALL SELECT tag, present FROM {schema}.tally
+    ) AS both_sides GROUP BY tag HAVING sum(present) <> 0
+) AS wrong"""
 
 
 class PostgresTally(Tally):
@@ -58,7 +70,7 @@ class PostgresTally(Tally):
     def last(
         self, lane: str, tags: Collection[bytes], limit: int, before: tuple[int, int] | None = None
     ) -> list[LaneEntry]:
-        query = _LAST if self._server.has_format(MARKS_FORMAT) else _LAST.replace("tag =", "NULL::bytea =")
+        query = _LAST if self._server.has_format(MARKS_FORMAT) else _LAST.replace("tag", "NULL::bytea")
         values = lane.encode(), *(before or (MAX_INT, MAX_INT)), bytea_array([*tags]), limit
         rows = self._server.read(query, values, needs=LANES_FORMAT)
         return [LaneEntry(rank, version, key.decode(), lane) for rank, version, key in rows]
@@ -70,6 +82,9 @@ class PostgresTally(Tally):
         ]
 
     def set_tags(self, tags: Mapping[int, bytes]) -> None:
-        self._server.require_writable()
-        values = bigint_array([*tags]), bytea_array([*tags.values()]), secrets.randbits(63)
-        self._server.read(_SET, values, needs=MARKS_FORMAT)
+        self._server.prepare_to_write()
+        self._server.read(_SET, (bigint_array([*tags]), bytea_array([*tags.values()])))
+
+    def is_sound(self) -> bool:
+        """Return whether the counts are those of the stored tags. Reads the whole table."""
+        return not any(wrong for (wrong,) in self._server.read(_WRONG, needs=MARKS_FORMAT))

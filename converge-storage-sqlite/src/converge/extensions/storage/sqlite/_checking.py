@@ -33,6 +33,9 @@ _REPORTED = 100
 _ODD_KEYS = "SELECT key FROM kv WHERE key < x''"  # non-blob values sort before all blobs
 _ROWS = "SELECT key, version, crc, value FROM kv WHERE key > ? ORDER BY key LIMIT ?"
 _LABELLED_ROWS = "SELECT key, version, crc, value, lane, rank FROM kv WHERE key > ? ORDER BY key LIMIT ?"
+_WRONG_COUNTS = """SELECT 1 FROM (
+    SELECT tag, -1 AS present FROM kv WHERE tag IS NOT NULL UNION ALL SELECT tag, present FROM tally
+) GROUP BY tag HAVING sum(present) IS NOT 0"""
 
 
 def problems(database: BaseDatabase) -> Iterator[StoreError]:
@@ -55,6 +58,8 @@ def problems(database: BaseDatabase) -> Iterator[StoreError]:
             if floor > newest:
                 yield _structural(place, f"it claims to have forgotten deletions up to {floor}, but ends at {newest}")
             yield from _records(place, connection, _LABELLED_ROWS if is_sound and database.has_lanes() else _ROWS)
+            if is_sound and database.has_tags() and again_if_corrupt(lambda: connection.execute(_WRONG_COUNTS).get):
+                yield _structural(place, "its counts of tasks do not match its records")
         except (apsw.NotADBError, apsw.CorruptError, UnicodeDecodeError) as error:
             yield _as_store_error(translation(error, database.path))
 

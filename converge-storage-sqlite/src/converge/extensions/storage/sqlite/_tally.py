@@ -24,7 +24,7 @@ _LAST = f"""SELECT rank, version, key {_LANE} AND (rank, version) < (?2, ?3)
     AND ({{tag}} IS NULL OR {{tag}} IN (SELECT unhex(value) FROM json_each(?4)))
     ORDER BY rank DESC, version DESC LIMIT ?5"""
 _UNTAGGED = f"SELECT version, key FROM kv {{index}} WHERE {UNTAGGED} AND version > ? ORDER BY version LIMIT ?"
-_SET = f"UPDATE kv SET tag = ?2, tagged = ?1 WHERE version = ?1 AND {UNTAGGED.replace('key', '+key')}"
+_SET = f"UPDATE kv SET tag = ?2, tagged = ?1 WHERE version = ?1 AND ?2 <> x'' AND {UNTAGGED.replace('key', '+key')}"
 
 
 class SQLiteTally(Tally):
