@@ -24,6 +24,7 @@ from converge.testing._children import Call, Children, call_with_timeout
 from converge.testing._replica import Replica
 from converge.testing.store._lane_model import compare_lanes
 from converge.testing.store._model import KEYS, VALUES, run_random_histories
+from converge.testing.store._tally_model import compare_tally
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -949,6 +950,9 @@ class StoreContract(StoreFixtures):
     def test_lanes_show_the_writes_of_another_object(self, feed: VersionedStore, together: list[Store]) -> None:
         assert isinstance(together[2], VersionedStore)
         compare_lanes(together[2], feed, seed=2, steps=25)
+
+    def test_the_tally_agrees_with_a_model(self, feed: VersionedStore) -> None:
+        compare_tally(feed, seed=1, steps=max(40, 3 * self.random_histories))
 
     def test_threads_take_each_entry_of_a_lane_once(self, feed: VersionedStore) -> None:
         feed.put_many({f"k{number}": {"_lane": ["lane", number % 3]} for number in range(40)})
