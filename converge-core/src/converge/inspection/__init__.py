@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING
 
 from converge.core._task_text import current_user
 from converge.inspection._client_tasks import ClientTasks
+from converge.inspection._select import Selector, Status
 from converge.inspection._submitter import TaskSubmitter
 from converge.inspection._summaries import PoolSummary, TaskSummary
-from converge.inspection._view import Status, StoreView
+from converge.inspection._view import StoreView
 from converge.inspection._why import Level, Name, Reason, Time
 
 if TYPE_CHECKING:
@@ -21,6 +22,7 @@ __all__ = [
     "Name",
     "PoolSummary",
     "Reason",
+    "Selector",
     "Status",
     "StoreView",
     "TaskSubmitter",

@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import cache, cached_property, partial
 from itertools import islice
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from converge.coordination._calls import PREFIX as CALL
 from converge.coordination._calls import Call
@@ -24,46 +24,58 @@ from converge.coordination._protocols.approval_record import ApprovalRecord, App
 from converge.coordination._streams import last_items
 from converge.coordination._subscriptions import subscriptions_in
 from converge.coordination._tasks.family import Family
+from converge.coordination._tasks.figures import WAITING_STATES, Figures
 from converge.coordination._tasks.record import retry_id
 from converge.coordination._tasks.store import TaskStore, id_of
 from converge.coordination.contract_net import Contract
+from converge.coordination.controls import read_controls
 from converge.core._lineage import cleanup_id, journal_id, parent_of
 from converge.core._names import NAME
 from converge.core._store.format import FORMAT, format_of
 from converge.core._store.records import Follower
-from converge.core._store.task_layout import ENDED, MAX_INLINE_BYTES, TASK
+from converge.core._store.tags import Tag
+from converge.core._store.task_layout import ENDED, MAX_INLINE_BYTES, READY, TASK, WAITING
 from converge.core.clock import AwakeClock, Clock, SystemClock
 from converge.core.errors import CursorExpired, ForeignRecord, StoreCorruption
 from converge.core.plain import repack
 from converge.core.store import DELETED, MAX_KEY_BYTES, versioned
-from converge.core.text import shorten_ids
+from converge.core.text import printable, shorten_ids
+from converge.inspection._causes import Causes
+from converge.inspection._controls import scope_of
 from converge.inspection._conversation import describe_conversation, total_usage
+from converge.inspection._rates import Rates
 from converge.inspection._roster import Roster
+from converge.inspection._select import Search, Selector, Status, status_of
 from converge.inspection._steps import describe_steps, read_approval
 from converge.inspection._summaries import PoolSummary, TaskSummary
-from converge.inspection._why import Facts, Level, Reason, why
+from converge.inspection._why import Facts, Level, Reason, Time, control_parts, why
 from converge.network.nodes import NodeDirectory
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
     from converge.coordination._protocols.auction_record import AuctionRecord
+    from converge.coordination._tasks.figures import Reading
     from converge.coordination._tasks.record import TaskRecord
     from converge.coordination.ballots import Ballot
+    from converge.coordination.controls import Control
     from converge.core.plain import Plain
     from converge.core.store import Store, VersionedStore
     from converge.core.topic import Topic
     from converge.network.discovery import DiscoveryService
     from converge.network.nodes import NodeRecord
+    from converge.observability.metrics import Sample
     from converge.runtime.dead_letters import DeadLetter
 
-__all__ = ["Status", "StoreView"]
-
-Status: TypeAlias = Literal["running", "waiting", "failed", "done", "cancelled", "retried"]
-"""The state of a task as people see it. A task stops being "failed" when somebody retries it."""
+__all__ = ["StoreView"]
 
 _STATUS: dict[str, Status] = {"assigned": "running", "pending": "waiting", "completed": "done"}
 _MAX_ID_BYTES = MAX_KEY_BYTES - len("task:")
+_CACHED = (
+    *("_facts", "_failed_ids", "_contracts_now", "_open_by_parent", "_roster", "_awaited_by_task"),
+    *("_counts", "_reading", "_controls", "_has_lanes"),
+)
+"""What a refresh drops."""
 _MAX_DEPTH = 3
 _MAX_SUMMED = 300  # tasks of a tree
 _MAX_BEHIND = 20_000
@@ -80,15 +92,28 @@ class StoreView:
     Nothing is read before it is needed. Explaining one task reads that task and those it waits for; one with `paths`
     may need a listing. The first listing reads all open tasks and about `history` of the latest ones in each final
     state; after that it follows the change feed. `names` are those of agents that may have stopped, by id.
+
+    With `open_limit`, the listing holds only about so many waiting tasks, and costs the same for any backlog.
     """
 
     def __init__(
-        self, store: Store, *, history: int = 500, names: Mapping[str, str] | None = None, clock: Clock | None = None
+        self,
+        store: Store,
+        *,
+        history: int = 500,
+        names: Mapping[str, str] | None = None,
+        clock: Clock | None = None,
+        open_limit: int | None = None,
     ) -> None:
         self.store = versioned(store)
         self._history, self._names = history, dict(names or {})
         self._clock: Clock = SystemClock() if clock is None else clock
         self._tasks = TaskStore(store, lambda _counter, _number: None, AwakeClock(self._clock))
+        self._open_limit = open_limit
+        self._is_partial = False  # the listing lacks some waiting tasks
+        self._figures = Figures(store, self._clock)
+        self._rates = Rates(self._figures)
+        self._causes = Causes(self._tasks, self._figures)
         self._nodes = NodeDirectory(store, self._clock)
         self._pools = _Table(self.store, "pool:", PoolRecord.from_plain)
         self._approvals = _Table(self.store, "approval:", read_approval)
@@ -106,11 +131,12 @@ class StoreView:
     def refresh(self) -> None:
         """Catch up with the store and the clock. Costs in proportion to what has changed."""
         self.now = self._clock.time()
-        for cached in ("_facts", "_failed_ids", "_contracts_now", "_open_by_parent", "_roster", "_awaited_by_task"):
+        for cached in _CACHED:
             self.__dict__.pop(cached, None)
         self._prefetched.clear()
         # From 0, the feed does not report deletions. After a long pause, loading again costs less than catching up.
-        if self._cursor and self._tasks.cursor() - self._cursor < len(self._listed) + _MAX_BEHIND:
+        most = len(self._listed) + (_MAX_BEHIND if self._open_limit is None else self._open_limit)
+        if self._cursor and self._tasks.cursor() - self._cursor < most and self._is_partial == self._has_backlog():
             try:
                 self._follow(self._cursor)
             except CursorExpired:
@@ -165,9 +191,101 @@ class StoreView:
         """
         listed = self._load()
         counts = Counter(self._status(task) for task in listed.values() if pool in (None, task.pool_id))
-        if pool is None and len(self._failed_ids) > self._history:
+        if pool is None and self._open_limit is not None:
+            counts["failed"] = self._total("failed")
+            counts["waiting"] = self._total(*WAITING_STATES) if self._is_partial else counts["waiting"]
+        elif pool is None and len(self._failed_ids) > self._history:
             counts["failed"] += len(self._failed_ids.difference(listed))
         return counts
+
+    @property
+    def has_all_open(self) -> bool:
+        """Whether the listing holds all open tasks; see `open_limit`."""
+        self._load()
+        return not self._is_partial
+
+    def select(self, selector: Selector) -> Iterator[TaskSummary]:
+        """Yield each matching task of the whole store once, as it is now, in constant memory.
+
+        The tasks may be changed meanwhile. Those that are submitted meanwhile are left out. Open tasks come first,
+        and the latest ones first among those that have ended in the same way; an index gives its latest first.
+        """
+        return (TaskSummary(record, self._whole) for record in Search(self._tasks, self._figures, selector))
+
+    def count(self, selector: Selector) -> Counter[Status]:
+        """Return how many tasks match, by status. With only a name, a cause and statuses, no task is read."""
+        return Search(self._tasks, self._figures, selector).count()
+
+    def scanned(self, selector: Selector) -> dict[str, int]:
+        """Return how many tasks `select` has to read because none of the `where` fields is indexed, by function."""
+        return Search(self._tasks, self._figures, selector).scanned()
+
+    def groups(self) -> list[tuple[TaskSummary, int]]:
+        """Return the open and the failed tasks in groups, each as its latest task and its count, latest first.
+
+        Tasks share a group if they have one function and one reason, apart from its times, or one cause of failure.
+        Unless the view `has_all_open`, the waiting tasks of a function share a group for each state in `functions`.
+        """
+        found: dict[object, tuple[TaskRecord, int]] = {}
+        for task in self._records("running") + ([] if self._is_partial else self._records("waiting")):
+            reason = self.why(TaskSummary(task, self._whole))
+            key = (*task.required_capabilities, reason.code, *(it for it in reason.parts if not isinstance(it, Time)))
+            latest, count = found.get(key, (task, 0))
+            found[key] = latest, count + 1
+        groups = [*found.values(), *(group for each in self._causes.groups(self._counts).values() for group in each)]
+        if self._is_partial:
+            groups += Search(self._tasks, self._figures, Selector(statuses=["waiting"])).examples()
+        return [(TaskSummary(task, self._whole), n) for task, n in sorted(groups, key=lambda it: -it[0].ended_at)]
+
+    # -- figures of the whole store
+
+    def functions(self) -> list[dict[str, Any]]:
+        """Return a row for each function, by name. docs/on-call.md defines its columns.
+
+        It has the `name`; how many tasks are `ready`, `limited`, `delayed`, `asleep`, `blocked`, `running`,
+        `completed`, `failed`, `retried` and `cancelled`; its `workers`; the `oldest_sec` of the ready tasks; and its
+        `controls` as sentences. These are None while they are unknown: `in_per_sec`, `out_per_sec`, `failed_per_sec`
+        and `clears_sec`, over about a minute, and the upper bounds `wait_p95_sec`, `run_p50_sec` and `run_p95_sec`,
+        over about five.
+        """
+        rows = self._rates.describe(self._reading)
+        for row in rows:
+            controls = self._reading.rows[row["name"]].controls
+            row["controls"] = [self._text(control_parts(each, has_scope=True)) for each in controls if each.name]
+        return rows
+
+    def causes(self) -> list[dict[str, Any]]:
+        """Return the causes of all failed tasks, the largest first.
+
+        Each has an `id`, a `function`, the `cause`, a `count`, the `builds`, and the `last_at`, `error` and `task_id`
+        of its latest task. If it has two or three wordings, `messages` has an `error` and a `count` for each.
+        """
+        return self._causes.describe(self._counts)
+
+    def chart(self, name: str | None = None) -> list[dict[str, Any]]:
+        """Return the last day of one function or of all, with a point for each five minutes in which workers ran.
+
+        Each has `at`, `ready`, `limited`, and `in_per_sec`, `out_per_sec` and `failed_per_sec` since the point before.
+        """
+        return self._rates.chart(name, self._reading)
+
+    def samples(self) -> list[Sample]:
+        """Return the metrics of the whole store, as `/metrics` has them."""
+        return self._figures.samples(self._reading)
+
+    def controls(self) -> list[Control]:
+        """Return the active controls, oldest first."""
+        return [*self._controls]
+
+    def control_text(self, control: Control) -> str:
+        """Return a printable line such as "paused by ops until 03:00: bank is down"."""
+        return self._text(control_parts(control))
+
+    def control_scope(self, control: Control) -> str:
+        """Return what a control applies to, such as "export where tenant=acme"."""
+        return printable(scope_of(control))
+
+    # -- explaining a task
 
     def why(self, task: TaskSummary) -> Reason:
         """Explain the task's current state."""
@@ -359,6 +477,8 @@ class StoreView:
         if not (subscriptions := subscriptions_in(self.store)):
             return []
         tasks = Counter((self._status(task), *task.required_capabilities) for task in self._load().values())
+        for name, row in self._reading.rows.items() if self._is_partial else ():
+            tasks["waiting", name] = sum(row.tasks[state] for state in WAITING_STATES)
         workers = Counter(name for agent in self._facts.agents.values() for name in agent.capabilities)
         return [
             each._asdict()
@@ -409,6 +529,31 @@ class StoreView:
     # -- reading
 
     @cached_property
+    def _has_lanes(self) -> bool:
+        return format_of(self.store) == FORMAT
+
+    @cached_property
+    def _counts(self) -> dict[bytes, tuple[int, int]]:
+        return self._figures.counts()
+
+    @cached_property
+    def _reading(self) -> Reading:
+        return self._figures.read(self._counts)
+
+    @cached_property
+    def _controls(self) -> list[Control]:
+        return [each for each in read_controls(self.store) if each.is_active(self.now)]
+
+    def _total(self, *states: str) -> int:
+        return sum(present for tag, (present, _) in self._counts.items() if Tag.of(tag).state in states)
+
+    def _has_backlog(self) -> bool:
+        return self._open_limit is not None and self._total(*WAITING_STATES) > self._open_limit
+
+    def _text(self, parts: tuple[Any, ...]) -> str:
+        return Reason("", Level.WAITING, parts).text(self.now)
+
+    @cached_property
     def _ballots(self) -> _Table[Ballot]:
         from converge.coordination._protocols.ballot_record import Ballot  # most commands do not need it
 
@@ -452,7 +597,8 @@ class StoreView:
 
     @cached_property
     def _facts(self) -> Facts:
-        agents = {agent.id: agent for node in self.nodes() for agent in node.agents}
+        nodes = self.nodes()
+        agents = {agent.id: agent for node in nodes for agent in node.agents}
         waiting = self.approvals()[::-1]  # so that the oldest wins
         return Facts(
             now=self.now,
@@ -469,6 +615,8 @@ class StoreView:
             calls=lambda task_id: self._awaited_by_task.get(task_id, ()),
             enrolled_name=self._roster.name,
             is_running=self._roster.is_running,
+            controls=self._controls,
+            places={agent.id: (node.host, node.build) for node in nodes for agent in node.agents},
         )
 
     @cached_property
@@ -480,7 +628,7 @@ class StoreView:
         return found
 
     def _open_children(self, task_id: str) -> list[TaskRecord]:
-        if self._cursor is None:
+        if self._cursor is None or self._is_partial:
             return [each for each in self._children(task_id) if each.is_open]
         return self._open_by_parent.get(task_id, [])  # a listing has read them all
 
@@ -523,11 +671,21 @@ class StoreView:
             for task in self._load().values()
             if (status is None or self._status(task) == status) and pool in (None, task.pool_id)
         ]
+        if self._is_partial and limit is not None and status in (None, "waiting"):
+            found = [task for task in found if not task.is_pending] + self._latest_waiting(pool, limit)
         found = heapq.nlargest(len(found) if limit is None else limit, found, key=attrgetter("ended_at"))
         self._prefetch(found)
         return found
 
+    def _latest_waiting(self, pool: str | None, limit: int) -> list[TaskRecord]:
+        if pool is None:
+            return self._tasks.latest(["pending"], limit)
+        found = Search(self._tasks, self._figures, Selector(pool=pool, statuses=["waiting"]))
+        return heapq.nlargest(limit, found, key=attrgetter("ended_at"))
+
     def _status(self, task: TaskRecord) -> Status:
+        if self._open_limit is not None and self._has_lanes:
+            return status_of(task)
         if task.is_dead:
             return "failed" if task.id in self._failed_ids else "retried"
         return _STATUS.get(task.state, "cancelled")
@@ -535,16 +693,19 @@ class StoreView:
     def _load(self) -> dict[str, TaskRecord]:
         if self._cursor is None:
             cursor = self._tasks.cursor()  # taken first, so that the feed repeats what changes while this reads
-            self._listed = self._read(self._listed_ids() if format_of(self.store) == FORMAT else self._scanned_ids())
+            self._is_partial = self._has_lanes and self._has_backlog()
+            self._listed = self._read(self._listed_ids() if self._has_lanes else self._scanned_ids())
             self._cursor, self._trim_at = cursor, len(self._listed) + self._history
             self._looked_up.clear()  # they are older than the cursor
         return self._listed
 
     def _listed_ids(self) -> list[str]:
         tasks = self._tasks
-        entries = [
-            each for lane in tasks.lanes_of("pending") + tasks.lanes_of("assigned") for each in tasks.entries(lane)
-        ]
+        lanes = tasks.lanes_of("assigned") + ([] if self._is_partial else tasks.lanes_of("pending"))
+        entries = [each for lane in lanes for each in tasks.entries(lane)]
+        if self._is_partial and (most := self._open_limit):
+            lanes = tasks.lanes.names(READY, limit=most // 2 + 1) + tasks.lanes.names(WAITING, limit=most // 2 + 1)
+            entries += tasks.lanes.read(lanes, max(1, most // max(1, len(lanes))), last=True)
         entries += tasks.lanes.read(tasks.lanes.names(ENDED), self._history, last=True)
         return [*map(id_of, entries)]
 
@@ -594,7 +755,8 @@ class StoreView:
         for task in sorted(self._listed.values(), key=attrgetter("ended_at"), reverse=True):
             status = self._status(task)
             kept[status] += 1
-            if not task.is_open and kept[status] > self._history:
+            is_surplus = self._is_partial and task.is_pending and kept[status] > (self._open_limit or 0)
+            if is_surplus or (not task.is_open and kept[status] > self._history):
                 del self._listed[task.id]
         self._trim_at = len(self._listed) + self._history
 

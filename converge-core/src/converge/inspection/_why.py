@@ -9,31 +9,30 @@ from __future__ import annotations
 import math
 import re
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from difflib import get_close_matches
 from enum import IntEnum
-from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 from attrs import field, frozen
 
 from converge.coordination._calls import Call
 from converge.coordination._paths import find_overlap
 from converge.coordination._protocols.approval_record import ApprovalRecord
+from converge.coordination._tasks.controls import has_value
 from converge.coordination._tasks.ready import Filter
 from converge.coordination._tasks.record import TaskRecord, retry_id
 from converge.coordination.contract_net import Contract
+from converge.coordination.controls import Control
 from converge.core._lineage import CLEANUP_KIND, can_resume, cleanup_id, parent_of
 from converge.core.text import printable, readable_duration, shorten_ids
 from converge.core.topic import Topic
+from converge.inspection._controls import effect_of, scope_of
 from converge.inspection._history import readable_attempt, readable_events
 from converge.inspection._steps import is_for_step
 from converge.network.nodes import AgentStatus
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-
-__all__ = ["Facts", "Level", "Name", "Part", "Reason", "Time", "why"]
+__all__ = ["Facts", "Level", "Name", "Part", "Reason", "Time", "control_parts", "why"]
 
 _MAX_QUOTE = 200
 _MAX_MEMBERS = 5
@@ -127,6 +126,10 @@ class Facts:
     """The open calls of the ballots and auctions that a task holds."""
     enrolled_name: Callable[[str], str | None] = lambda _agent_id: None
     is_running: Callable[[str], bool] = lambda _name_or_id: False
+    controls: Sequence[Control] = ()
+    """Those that are active."""
+    places: Mapping[str, tuple[str, str | None]] = field(factory=dict)
+    """The host and the build of each running agent, by id."""
     _offers: dict[object, Reason] = field(factory=dict, init=False)  # by what a task requires
     _clauses: dict[str, Reason] = field(factory=dict, init=False)  # of dependencies and subtasks, by id
 
@@ -184,7 +187,7 @@ def _planned_wait(task: TaskRecord, facts: Facts) -> Reason:
         if until.at - task.ended_at < _NO_TIMEOUT_SEC:
             sleep = _SLEEP.fullmatch(task.waits_for)
             parts = ("sleeps until ", until, f" ({_quote(sleep[1])})") if sleep else (*parts, " until ", until)
-    if not task.is_award_only and (offer := _offer(task, facts)).level is Level.STUCK:
+    if not task.is_award_only and ((offer := _offer(task, facts)).level is Level.STUCK or offer.code == "control"):
         parts += ("; ", *offer.parts)
     return Reason("delayed" if task.waits_for is None else "parked", Level.WAITING, parts)
 
@@ -327,13 +330,22 @@ def _award(task: TaskRecord, facts: Facts) -> Reason:
 
 def _offer(task: TaskRecord, facts: Facts) -> Reason:
     """Explain who could claim the task. Cached, because a backlog has few distinct requirements."""
+    own = [
+        each
+        for each in facts.controls
+        if each.name in (None, *task.required_capabilities) and not each.host and not each.build
+        if each.where is None or has_value(task, *each.where)
+    ]
+    if pauses := [each for each in own if each.kind == "pause"]:
+        return Reason("control", Level.WAITING, control_parts(max(pauses, key=_end_of), has_scope=True))
     key = task.pool_id, repr(task.topic), task.journal_kind, *task.required_capabilities
     if key not in facts._offers:
         facts._offers[key] = _find_offer(task, facts)
     offer = facts._offers[key]
     if offer.level is Level.WAITING and task.queue is not None and not task.is_admitted:
         function = _code(", ".join(task.required_capabilities))
-        return Reason("limited", Level.WAITING, ("waits its turn under the limits of ", function))
+        changed = (", ", *control_parts(own[-1], has_scope=True)) if own else ()
+        return Reason("limited", Level.WAITING, ("waits its turn under the limits of ", function, *changed))
     if offer.code == "ready" and "paths" in task.inputs and (other := find_overlap(task, facts.held())):
         return Reason("paths", Level.WAITING, ("waits for paths that ", _task(other), " is using"))
     return offer
@@ -369,6 +381,10 @@ def _find_offer(task: TaskRecord, facts: Facts) -> Reason:
             advice = _code("converge retry --fresh")
             began = "only an agent of the kind ", _code(task.journal_kind), " can resume it"
             return nobody(*began, "; start one, or cancel it and use ", advice)
+    stopped = {agent.id: pause for agent in able if (pause := _pause_of(agent, task, facts)) is not None}
+    if len(stopped) == len(able):
+        return Reason("control", Level.WAITING, control_parts(min(stopped.values(), key=_end_of), has_scope=True))
+    able = [agent for agent in able if agent.id not in stopped]
     healthy = [agent for agent in able if agent.last_error is None]
     if not healthy:
         text = f" could do it but reported an error{_detail(able[0].last_error)}"
@@ -376,6 +392,26 @@ def _find_offer(task: TaskRecord, facts: Facts) -> Reason:
     if free := [agent for agent in healthy if agent.task_id is None]:
         return Reason("ready", Level.WAITING, ("waits to be claimed by ", *_agents(free, facts, "or")))
     return Reason("queued", Level.WAITING, ("waits its turn: ", *_agents(healthy, facts), f" {_is(healthy)} busy"))
+
+
+def control_parts(control: Control, *, has_scope: bool = False) -> _Parts:
+    """Say what a control does, who has set it, until when, and why. Its scope leaves out the function."""
+    scope = scope_of(control, has_name=False) if has_scope else ""
+    words = " ".join(filter(None, (effect_of(control), _quote(scope), control.by and f"by {_quote(control.by)}")))
+    until = () if control.until is None else (" until ", Time(control.until))
+    return (words, *until, *filter(None, [_detail(control.reason)]))
+
+
+def _pause_of(agent: AgentStatus, task: TaskRecord, facts: Facts) -> Control | None:
+    """Return the longest pause of the agent's host or build for this task."""
+    host, build = facts.places.get(agent.id, (None, None))
+    pauses = [each for each in facts.controls if each.kind == "pause" and (each.host or each.build)]
+    own = (each for each in pauses if each.host in (None, host) and each.build in (None, build))
+    return max((each for each in own if each.name in (None, *task.required_capabilities)), key=_end_of, default=None)
+
+
+def _end_of(control: Control) -> float:
+    return math.inf if control.until is None else control.until
 
 
 def _missing_capability(task: TaskRecord, facts: Facts) -> _Parts:
@@ -456,6 +492,8 @@ def _ended(task: TaskRecord, facts: Facts) -> Reason:
         parts += ("; its cleanup ", _task(cleanup.id), _CLEANUP_STATES[cleanup.state])
     if (copy := facts.task(retry_id(task.id))) is not None:
         return Reason("retried", Level.ENDED, (*parts, "; retried as ", _task(copy.id)))
+    if task.retried:
+        return Reason("retried", Level.ENDED, (*parts, "; it was retried, and the retry has been deleted"))
     return Reason(task.state, Level.FAILED if task.is_dead else Level.ENDED, parts)
 
 

@@ -7,6 +7,7 @@ import contextvars
 import logging
 import math
 import threading
+import time
 from collections import deque
 from contextlib import suppress
 from functools import partial
@@ -44,6 +45,7 @@ _MAX_PAUSE_SEC = 1.0  # between tries while the task store is down
 _APPROVAL_INTERVAL_SEC = 0.25  # how often the store is asked whether somebody has answered
 _MAX_APPROVAL_PAUSE_SEC = 5.0
 _SWEEP_INTERVAL_SEC = 60.0
+_FIRST_READING_SEC = 5.0
 _SWEEP_PAUSE_SEC = 0.05  # between steps while there is more to delete: the store is for the agents
 _T = TypeVar("_T")
 _is_worker_commit = contextvars.ContextVar("converge_is_worker_commit", default=False)
@@ -111,6 +113,7 @@ class TaskService:
             start_job(self._follow(self._pace), name="converge-follow-tasks"),
             start_job(self._renew(), name="converge-renew-claims"),
             start_job(self._sweep(), name="converge-retention"),
+            start_job(self._keep_figures(), name="converge-figures"),
         ]
 
     async def watch(self) -> None:
@@ -326,6 +329,22 @@ class TaskService:
             except Exception:  # noqa: BLE001  # the store may be down; retried in a minute
                 pause = _SWEEP_INTERVAL_SEC
                 _log.exception("deleting what ended long ago failed")
+
+    async def _keep_figures(self) -> None:
+        """Store a reading for rates and charts in each minute, where the store counts what arrives."""
+        await asyncio.sleep(_FIRST_READING_SEC)
+        if not self._tasks.store.shared:
+            return
+        from converge.coordination._tasks.figures import Figures  # a short run does not need it
+
+        figures = Figures(self._tasks.store)
+        while figures.tally.counts_arrivals:
+            try:
+                has_more = await self._on_store(figures.keep)
+            except Exception as error:  # noqa: BLE001  # the store may be down, which other jobs report
+                has_more = False
+                _log.info("could not store the figures of this minute: %s", error)
+            await asyncio.sleep(_SWEEP_PAUSE_SEC if has_more else 61 - time.time() % 60)
 
     # -- claims
 

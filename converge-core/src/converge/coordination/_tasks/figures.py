@@ -1,0 +1,274 @@
+"""The figures of each function, for the whole store. They come from its tally, so a backlog makes them no dearer.
+
+Workers store a reading each minute under `figures:<minute of the day>`. Rates, percentiles and charts are differences
+between readings.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from attrs import Factory, define
+
+from converge.coordination._tasks.limits import queues_of
+from converge.coordination._tasks.store import PAGE, TaskStore
+from converge.coordination.controls import Control, read_controls
+from converge.core._store.format import FORMAT, format_of
+from converge.core._store.lanes import LANE
+from converge.core._store.tags import BUCKETS_SEC, DETAILS, Tag, function_of, tags_of
+from converge.core._store.task_layout import LATER, READY, TASK, label, milliseconds
+from converge.core._store.updates import read_some
+from converge.core.clock import AwakeClock, Clock, SystemClock
+from converge.core.errors import VersionConflict
+from converge.core.plain import MAX_INT
+from converge.network.nodes import NodeDirectory
+from converge.observability.metrics import Sample
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.core.store import LaneEntry, Store
+
+__all__ = ["ENDINGS", "OPEN_STATES", "WAITING_STATES", "Figures", "Reading", "Row", "tag_of"]
+
+WAITING_STATES = ("ready", "limited", "delayed", "asleep", "blocked")
+OPEN_STATES = (*WAITING_STATES, "running")
+ENDINGS = ("completed", "failed", "cancelled")
+
+_HISTORY = "figures:"
+_MINUTES = 1_440
+_MAX_PRIORITIES = 50  # of one lane, whose first tasks are compared
+_MAX_FUNCTIONS = 200  # in a reading or as labels
+
+
+@define
+class Row:
+    """The figures of one function. The totals only grow."""
+
+    tasks: Counter[str] = Factory(Counter)  # by state
+    ended: Counter[str] = Factory(Counter)  # totals, by state
+    waits: list[int] = Factory(lambda: [0] * (len(BUCKETS_SEC) + 1))  # totals, by bucket
+    runs: list[int] = Factory(lambda: [0] * (len(BUCKETS_SEC) + 1))
+    ready_since: float = math.inf
+    workers: int = 0
+    controls: list[Control] = Factory(list)
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether a control keeps all of its tasks from starting."""
+        return any(map(_stops_all, self.controls))
+
+
+class Reading(NamedTuple):
+    """The rows by function, as of the Unix time `at`."""
+
+    at: float
+    rows: dict[str, Row]
+
+
+class Figures:
+    """Reads the figures of `store`, which may block. Only `keep` writes. For one thread at a time."""
+
+    def __init__(self, store: Store, clock: Clock | None = None) -> None:
+        self._clock: Clock = SystemClock() if clock is None else clock
+        self._tasks = TaskStore(store, lambda _counter, _number: None, AwakeClock(self._clock))
+        self._store = self._tasks.store
+        self._nodes = NodeDirectory(store, self._clock)
+        self.tally = self._store.tally()
+        self._tagged_to = 0  # the version at which `keep` goes on
+
+    def counts(self) -> dict[bytes, tuple[int, int]]:
+        """Like `Tally.counts`, with the tasks of earlier releases, which have to be read."""
+        if format_of(self._store) < FORMAT:  # they have no lanes
+            records = (record for record, _ in self._tasks.read_each(self._tasks.ids("")))
+            return {tag: (count, 0) for tag, count in Counter(map(tag_of, records)).items()}
+        untagged, after = Counter[bytes](), 0
+        while some := self.tally.untagged(after, PAGE):
+            untagged.update(self._tags_of(some).values())
+            after = some[-1][0]
+        counts = self.tally.counts()
+        for tag, count in untagged.items():
+            present, arrived = counts.get(tag, (0, 0))
+            counts[tag] = present + count, arrived
+        return counts
+
+    def read(self, counts: dict[bytes, tuple[int, int]] | None = None) -> Reading:
+        """Return a row for each function that has tasks or workers, or has had tasks."""
+        now, rows = self._clock.time(), defaultdict[str, Row](Row)
+        for raw, (present, arrived) in (self.counts() if counts is None else counts).items():
+            tag = Tag.of(raw)
+            row = rows[tag.function]
+            row.tasks[tag.state] += present
+            if tag.state in ENDINGS:
+                row.ended[tag.state] += arrived
+            if tag.bucket:
+                (row.waits if tag.state == "running" else row.runs)[int(tag.bucket)] += arrived
+        if any(row.tasks["delayed"] or row.tasks["asleep"] for row in rows.values()):
+            self._add_due(rows, now)
+        if any(row.tasks["ready"] for row in rows.values()):
+            self._note_oldest(rows, self._oldest_entries())
+        controls = read_controls(self._store)
+        self._count_workers(rows, [each for each in controls if each.is_active(now)])
+        for name, row in rows.items():
+            self._apply_controls(name, row, controls, now)
+        return Reading(now, dict(sorted(rows.items())))
+
+    def samples(self, reading: Reading | None = None) -> list[Sample]:
+        """Return the metrics of the whole store. The function "other" has those beyond the first 200."""
+        at, rows = reading or self.read()
+        samples = []
+        for name, row in _bounded(rows).items():
+            labels = (("function", name),)
+            gauges = {"oldest_ready_seconds": max(0.0, at - row.ready_since), "workers": row.workers}
+            for metric, value in (gauges | {"paused": int(row.is_paused)}).items():
+                samples.append(Sample(f"converge_function_{metric}", value, "gauge", labels))
+            samples += [
+                Sample("converge_function_tasks", row.tasks[state], "gauge", (*labels, ("state", state)))
+                for state in (*OPEN_STATES, "failed")
+            ]
+            if self.tally.counts_arrivals:
+                samples += _totals(row, labels)
+        return samples
+
+    def keep(self) -> bool:
+        """Tag some tasks of earlier releases, or else store this minute's reading. Return whether more are left."""
+        if not self.tally.counts_arrivals:
+            return False
+        if some := self.tally.untagged(self._tagged_to, PAGE):
+            self.tally.set_tags(self._tags_of(some))
+        self._tagged_to = some[-1][0] if len(some) == PAGE else 0
+        if self._tagged_to:
+            return True
+        minute = int(self._clock.time() // 60)
+        stored, version = self._store.get_versioned(key := f"{_HISTORY}{minute % _MINUTES}") or (None, 0)
+        if (old := _parsed(stored)) is None or old.at // 60 != minute:
+            at, rows = self.read()
+            plain: Any = {
+                name: [dict(+row.tasks), dict(+row.ended), row.waits, row.runs] for name, row in _bounded(rows).items()
+            }
+            with suppress(VersionConflict):  # another process was faster
+                self._store.compare_and_set(key, {"at": at, "functions": plain}, version)
+        return False
+
+    def stored(self, minutes: Iterable[int]) -> list[Reading]:
+        """Return the readings of these minutes since 1970, as far as there are any, oldest first."""
+        minutes = {*minutes}
+        found = read_some(self._store, [f"{_HISTORY}{minute % _MINUTES}" for minute in sorted(minutes)])
+        return [each for _, value, _ in found if (each := _parsed(value)) and each.at // 60 in minutes]
+
+    def _tags_of(self, untagged: list[tuple[int, str]]) -> dict[int, bytes]:
+        tags, versions = {}, {key: version for version, key in untagged}
+        for start in range(0, len(untagged), 100):
+            found = read_some(self._store, [key for _, key in untagged[start : start + 100]])
+            for (key, _, version), tag in zip(found, tags_of(found), strict=True):
+                if version in (0, versions[key]):  # 0: it is damaged
+                    tags[versions[key]] = tag or b"\x1funreadable\x1f" + DETAILS
+        return tags
+
+    def _add_due(self, rows: dict[str, Row], now: float) -> None:
+        """Count the tasks whose pause is over as ready. Without a worker, nobody moves them."""
+        for raw, (count, rank) in self.tally.up_to(LATER, milliseconds(now)).items():
+            tag = Tag.of(raw)
+            row = rows[tag.function]
+            row.tasks["ready"] += (moved := min(count, row.tasks[tag.state]))
+            row.tasks[tag.state] -= moved
+            row.ready_since = min(row.ready_since, rank / 1000)
+
+    def _oldest_entries(self) -> list[LaneEntry]:
+        """Return the first entry of each priority in each ready lane."""
+        lanes = self._tasks.lanes
+        names = lanes.names(READY)
+        found, last = lanes.read(names, 1), {entry.lane: entry.rank for entry in lanes.read(names, 1, last=True)}
+        for first in [*found]:
+            entries = [first]
+            while len(entries) < _MAX_PRIORITIES and entries[-1].rank < last.get(first.lane, first.rank):
+                if not (following := lanes.read([first.lane], 1, after=(entries[-1].rank, MAX_INT))):
+                    break
+                entries += following
+            found += entries[1:]
+        return found
+
+    def _note_oldest(self, rows: dict[str, Row], entries: list[LaneEntry]) -> None:
+        for record in self._tasks.records(entries):
+            row = rows[function_of(record.required_capabilities)]
+            row.ready_since = min(row.ready_since, record.ready_since)
+
+    def _count_workers(self, rows: dict[str, Row], active: list[Control]) -> None:
+        pauses = [each for each in active if each.kind == "pause" and (each.host or each.build)]
+        offers = Counter[frozenset[str]]()
+        for node in self._nodes.nodes():
+            stopped = {
+                each.name for each in pauses if each.host in (None, node.host) and each.build in (None, node.build)
+            }
+            for agent in node.agents:
+                for name in agent.capabilities:
+                    rows[function_of([name])]  # so that its series begin at 0
+                if None not in stopped:
+                    offers[frozenset(agent.capabilities) - stopped] += 1
+        for name, row in rows.items():
+            required = {*name.split(",")} - {""}
+            row.workers = sum(count for offered, count in offers.items() if required <= offered or name in offered)
+
+    def _apply_controls(self, name: str, row: Row, controls: list[Control], now: float) -> None:
+        own = [each for each in controls if each.name in (None, name, *name.split(","))]
+        row.controls = [each for each in own if each.is_active(now)]
+        if row.is_paused:
+            row.tasks["limited"] += row.tasks.pop("ready", 0)
+        elif row.tasks["limited"] and not row.workers and not any(each.where for each in row.controls):
+            row.tasks["ready"] += row.tasks.pop("limited")  # they wait for a worker, who would admit the first ones
+            queues = self._tasks.lanes.names(queues_of(name.partition(",")[0]), limit=_MAX_PRIORITIES)
+            self._note_oldest(defaultdict(Row, {name: row}), self._tasks.lanes.read(queues, 1))
+        resumed = [each.until or 0.0 for each in own if _stops_all(each) and not each.is_active(now)]
+        row.ready_since = max([row.ready_since, *resumed]) if row.tasks["ready"] else math.inf
+
+
+def tag_of(record: TaskRecord) -> bytes:
+    """Return the tag that a task has, or gets."""
+    value: dict[str, Any] = record.to_plain()
+    return tags_of([(TASK + record.id, value | {LANE: label(value)})])[0]
+
+
+def _stops_all(control: Control) -> bool:
+    return control.kind == "pause" and (control.where, control.host, control.build) == (None, None, None)
+
+
+def _bounded(rows: dict[str, Row]) -> dict[str, Row]:
+    """Return at most `_MAX_FUNCTIONS` rows, those with workers first, and the sum of the others."""
+    if len(rows) <= _MAX_FUNCTIONS:
+        return rows
+    names = sorted(rows, key=lambda name: (name == "other", not rows[name].workers, name))
+    other = Row()
+    for row in map(rows.__getitem__, names[_MAX_FUNCTIONS:]):
+        other.tasks += row.tasks
+        other.ended += row.ended
+        other.waits = [*map(sum, zip(other.waits, row.waits, strict=True))]
+        other.runs = [*map(sum, zip(other.runs, row.runs, strict=True))]
+        other.ready_since = min(other.ready_since, row.ready_since)
+        other.workers += row.workers
+    return {name: rows[name] for name in names[:_MAX_FUNCTIONS]} | {"other": other}
+
+
+def _totals(row: Row, labels: tuple[tuple[str, str], ...]) -> Iterator[Sample]:
+    for state in ENDINGS:
+        yield Sample("converge_function_ended_total", row.ended[state], labels=(*labels, ("state", state)))
+    for metric, buckets in (("wait", row.waits), ("run", row.runs)):
+        total = 0
+        for bound, count in zip([*map("{:g}".format, BUCKETS_SEC), "+Inf"], buckets, strict=True):
+            total += count
+            yield Sample(f"converge_function_{metric}_seconds_bucket", total, labels=(*labels, ("le", bound)))
+        yield Sample(f"converge_function_{metric}_seconds_count", total, labels=labels)
+
+
+def _parsed(value: Any) -> Reading | None:  # noqa: ANN401  # as stored
+    try:
+        rows = {
+            name: Row(Counter(tasks), Counter(ended), [*waits], [*runs])
+            for name, (tasks, ended, waits, runs, *_) in value["functions"].items()
+        }
+        return Reading(float(value["at"]), rows)
+    except (TypeError, LookupError, ValueError, AttributeError):  # the next reading replaces it
+        return None
