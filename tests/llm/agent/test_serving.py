@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import logging
 from dataclasses import dataclass
 from datetime import date, datetime
 from decimal import Decimal
@@ -29,6 +30,7 @@ from converge.extensions.llm import (
 )
 from converge.extensions.storage.memory import MemoryStore
 from tests.core.app.test_durable import finish, virtual, work
+from tests.core.app.test_failure_details import attempts_of, record_of
 from tests.llm.agent import in_a_process
 from tests.llm.agent.conftest import Model, TextModel, ask, calls
 
@@ -100,6 +102,21 @@ async def test_a_task_fails_if_the_result_of_a_tool_is_too_large_to_be_shown(app
     desk = app.add("desk", LLMAgent, Model(calls(("photo", {})), "A cat."), tools=[photo])
     with pytest.raises(TaskFailed, match=r"photo has run, but .* raise the executor's max_result_bytes \(1048576\)"):
         await finish(app, desk.ask("What is in the photo?"))
+
+
+@virtual
+async def test_a_task_that_the_model_gives_up_has_a_cause_and_the_log_of_its_tools(app):
+    @tool
+    async def look() -> None:
+        logging.getLogger("desk").warning("the shelf is empty")
+
+    model = Model(calls(("look", {})), calls(("FailTask", {"reason": "no stock", "retry": False})))
+    handle = app.add("desk", LLMAgent, model, tools=[look]).submit("Find it.")
+    with pytest.raises(TaskFailed, match="no stock"):
+        await finish(app, handle)
+    [attempt] = attempts_of(app.tasks, handle.id)
+    assert record_of(app.tasks, handle.id).cause == "GiveUp"
+    assert "the shelf is empty" in attempt["log"]
 
 
 @virtual
