@@ -1,19 +1,26 @@
-"""The dashboard on 100,000 tasks in SQLite, 10,000 of them open: pages, updates, and what watching costs a worker."""
+"""The dashboard: what Now and a search cost as the store grows, its memory, and what watching costs a worker.
+
+`--tasks` is the size of the large store, which is compared with one of 10,000; `--keep FOLDER` reuses the stores.
+"""
 
 from __future__ import annotations
 
+import argparse
 import gc
 import subprocess
 import sys
 import tempfile
 import time
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection, HTTPResponse
+from pathlib import Path
 from typing import TYPE_CHECKING
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
+from _incident import MATCHES, SEARCH, filled
 from figures import Figure, compare, header, report, summary
 
+from converge.application import named_store
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.dashboard._pages import Pages
@@ -22,7 +29,22 @@ from converge.extensions.storage.sqlite import SQLiteStore
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-PAGES = ("now", "tasks", "tasks?q=order", "task?id=5-5", "task?id=99-999", "agents", "approvals", "pools", "messages")
+    from converge.core.store import Store
+
+PAGES = (
+    "now",
+    "tasks",
+    "tasks?q=--name+mail",
+    "task?id=5-5",
+    "task?id=99-999",
+    "agents",
+    "approvals",
+    "pools",
+    "messages",
+    "audit",
+)
+SMALL = 10_000
+MAX_MEGABYTES = 150
 
 
 def fill(tasks: TaskManager) -> None:
@@ -98,17 +120,77 @@ def figures(tasks: TaskManager, link: str) -> Iterator[Figure]:
     yield compare(name, 1.1, 5, lambda: work_while_watched(tasks, link), lambda: work(tasks), at_most=True)
 
 
-def main() -> int:
+@contextmanager
+def serving(store: str) -> Iterator[tuple[int, str]]:
+    """The process id and the link of a dashboard."""
+    command = [sys.executable, "-m", "converge.cli", "dashboard", "--store", store, "--listen", "0"]
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, text=True) as server,
+    ):
+        assert server.stdout
+        try:
+            yield server.pid, server.stdout.readline().split()[1]
+        finally:
+            server.terminate()
+
+
+def page_after_a_write(store: Store, link: str, page: str, text: str) -> float:
+    """Milliseconds until the page arrives with `text`."""
+    store.put("benchmark:tick", time.time())  # so that nothing is served from a cache
+    time.sleep(0.3)
+    began = time.perf_counter()
+    with events(link, page) as lines:
+        while text.encode() not in (line := lines.readline()):
+            if not line or line.startswith(b'data: {"error"'):
+                raise RuntimeError(f"the page {page} did not come: {line!r}")
+    return (time.perf_counter() - began) * 1000
+
+
+def growth(kind: str, count: int, keep: Path | None) -> Iterator[Figure]:
+    with ExitStack() as stack:
+        names = [stack.enter_context(filled(kind, size, keep)) for size in (count, SMALL)]
+        stores = [stack.enter_context(named_store(name).open(create=False)) for name in names]
+        servers = [stack.enter_context(serving(name)) for name in names]
+
+        def now(side: int) -> float:
+            return page_after_a_write(stores[side], servers[side][1], "now", "Causes of failure")
+
+        def search(side: int) -> float:
+            page = f"tasks?q={quote(SEARCH)}&again={time.time()}"  # a new search, not the result of the last one
+            return page_after_a_write(stores[side], servers[side][1], page, f"All <small>{MATCHES}<")
+
+        sizes = f"{count:,} against {SMALL:,}"
+        yield compare(f"{kind}: refresh of Now, {sizes}", 2, 9, lambda: now(0), lambda: now(1), at_most=True)
+        yield compare(f"{kind}: indexed search, {sizes}", 2, 9, lambda: search(0), lambda: search(1), at_most=True)
+        pid, link = servers[0]
+        for page in ("tasks", "tasks?q=--name+export", "agents", "approvals", "pools", "messages", "audit"):
+            yield within_a_second(f"{kind}: page {page}", page_after_a_write(stores[0], link, page, "<h1>") / 1000)
+        page_after_a_write(stores[0], link, "tasks?q=tenant%3Dacme", "All <small>")  # a scan of the backlog
+        peak = int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
+        yield Figure(f"{kind}: peak memory in MB", 0, 0, peak, MAX_MEGABYTES, at_most=True)
+
+
+def updates() -> Iterator[Figure]:
+    """On 100,000 tasks in SQLite, 10,000 of them open."""
     with tempfile.TemporaryDirectory() as folder, SQLiteStore(f"{folder}/tasks.db", "process") as store:
         fill(tasks := TaskManager(store))
-        command = [sys.executable, "-m", "converge.cli", "dashboard", "--store", "sqlite:tasks.db", "--listen", "0"]
-        with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, text=True) as server:
-            assert server.stdout
-            try:
-                print(header("ms"))
-                return summary("dashboard", report(figures(tasks, server.stdout.readline().split()[1])))
-            finally:
-                server.terminate()
+        with serving(f"sqlite:{folder}/tasks.db") as (_, link):
+            yield from figures(tasks, link)
+
+
+def main() -> int:
+    parts = ["sqlite", "postgres", "updates"]
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", choices=parts, action="append")
+    parser.add_argument("--tasks", type=int, default=1_000_000)
+    parser.add_argument("--keep", type=Path)
+    options = parser.parse_args()
+    print(header("ms"))
+    shown = []
+    for part in options.only or parts:
+        shown += report(updates() if part == "updates" else growth(part, options.tasks, options.keep))
+    return summary("dashboard", shown)
 
 
 if __name__ == "__main__":

@@ -27,9 +27,9 @@ AGENTS = {"editor-1": "edit", "editor-2": "edit", "writer": "write", "clerk": "p
 
 
 @contextmanager
-def serving(store: Store) -> Iterator[str]:
+def serving(store: Store, **options: Any) -> Iterator[str]:
     """The URL of a dashboard that acts as carol."""
-    dashboard = Dashboard(store, key=KEY, user="carol", hosts=["dash.example"])
+    dashboard = Dashboard(store, key=KEY, user="carol", hosts=["dash.example"], **options)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         thread = threading.Thread(target=dashboard.serve, args=[listener])
         thread.start()

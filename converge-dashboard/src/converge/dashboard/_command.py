@@ -50,13 +50,32 @@ _NICENESS = 5  # when processors are scarce, agents go first
     help="Where to serve it; port 0 picks a free one.",
 )
 @click.option("--allow-host", "hosts", multiple=True, metavar="NAME", help="A host name that browsers may use for it.")
+@click.option("--read-only", is_flag=True, help="Show no buttons, and refuse all actions.")
+@click.option(
+    "--user-header",
+    metavar="NAME",
+    help="The header in which a trusted proxy names the user, such as X-Forwarded-User. Actions need it.",
+)
 @click.option("--with-run", is_flag=True, hidden=True)
-def dashboard(store: str | None, address: Address, hosts: tuple[str, ...], with_run: bool) -> None:
+def dashboard(
+    store: str | None,
+    address: Address,
+    hosts: tuple[str, ...],
+    read_only: bool,
+    user_header: str | None,
+    with_run: bool,
+) -> None:
     """Show in a browser what is running, what is stuck and why.
 
     The link that it prints contains a key. Anyone who has it can see all tasks, and approve, retry and cancel in your
     name.
     """
+    if user_header is not None and not re.fullmatch(r"[A-Za-z0-9_-]+", user_header):
+        raise click.UsageError(
+            f"--user-header takes the name of a header, such as X-Forwarded-User, not {user_header!r}"
+        )
+    if user_header is not None and user_header.lower() in ("authorization", "cookie", "x-converge-key"):
+        raise click.UsageError(f"--user-header: {user_header} holds a secret, which the audit trail would show to all")
     named = _attach_to_run() if with_run else named_store(store)
     if not address.is_local and not hosts:
         raise click.UsageError(
@@ -83,6 +102,8 @@ def dashboard(store: str | None, address: Address, hosts: tuple[str, ...], with_
             hosts=[host, *hosts],
             names=named.agent_names(),
             open_writable=None if with_run else partial(named.open, create=False),
+            read_only=read_only,
+            user_header=user_header,
         )
         click.echo(f"Dashboard: http://{Address(host, listener.getsockname()[1])}/#key={key}", err=with_run)
         gc.freeze()  # a full collection would add 0.2 s to a page with 10,000 open tasks (benchmarks/dashboard.py)

@@ -7,15 +7,18 @@ const SHORTCUTS = { a: "approve", d: "deny", r: "retry", l: "release", c: "cance
 
 const $ = (selector) => document.querySelector(selector);
 const $$ = (selector, root = document) => [...root.querySelectorAll(selector)];
-const authorization = () => ({ Authorization: `Bearer ${localStorage.getItem("key")}` });
+const KEY_ITEM = `key:${location.pathname}`; // one site may serve several dashboards
+// A proxy may need the Authorization header for itself. Releases up to 0.3 kept one "key" for the whole site.
+const authorization = () => ({ "X-Converge-Key": localStorage.getItem(KEY_ITEM) ?? localStorage.getItem("key") ?? "" });
 
 let connection, searchTimer, toastTimer;
+let isCounting = false;
 
 // -- following the server
 
 function navigate(focus = "main") {
   if (location.hash.startsWith("#key=")) {
-    localStorage.setItem("key", location.hash.slice("#key=".length));
+    localStorage.setItem(KEY_ITEM, location.hash.slice("#key=".length));
     history.replaceState(null, "", "#/now");
   }
   follow(() => {
@@ -120,30 +123,58 @@ function setText(element, text) {
 
 // -- actions
 
-function act(button) {
+async function act(button) {
   const action = JSON.parse(button.dataset.action); // read now: the page may change behind the dialog
-  if (!button.dataset.confirm) return send(action);
-  $("#question").textContent = `${button.textContent}?`;
-  $("#consequence").textContent = button.dataset.confirm;
+  const route = "ids" in action ? "actions" : "operations";
+  let question = `${button.ariaLabel ?? button.textContent}?`;
+  let consequence = button.dataset.confirm;
+  if (!consequence) return send(route, action);
+  if ("selector" in action) {
+    if (isCounting) return;
+    const page = location.hash;
+    isCounting = true;
+    toast("Counting…", true, { stays: true });
+    const preview = await post("operations", { ...action, preview: true });
+    isCounting = false;
+    if (!preview.ok) return toast(preview.text, false);
+    toast("", true);
+    if (page !== location.hash) return;
+    const answer = JSON.parse(preview.text);
+    question = answer.question;
+    consequence = [consequence, "", ...answer.examples].join("\n");
+  }
+  const canExpire = action.name === "pause";
+  $("#question").textContent = question;
+  $("#consequence").textContent = consequence;
   $("#confirm").textContent = `Yes, ${button.name}`;
-  $("#confirm").onclick = () => send({ ...action, reason: $("#reason").value || null });
-  Object.assign($("#reason"), { value: "", hidden: button.name === "release" });
+  $("#confirm").onclick = () => {
+    const expiry = canExpire ? { seconds: Number($("#seconds").value) || null } : {};
+    send(route, { ...action, ...expiry, reason: $("#reason").value || null });
+  };
+  Object.assign($("#reason"), { value: "", hidden: ["release", "resume"].includes(button.name) });
+  Object.assign($("#seconds"), { value: "", hidden: !canExpire });
   $("dialog").showModal();
 }
 
-async function send(action) {
+async function send(route, action) {
+  if ("selector" in action) toast("Working… This goes on if you leave; Audit shows how far it is.", true, { stays: true });
+  const { text, ok } = await post(route, action);
+  toast(text, ok);
+}
+
+async function post(route, action) {
   try {
-    const response = await fetch("actions", { method: "POST", headers: authorization(), body: JSON.stringify(action) });
-    toast(await response.text(), response.ok);
+    const response = await fetch(route, { method: "POST", headers: authorization(), body: JSON.stringify(action) });
+    return { text: await response.text(), ok: response.ok };
   } catch {
-    toast("The dashboard did not answer. When it is back, check whether this took effect.", false);
+    return { text: "The dashboard did not answer. When it is back, check whether this took effect.", ok: false };
   }
 }
 
-function toast(text, ok) {
+function toast(text, ok, { stays = false } = {}) {
   Object.assign($("#toast"), { textContent: text, className: ok ? "" : "error" });
   clearTimeout(toastTimer);
-  toastTimer = setTimeout(() => setText($("#toast"), ""), TOAST_MS);
+  if (!stays) toastTimer = setTimeout(() => setText($("#toast"), ""), TOAST_MS);
 }
 
 // -- keyboard
@@ -156,6 +187,7 @@ function onKey(event) {
   const row = target.closest(".row");
   if (target.matches("input")) {
     if (!["Enter", "ArrowDown", "Escape"].includes(key)) return;
+    if (key === "Enter") finishTyping();
     (rows[0] ?? $("main")).focus();
   } else if (key === "j" || key === "k") {
     rows[Math.max(0, rows.indexOf(row) + (key === "j" ? 1 : -1))]?.focus();
@@ -163,7 +195,7 @@ function onKey(event) {
     (row.querySelector("[data-open]") ?? row.querySelector("a"))?.click();
   } else if (key in SHORTCUTS) {
     row?.querySelector(`button[name=${SHORTCUTS[key]}]`)?.click();
-  } else if (/^[1-6]$/.test(key)) {
+  } else if (/^[1-7]$/.test(key)) {
     $$("nav a")[key - 1]?.click();
   } else if (key === "/") {
     focusSearch();
@@ -182,10 +214,21 @@ function focusSearch() {
 function search(text) {
   const query = new URLSearchParams(location.hash.split("?")[1]);
   query.set("q", text);
+  query.set("typing", "1"); // a search that reads many tasks waits for Enter
   query.delete("start");
+  query.delete("again");
   history.replaceState(null, "", `#/tasks?${query}`);
   clearTimeout(searchTimer);
   searchTimer = setTimeout(() => follow(), SEARCH_DELAY_MS);
+}
+
+function finishTyping() {
+  const query = new URLSearchParams(location.hash.split("?")[1]);
+  if (!query.has("typing")) return;
+  query.delete("typing");
+  history.replaceState(null, "", `#/tasks?${query}`);
+  clearTimeout(searchTimer);
+  follow();
 }
 
 addEventListener("keydown", onKey);
