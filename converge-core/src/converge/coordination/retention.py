@@ -185,10 +185,12 @@ class Sweeper:
         return not has_jumped
 
     def _forget_tasks(self) -> bool:
-        for state in (TaskState.COMPLETED, TaskState.CANCELLED, TaskState.FAILED):
-            option = f"{state.value}_tasks_sec"
-            seconds = getattr(self._retention, option)
-            if seconds < math.inf and (count := self._tasks._forget_ended(self._kept_until, seconds, state, 1)):
+        states = (TaskState.COMPLETED, TaskState.CANCELLED, TaskState.FAILED)
+        kept_sec = {state.value: getattr(self._retention, f"{state.value}_tasks_sec") for state in states}
+        forget = self._tasks._forgetting.forget_ended
+        for state in states:
+            option, seconds = f"{state.value}_tasks_sec", kept_sec[state.value]
+            if seconds < math.inf and (count := forget(seconds, state, 1, self._kept_until, kept_sec)):
                 self._deleted[option] += count
                 return True
         return False

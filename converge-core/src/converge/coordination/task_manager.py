@@ -13,17 +13,16 @@ import math
 import threading
 from collections import Counter
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, Literal, cast
 
-from converge.coordination._journal import accept_changes
 from converge.coordination._tasks.admission import Admission
 from converge.coordination._tasks.batcher import MAX_TOGETHER, TaskBatcher
 from converge.coordination._tasks.cache import TaskCache, TaskChanges
 from converge.coordination._tasks.controls import Controls
 from converge.coordination._tasks.dependents import Dependents
 from converge.coordination._tasks.family import Family
-from converge.coordination._tasks.kinds import oldest_by_kind
+from converge.coordination._tasks.forgetting import Forgetting
+from converge.coordination._tasks.kinds import oldest_by_kind, with_zeros
 from converge.coordination._tasks.maintenance import TaskMaintenance
 from converge.coordination._tasks.moves import (
     CancelMove,
@@ -40,15 +39,17 @@ from converge.coordination._tasks.planner import MovePlanner, check_agent
 from converge.coordination._tasks.progress import ProgressCounter, TaskProgress
 from converge.coordination._tasks.ready import ANYTHING, AgentFilter, Filter
 from converge.coordination._tasks.record import ASSIGNED, OPEN, Claim, FailedAttempt, TaskEvent, TaskRecord, retry_id
+from converge.coordination._tasks.retries import Retries, RetryOptions
+from converge.coordination._tasks.runs import Runs
 from converge.coordination._tasks.store import TaskStore, id_of
 from converge.coordination._tasks.terms import Terms
 from converge.coordination._tasks.waiting import TaskWaits
-from converge.coordination._tasks.writer import Change, Changed, TaskWriter, raised
-from converge.coordination.errors import ClaimLost, InvalidTransition, UnknownTask
+from converge.coordination._tasks.writer import Change, Changed, TaskWriter, raised, stored_ids
+from converge.coordination.controls import read_controls
+from converge.coordination.errors import ClaimLost, UnknownTask
 from converge.core._deprecated import keep_old_names
-from converge.core._lineage import first_id, journal_id
 from converge.core._store.memory import MemoryStore
-from converge.core._store.task_layout import EVENTS, HELD, JOURNAL, LIMITED, PREFIX, held_lane, milliseconds, owned
+from converge.core._store.task_layout import HELD, LATER, PREFIX, READY, WAITING, held_lane, milliseconds
 from converge.core._user_code import call_directly
 from converge.core.clock import AwakeClock, Clock, SystemClock
 from converge.core.task import Task, TaskState
@@ -85,8 +86,6 @@ __all__ = [
 
 
 _POLL_SEC, _MAX_POLL_SEC = 0.005, 0.1  # how often a waiting caller reads its task: at first, and after a few seconds
-_FORGOTTEN_AT_ONCE = 100
-_SPARED_SEC = 3_600.0
 _FOLLOWED_SEC = 2.0
 _OLDEST_READ = 100  # of each lane
 _NO_LOCK = nullcontext()
@@ -121,7 +120,9 @@ class TaskManager:
             self._tasks, self._cache, self._writer, self._dependents, self._admission, self._clock
         )
         self._family = Family(self._tasks)
-        self._spared: dict[str, tuple[tuple[int, int], float]] = {}  # by lane: where retention goes on, and until when
+        runs = Runs(self._tasks)
+        self._retries = Retries(self._tasks, runs, self._planner, self._dependents, self._commit, self._clock)
+        self._forgetting = Forgetting(self._tasks, self._family, runs, self._dependents, self._clock)
         self._progress = ProgressCounter(self._tasks)
         self._claiming = threading.RLock()
         self._lock = threading.Lock()  # of counters and listeners
@@ -266,26 +267,34 @@ class TaskManager:
         return self._progress.progress(self._cache.first_cursor)
 
     def oldest_pending(self) -> dict[str, float]:
-        """Return the age in seconds of the oldest PENDING task of each kind, as in `samples`.
+        """Return for how many seconds the oldest PENDING task of each kind, as in `samples`, could have run.
 
-        It looks at the first 100 tasks for each combination of pool, capabilities and topic.
+        Time in which it was paused, limited, delayed or asleep does not count. It looks at the first 100 tasks for each
+        combination of pool, capabilities and topic.
         """
         self._tasks.format.migrate()
-        lanes = self._tasks.lanes_of(TaskState.PENDING.value)
-        entries = self._tasks.lanes.read([lane for lane in lanes if not lane.startswith(LIMITED)], _OLDEST_READ)
-        if queues := [lane for lane in lanes if lane.startswith(LIMITED)]:  # there may be one for each task
-            entries += self._tasks.lanes.read(queues, 1)[: 10 * _OLDEST_READ]
-        oldest = oldest_by_kind(self._tasks.records(entries))
-        now = self._clock.time()
-        return {kind: max(0.0, now - submitted_at) for kind, submitted_at in oldest.items()}
+        lanes, now = self._tasks.lanes, self._clock.time()
+        entries = lanes.read([*lanes.names(READY), LATER], _OLDEST_READ)
+        due = {id_of(each) for each in entries if each.lane != LATER or each.rank <= milliseconds(now)}
+        others = {*lanes.names(WAITING, limit=_OLDEST_READ)} - {LATER}  # there may be a queue for each task
+        entries += lanes.read(sorted(others), 1)
+        pauses = [each for each in read_controls(self.store) if each.kind == "pause"]
+        pauses = [each for each in pauses if (each.where, each.host, each.build) == (None, None, None)]
+
+        def since(record: TaskRecord) -> float:
+            ends = (each.until or now for each in pauses if each.name in (None, *record.required_capabilities))
+            return max([record.ready_since, *ends]) if record.id in due else now
+
+        oldest = oldest_by_kind((record, since(record)) for record in self._tasks.records(entries))
+        return {kind: max(0.0, now - at) for kind, at in oldest.items()}
 
     def samples(self) -> Iterator[Sample]:
         """Yield metrics on the tasks this manager has ended, for `MetricsCollector.add_source`. Never blocks.
 
-        The kind of a task is its objective, if that is a short text, else what it requires. There are at most 50 kinds;
-        the others are counted as "other".
+        The kind of a task is its objective, if that is a short text and no prompt, else what it requires. Beyond 250
+        functions and 50 other kinds, it is "other". The counters of the functions that run here start at 0.
         """
-        for kind, state, count, seconds in self._tasks.ended_here():
+        for kind, state, count, seconds in with_zeros(self._tasks.ended_here(), self._terms.limits()):
             labels = (("kind", kind), ("state", state))
             yield Sample("converge_tasks_ended_total", count, labels=labels)
             yield Sample("converge_task_seconds_total", seconds, labels=labels)
@@ -580,6 +589,10 @@ class TaskManager:
         on the latest copies of its dependencies. Calling this twice, or in two processes, creates one copy.
         `by` becomes its `submitted_by`. Raises `InvalidTransition` when the task has not failed.
 
+        Unless it is `fresh`, no work is done twice. If a later copy has the work, or a parent that has submitted the
+        task again or is about to, the id of that task is returned. If a retry has done work and has been deleted,
+        this raises `InvalidTransition`. The copy gets the results of the subtasks that have completed.
+
         The copy resumes the journal of a durable task and keeps its `once_key` and its kind of worker, unless it is
         `fresh`. It waits for the task's cleanup, if that is open; if that has failed, only a `fresh` copy is possible.
         It gets a new period for `finish_within_sec`, and no `finish_by` that has passed.
@@ -587,70 +600,22 @@ class TaskManager:
         With `changed`, it resumes although it now makes other calls than before, as after a change of configuration.
         Raises `ValueError` if it is also `fresh`, and `InvalidTransition` while a cleanup is open.
         """
-        if fresh and changed:
-            raise ValueError("a task either starts over (fresh) or resumes with other calls (changed); choose one")
-        self._tasks.format.migrate()
-        record, version = self._tasks.read_existing(task_id)
-        if not record.has_failed:
-            raise InvalidTransition(
-                f"task {task_id} is {record.state}; only a failed or cancelled one can be retried", task_id
-            )
-        if fresh and "cleans_up" in record.constraints:
-            raise InvalidTransition(f"task {task_id} is a cleanup, which cannot start over; retry it as it is", task_id)
-        copy = self._tasks.one_whole(record).to_first_task(retry_id(task_id))
-        if record.rules.number("finish_by", math.inf) <= self._clock.time():
-            del copy.constraints["finish_by"]
-        self._dependents.settle([task_id])  # or the copy could attach to subtasks that are about to be cancelled
-        copy.constraints["resumes"] = journal_id(task_id, record.constraints)
-        if fresh:
-            del copy.constraints["resumes"]
-            copy.constraints.pop("once_key", None)
-        if copy.parent_id is not None:
-            copy.constraints["detached"] = True  # its parent may have ended
-        copy.constraints |= constraints or {}
-        copy.submitted_by = by
-        copy.depends_on = self._dependencies_of_copy(record, fresh=fresh, changed=changed)
-        new = self._planner.new_records([copy], get_current_traceparent())[copy.id]
-        new = new.relabelled(journal_kind=None if fresh else record.journal_kind)
-        self._cancel_replaced([new])
-        journal = journal_id(task_id, record.constraints)
-        if (
-            changed
-            and not self._tasks.versions([copy.id])
-            and self._tasks.store.versions_of([owned(JOURNAL, journal) + "0"])
-        ):
-            accept_changes(self.store, journal, copy.id)
-        results = self._commit(changes := [self._planner.submission(new)])
-        self._share(changes, results)
-        raised(results[0])
-        if not fresh and self.store.get(owned(EVENTS, journal) + "0") is not None:
-            self._dependents.add("report", [(copy.id, copy.id)])
-        (marked,) = self._writer.apply([Change(task_id, _mark_retried, (version,))])
-        if isinstance(marked, Exception) and not isinstance(marked, UnknownTask):  # the copy shows it while it is kept
-            self._count("hints_left")
-            _log.warning("could not mark task %s as retried: %s", task_id, marked)
-        return copy.id
+        return raised(self._retries.requeue([task_id], RetryOptions(by, fresh, changed, constraints))[task_id])
 
-    def _dependencies_of_copy(self, record: TaskRecord, *, fresh: bool, changed: bool) -> list[str]:
-        """Return the latest copies of a task's dependencies and of its cleanup. Raises if the cleanup has failed."""
-        for copy, _ in self._tasks.read_each([retry_id(record.id)]):
-            return [*copy.depends_on]  # a repeated call must not conflict with the first
-        existing = self._tasks.versions(record.depends_on)
-        needed = [self._latest_copy(name) for name in record.depends_on if name in existing]
-        if (cleanup := self._tasks.latest_cleanup(record.id)) is not None:
-            needed.append(cleanup.id)
-        for each, _ in self._tasks.read_each([*needed]):
-            cleaned = str(each.constraints.get("cleans_up", ""))
-            if not cleaned or first_id(cleaned) != first_id(record.id):
-                continue
-            if changed and each.is_open:  # accepting the changes would shut the cleanup out of the journal
-                raise InvalidTransition(f"task {each.id} is still cleaning up; retry when it has ended", record.id)
-            if each.has_failed:
-                if not fresh:
-                    advice = f"retry {each.id} first, or start over with fresh (`converge retry --fresh`)"
-                    raise InvalidTransition(f"the cleanup of task {cleaned} is {each.state}; {advice}", record.id)
-                needed.remove(each.id)
-        return needed
+    def requeue_many(
+        self, task_ids: Iterable[str], *, by: str | None = None, fresh: bool = False, changed: bool = False
+    ) -> dict[str, str | Exception]:
+        """Retry each task like `requeue`, in few commits. Return by id what that would return or raise.
+
+        The order of the ids does not matter. A subtask without a key whose parent is among them is left to that
+        parent, and gets the id of the parent's copy.
+        """
+        return self._retries.requeue(task_ids, RetryOptions(by, fresh, changed))
+
+    def end_backoffs(self, task_ids: Iterable[str]) -> list[str]:
+        """End the pause before the next attempt of these tasks, and return the ids of those that had one."""
+        results = self._commit([Change(task_id, TaskRecord.end_backoff) for task_id in dict.fromkeys(task_ids)])
+        return stored_ids(each for each in results if not isinstance(each, UnknownTask))
 
     def _latest_copy(self, task_id: str) -> str:
         while self._tasks.read_many([retry_id(task_id)]):
@@ -663,16 +628,15 @@ class TaskManager:
         A COMPLETED task that was forgotten still counts for those that depend on it. Raises `InvalidTransition` when
         the task has not ended: cancel it first.
         """
-        self._tasks.format.migrate()
-        found = self._tasks.read(task_id)
-        if found is None:
-            return False
-        if found[0].is_open:
-            raise InvalidTransition(
-                f"task {task_id} is {found[0].state}; only one that has ended can be forgotten", task_id
-            )
-        self._dependents.settle([task_id])
-        return bool(self._tasks.forget([found])) or self.forget(task_id)
+        return self._forgetting.forget(task_id)
+
+    def forget_work(self, task_ids: Iterable[str]) -> tuple[int, dict[str, str]]:
+        """Delete tasks with their retries, cleanups, subtasks, approvals and budgets, in few commits. Repeatable.
+
+        Returns how many tasks it has deleted, and by id why it has left others: those that have not ended, subtasks
+        that are detached or have a key unless they are among `task_ids`, and the subtasks of all these.
+        """
+        return self._forgetting.forget_work(task_ids)
 
     def forget_ended(self, older_than_sec: float, *, state: TaskState | None = None, limit: int | None = None) -> int:
         """Delete tasks that ended over `older_than_sec` seconds ago, in `state` if given, and return the count.
@@ -683,28 +647,7 @@ class TaskManager:
         """
         if math.isnan(older_than_sec):
             raise ValueError("older_than_sec must be a number of seconds, not nan")
-        return self._forget_ended(-math.inf, older_than_sec, state, limit)
-
-    def _forget_ended(self, after: float, older_than_sec: float, state: TaskState | None, limit: int | None) -> int:
-        """Like `forget_ended`, for the tasks that ended after the Unix time `after`."""
-        self._tasks.format.migrate()
-        before, forgotten = milliseconds(self._clock.time() - older_than_sec), 0
-        states = [each.value for each in TaskState if each.is_final and state in (None, each)]
-        for lane in (lane for each in states for lane in self._tasks.lanes_of(each)):
-            start, until = self._spared.get(lane, ((0, 0), -math.inf))
-            if limit is None or self._clock.monotonic() >= until:
-                start, until = (milliseconds(after) + 1, 0), self._clock.monotonic() + _SPARED_SEC
-            entries = self._tasks.entries(lane, start, _FORGOTTEN_AT_ONCE)
-            old = takewhile(lambda entry: entry.rank <= before, entries)
-            while (limit is None or forgotten < limit) and (some := [*islice(old, _FORGOTTEN_AT_ONCE)]):
-                versions = {id_of(entry): entry.version for entry in some}
-                self._dependents.settle(versions)
-                found = [record.relabelled(result=None) for record, _ in self._tasks.read_each([*versions])]
-                needed = self._family.still_needed(found)
-                forgotten += self._tasks.forget((each, versions[each.id]) for each in found if each.id not in needed)
-                if len(needed) == _FORGOTTEN_AT_ONCE:  # a large tree is not read again at each step
-                    self._spared[lane] = (some[-1].rank, some[-1].version), until
-        return forgotten
+        return self._forgetting.forget_ended(older_than_sec, state, limit)
 
     def find_ended(self) -> Iterator[None]:
         """Index the ended tasks that earlier versions stored. Not needed: the migration of a store does it."""
@@ -824,11 +767,17 @@ class TaskManager:
             return self._writer.apply(changes, as_one=as_one)
         results: list[Changed | Exception] = []
         self._cancel_replaced([change.new for change in changes if change.new is not None])
+        try:
+            changes, followed = self._retries.attach(changes)
+        except Exception as error:  # noqa: BLE001  # like an error of the writer's own reads, it is the result of each
+            return [error] * len(changes)
         self._cache.mirror.begin_submit(submitted)
         self._on_follower()
         try:
             results = self._writer.apply(changes, as_one=as_one)
             self._share(changes, results)
+            if followed:
+                self._retries.attached(followed)
         finally:
             stored = {each.record.id: each for each in results if isinstance(each, Changed)}
             self._cache.mirror.end_submit(submitted, stored)
@@ -1005,10 +954,6 @@ class TaskManager:
 
 def _wanted(pool_ids: Collection[str] | None, capabilities: Collection[str] | None) -> Filter:
     return ANYTHING if pool_ids is None and capabilities is None else Filter(pool_ids, capabilities)
-
-
-def _mark_retried(record: TaskRecord, version: int, _now: float) -> TaskRecord:
-    return record.relabelled(retried=version) if record.is_dead and not record.retried else record
 
 
 keep_old_names(__name__)

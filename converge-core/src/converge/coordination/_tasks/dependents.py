@@ -7,6 +7,7 @@ from collections import defaultdict, deque
 from typing import TYPE_CHECKING, Any
 
 from converge.coordination._tasks.record import ASSIGNED, TaskRecord
+from converge.coordination._tasks.runs import Runs, deciding
 from converge.coordination._tasks.writer import Change, raised
 from converge.coordination.errors import UnknownTask
 from converge.core._lineage import digest, parent_of
@@ -58,6 +59,7 @@ class Dependents:
 
     def __init__(self, tasks: TaskStore, cache: TaskCache, writer: TaskWriter, clock: AwakeClock) -> None:
         self._tasks, self._cache, self._writer, self._clock = tasks, cache, writer, clock
+        self._runs = Runs(tasks)
         self._no_edges_at = -1  # the cache's `edges_seen` when the store last had none
         self._deferred: deque[str] = deque()
         self.swept_to = ""
@@ -147,6 +149,14 @@ class Dependents:
         update(self._tasks.store, f"{WANTED}{record.token}", changed)
         return parents
 
+    def mark_retried(self, retried: Iterable[tuple[TaskRecord, int]]) -> None:
+        """Take FAILED tasks off the list of those. An error is only logged: their retries show it too."""
+        changes = [Change(each.id, _mark, (version,)) for each, version in retried if each.is_dead and not each.retried]
+        for change, result in zip(changes, self._writer.apply(changes) if changes else (), strict=True):
+            if isinstance(result, Exception) and not isinstance(result, UnknownTask):
+                self._tasks.count("hints_left", 1)
+                _log.warning("could not mark task %s as retried: %s", change.task_id, result)
+
     def settle(self, task_ids: Collection[str]) -> list[TaskRecord]:
         """Move the direct and indirect dependents of those of these tasks that have ended. Return the moved ones."""
         if not task_ids or not self._lanes("", 1):
@@ -165,7 +175,7 @@ class Dependents:
             while ended and (edges := self._tasks.lanes.read(ended, _AT_ONCE, after=after)[:_AT_ONCE]):
                 changed = self._follow([each for each in edges if each.rank <= due_up_to[each.lane]], states)
                 ended = [lane for lane in ended if edges[-1].rank <= due_up_to[lane]]
-                waiting += [record.id for record in changed if record.has_failed]
+                waiting += [record.id for record in changed if not record.is_open]
                 moved += changed
                 after = edges[-1].rank, edges[-1].version
         return moved
@@ -212,7 +222,7 @@ class Dependents:
             elif action is None and state == "completed":
                 changes.setdefault(target, Change(target, self._release))
             elif action is None:
-                changes[target] = Change(target, _fail, (needed, state))
+                changes[target] = Change(target, self._fail, (needed, state))
             elif state != "completed" and (action != "cancel" or state == "cancelled"):
                 left[target][needed] = state
                 changes[target] = Change(target, self._cancel, (left[target],))
@@ -278,6 +288,8 @@ class Dependents:
     def _release(self, record: TaskRecord, now: float) -> TaskRecord:
         if not record.blocked or not record.is_pending:
             return record
+        if record.stands_for is not None:
+            return self._take_outcome(record, record.stands_for, now)
         for needed, _ in self._tasks.read_each(record.depends_on[::-1]):  # the last one is the likeliest to be open
             if not needed.is_open and not needed.has_failed:
                 continue
@@ -285,6 +297,25 @@ class Dependents:
             if self._tasks.store.versions_of([edge_keys(str(record.token), record.depends_on)[needed.id]]):
                 return record if needed.is_open else record.miss_dependency(needed.id, needed.state, now)
         return record.relabelled(blocked=None, ready_at=now)
+
+    def _fail(self, record: TaskRecord, needed: str, state: str, now: float) -> TaskRecord:
+        if needed == record.stands_for and record.is_pending:
+            return self._take_outcome(record, needed, now)
+        return record.miss_dependency(needed, state, now) if needed in record.depends_on else record
+
+    def _take_outcome(self, record: TaskRecord, run_id: str, now: float) -> TaskRecord:
+        """End a subtask like the run that it stands for. If that has failed and left no journal, it runs itself."""
+        found = self._tasks.read_many([run_id]).get(run_id)
+        if found is None:
+            return record.miss_dependency(run_id, "deleted", now)
+        run = found[0]
+        if run.is_open:
+            return record
+        last = deciding([each for each in self._runs.of(run) if not each.stands_for]) if run.has_failed else run
+        if last is None or not last.has_failed or self._runs.have_journal([last]):
+            return record.stand_for(run if last is None or last.is_open else last, now)
+        self.mark_retried([found])
+        return record.relabelled(stands_for=None, depends_on=None, blocked=None, ready_at=now)
 
 
 def has_ended_attempt(record: TaskRecord) -> bool:
@@ -309,5 +340,5 @@ def _parents_in(value: Any, record: TaskRecord) -> list[str]:  # noqa: ANN401  #
     return [_FOR_GOOD if parent is None or record.constraints.get("detached") else parent.id]
 
 
-def _fail(record: TaskRecord, needed: str, state: str, now: float) -> TaskRecord:
-    return record.miss_dependency(needed, state, now) if needed in record.depends_on else record
+def _mark(record: TaskRecord, version: int, _now: float) -> TaskRecord:
+    return record.relabelled(retried=version) if record.is_dead and not record.retried else record

@@ -61,16 +61,20 @@ class Family:
         return [task_id for key, task_id in replaced.items() if key in tied]
 
     def still_needed(self, ended: Sequence[TaskRecord]) -> set[str]:
-        """Return the ids of those whose parent is open, or is durable and can still be retried or cleaned up."""
+        """Return the ids of those whose parent is open, or can still be retried or cleaned up."""
         parents = {each.id: parent for each in ended if (parent := parent_of(each.constraints)) is not None}
-        since = {parent: self._needs_since(parent) for parent in {*parents.values()}}
-        return {each.id for each in ended if each.id in parents and each.ended_at >= since[parents[each.id]]}
+        calls = {each.id: (parents[each.id], "once_key" in each.constraints) for each in ended if each.id in parents}
+        since = {call: self._needs_since(call[0], has_once_key=call[1]) for call in {*calls.values()}}
+        return {each.id for each in ended if each.id in calls and each.ended_at >= since[calls[each.id]]}
 
-    def _needs_since(self, parent: Parent) -> float:
+    def _needs_since(self, parent: Parent, *, has_once_key: bool) -> float:
         """Return the Unix time from which a parent needs the subtasks that have ended; infinite if it needs none."""
         latest = self._tasks.latest_copy(parent.id)
         if parent.attempt is not None:
-            return -math.inf if latest is not None and latest.is_open else math.inf
+            if latest is None and (first := first_id(parent.id)) != parent.id:
+                latest = self._tasks.latest_copy(first)
+            is_needed = latest is not None and (latest.is_open or (latest.has_failed and has_once_key))
+            return -math.inf if is_needed else math.inf
         found = [latest]
         if latest is None or "cleans_up" in latest.constraints:  # others may go on with its journal
             first = first_id(parent.id)

@@ -91,7 +91,7 @@ _SHAPE: dict[str, tuple[type, ...]] = {
     **dict.fromkeys(("id", "evaluator", "state"), (str,)),
     **dict.fromkeys(("pool_id", "assigned_to", "error", "idempotency_key"), (str, NoneType)),
     **dict.fromkeys(("traceparent", "submitted_by", "token", "waits_for", "queue", "journal_kind"), (str, NoneType)),
-    **dict.fromkeys(("indexed", "cause"), (str, NoneType)),
+    **dict.fromkeys(("indexed", "cause", "rerun", "stands_for"), (str, NoneType)),
     **dict.fromkeys(("ready_at", "waited"), (int, float, NoneType)),
     **dict.fromkeys(("places", "traced", "input_names"), (list, NoneType)),
     "blocked": (bool, NoneType),
@@ -234,6 +234,10 @@ class TaskRecord(_WithRules):
     """The kind of worker that has begun its journal. No other agent can claim it."""
     retried: int | None = None
     """For a task that was requeued, the version at which it failed; True if that is not known."""
+    rerun: str | None = None
+    """For a subtask that repeats an earlier call: whether a new "attempt" of an ancestor made it, or a "retry"."""
+    stands_for: str | None = None
+    """The earlier run of the same call whose outcome this subtask takes, instead of running."""
     ready_at: float | None = None
     """When it last became ready without an event in its history; see `ready_since`."""
     waited: float | None = None
@@ -803,6 +807,18 @@ class TaskRecord(_WithRules):
             return self
         error = f"it depends on task {dependency}, which is {state}"
         return self._end(_FAILED, "dependency failed", now, error=error)
+
+    def stand_for(self, run: TaskRecord, now: float) -> TaskRecord:
+        """Let a PENDING task wait for `run` or, if that has ended, end as it did."""
+        if run.is_open:
+            return self._with(stands_for=run.id, depends_on=[run.id])
+        if run.has_failed:
+            ended = self._end(run.state, run.state, now, error=run.error or run.state)
+            return ended._with(stands_for=run.id, blocked=None, error_types=run.error_types, cause=run.cause)
+        history = self._history(now, "completed", None, self.attempt, f"with the result of task {run.id}")
+        return self._with(
+            state=_COMPLETED, result=run.result, stands_for=run.id, blocked=None, not_before=None, history=history
+        )
 
     def end(self, state: TaskState, reason: str, now: float, *, by: str | None = None) -> TaskRecord:
         """End the task as FAILED or CANCELLED, even while it is held. `by` is the agent that ends it."""

@@ -69,7 +69,7 @@ class TaskStore:
         self.lanes = self.store.lanes(layout.PREFIX)
         self.format = FormatGate(self.store)
         self.last_read = LastRead()
-        self._count = count
+        self.count = count
         self._lock = threading.Lock()
         self._ended_here = EndedTasks()
         self._known: OrderedDict[str, tuple[TaskRecord, int]] = OrderedDict()
@@ -154,10 +154,18 @@ class TaskStore:
         if found is not None and not found[0].has_failed:
             return found[0]
         start = retry_id(task_id).rpartition("~")[0] + "~"
+        if len((TASK + start).encode()) > MAX_KEY_BYTES:
+            return None if found is None else found[0]
         numbers = [int(end) for each in self.ids(start) if (end := each.removeprefix(start)).isdecimal()]
         if numbers:
             found = self.read_many([last := f"{start}{max(numbers)}"]).get(last, found)
         return None if found is None else found[0]
+
+    def next_copies(self, task_ids: Iterable[str]) -> dict[str, str]:
+        """Return the id of the next copy for those of these tasks that have one."""
+        copies = {retry_id(each): each for each in task_ids}
+        stored = self.versions(each for each in copies if len((TASK + each).encode()) <= MAX_KEY_BYTES)
+        return {copies[copy]: copy for copy in stored}
 
     def latest_cleanup(self, task_id: str) -> TaskRecord | None:
         """Return the task that cleans up after this one, or its last copy."""
@@ -255,9 +263,9 @@ class TaskStore:
 
     def dead_ids(self) -> list[str]:
         """Return the ids of the FAILED tasks that nobody has requeued, in the order in which they ended."""
-        copies = {retry_id(id_of(entry)): id_of(entry) for entry in self.entries(ENDED + "failed")}
-        requeued = self.versions(each for each in copies if len((TASK + each).encode()) <= MAX_KEY_BYTES)
-        return [task_id for copy, task_id in copies.items() if copy not in requeued]
+        failed = [id_of(entry) for entry in self.entries(ENDED + "failed")]
+        requeued = self.next_copies(failed)
+        return [task_id for task_id in failed if task_id not in requeued]
 
     # -- the change feed
 
@@ -318,7 +326,7 @@ class TaskStore:
         if None in versions:
             lost = [old for (_, old), new in zip(writes, versions, strict=True) if old and new is None]
             if lost:
-                self._count("contended", len(lost))
+                self.count("contended", len(lost))
         if sides:
             self._remove_unused([each for place, each in sides.items() if results[place] is None])
         if traces:
@@ -372,7 +380,7 @@ class TaskStore:
             if keys:
                 self.store.delete_many(keys)
         except Exception:  # noqa: BLE001  # the tasks are stored, and right without it
-            self._count("hints_left", len(keys))
+            self.count("hints_left", len(keys))
             _log.exception("could not remove %d records that no task needs", len(keys))
 
     def forget(self, ended: Iterable[tuple[TaskRecord, int]]) -> int:
@@ -392,6 +400,8 @@ class TaskStore:
                 owners |= dict.fromkeys(layout.find_keys(record.token, record.indexed) if record.indexed else (), key)
             for attempt in {*(record.traced or ()), *[record.attempt][: record.has_failed]}:  # the last may be a stray
                 owners[layout.failure_key(record.id, record.submitted_at, attempt)] = key
+            if record.has_failed:
+                owners[layout.retry_key(record.id, record.submitted_at)] = key
             if record.is_award_only:
                 owners[_CONTRACT + record.id] = key
         found = self.store.versions_of([*owners, *owners.values()]) if owners else {}
@@ -410,12 +420,15 @@ class TaskStore:
             for each in ended
             for family in (layout.JOURNAL, layout.EVENTS, layout.STREAM)
         ]
+        notes = {layout.owned(layout.EVENTS, each.id): each for each in ended if "resumes" in each.constraints}
+        prefixes += notes.items()
         used = self.store.versions_of({f"{prefix}0" for prefix, _ in prefixes}) if prefixes else {}
         going = {each.id for each in ended}
         return {
             key: TASK + record.id
             for prefix, record in prefixes
-            if f"{prefix}0" in used and (prefix.startswith(layout.STREAM) or not self._leaves_journal(record, going))
+            if f"{prefix}0" in used
+            and (prefix.startswith(layout.STREAM) or prefix in notes or not self._leaves_journal(record, going))
             for key in self.store.list(prefix)
         }
 
@@ -470,7 +483,7 @@ class TaskStore:
         if self._unreadable.get(key) == version:
             return
         self._unreadable[key] = version
-        self._count("foreign_records", 1)
+        self.count("foreign_records", 1)
         _log.warning("%s", error)
 
 

@@ -162,6 +162,11 @@ def failure_key(task_id: str, submitted_at: float, attempt: int) -> str:
     return f"failure:{digest(task_id, submitted_at)}:{attempt}"
 
 
+def retry_key(task_id: str, submitted_at: float) -> str:
+    """Return the key of the record that says what a deleted retry of this task had done."""
+    return f"retry:{digest(task_id, submitted_at)}"
+
+
 def edge(needed: str, action: str, target: str, now: float, attempt: int | None = None) -> dict[str, Any]:
     """Return a record that applies `action` to `target` once the task `needed`, or that `attempt` of it, has ended."""
     return {"task": target, "then": action, "at": now, LANE: [NEEDS + needed, rank_of_attempt(attempt)]}

@@ -1,0 +1,248 @@
+"""Deleting tasks that have ended: single ones, old ones, and whole pieces of work."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from itertools import islice, takewhile
+from typing import TYPE_CHECKING, Any
+
+from converge.coordination._tasks.runs import copy_ids, is_copy, is_keyed, is_repeated
+from converge.coordination._tasks.store import PAGE, id_of
+from converge.coordination.errors import InvalidTransition
+from converge.core._budgets import budgets_of
+from converge.core._lineage import first_id
+from converge.core._store import task_layout as layout
+from converge.core._store.updates import read_some
+from converge.core.task import TaskState
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+
+    from converge.coordination._tasks.dependents import Dependents
+    from converge.coordination._tasks.family import Family
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination._tasks.runs import Runs
+    from converge.coordination._tasks.store import TaskStore
+    from converge.core.clock import AwakeClock
+
+__all__ = ["Forgetting"]
+
+_AT_ONCE = 100
+_SPARED_SEC = 3_600.0
+_APPROVAL, _BUDGET = "approval:", "budget:"
+
+
+class Forgetting:
+    """Decides which tasks are deleted together; `TaskStore.forget` deletes each with its records. Thread-safe."""
+
+    def __init__(self, tasks: TaskStore, family: Family, runs: Runs, dependents: Dependents, clock: AwakeClock) -> None:
+        self._tasks = tasks
+        self._family = family
+        self._runs = runs
+        self._dependents = dependents
+        self._clock = clock
+        self._spared: dict[str, tuple[tuple[int, int], float]] = {}  # by lane: where retention goes on, and until when
+
+    def forget(self, task_id: str) -> bool:
+        """See `TaskManager.forget`."""
+        self._tasks.format.migrate()
+        while (found := self._tasks.read(task_id)) is not None:
+            if found[0].is_open:
+                text = f"task {task_id} is {found[0].state}; only one that has ended can be forgotten"
+                raise InvalidTransition(text, task_id)
+            self._dependents.settle([task_id])
+            if self._delete([found]):
+                return True
+        return False
+
+    # -- by age
+
+    def forget_ended(
+        self,
+        older_than_sec: float,
+        state: TaskState | None,
+        limit: int | None,
+        after: float = -math.inf,
+        kept_sec: Mapping[str, float] | None = None,
+    ) -> int:
+        """Like `TaskManager.forget_ended`, for the tasks that ended after the Unix time `after`.
+
+        With `kept_sec`, the retention times by state, a task and its retries go together, when the last has expired.
+        """
+        self._tasks.format.migrate()
+        now, forgotten, has_spared = self._clock.time(), 0, False
+        before = layout.milliseconds(now - older_than_sec)
+
+        def has_expired(record: TaskRecord) -> bool:
+            return after < record.ended_at <= now - (kept_sec or {}).get(record.state, math.inf)
+
+        states = [each.value for each in TaskState if each.is_final and state in (None, each)]
+        for lane in (lane for each in states for lane in self._tasks.lanes_of(each)):
+            start, until = self._spared.get(lane, ((0, 0), -math.inf))
+            if limit is None or self._clock.monotonic() >= until:
+                start, until = (layout.milliseconds(after) + 1, 0), self._clock.monotonic() + _SPARED_SEC
+            old = takewhile(lambda entry: entry.rank <= before, self._tasks.entries(lane, start, _AT_ONCE))
+            while (limit is None or forgotten < limit) and (some := [*islice(old, _AT_ONCE)]):
+                versions = {id_of(entry): entry.version for entry in some}
+                self._dependents.settle(versions)
+                found = [record for record, _ in self._read([*versions])]
+                needed = self._family.still_needed(found)
+                going = {each.id: (each, versions[each.id]) for each in found if each.id not in needed}
+                if kept_sec is not None:
+                    self._add_runs(going, has_expired)
+                forgotten += self._delete([*going.values()])
+                has_spared |= bool(needed)
+                if len(found) == _AT_ONCE and not going:  # a large tree is not read again at each step
+                    self._spared[lane] = (some[-1].rank, some[-1].version), until
+        if limit is None and forgotten and has_spared:  # their parents may be gone by now
+            forgotten += self.forget_ended(older_than_sec, state, limit, after, kept_sec)
+        return forgotten
+
+    def _add_runs(self, going: dict[str, tuple[TaskRecord, int]], has_expired: Callable[[TaskRecord], bool]) -> None:
+        """Add the other runs of these tasks, or take out those that have one which must stay."""
+        records = [record for record, _ in going.values()]
+        copied = self._tasks.next_copies(each.id for each in records if each.has_failed)
+        seen: set[str] = set()
+        for record in records:
+            may_have_runs = record.id in copied or record.retried or (record.has_failed and is_repeated(record))
+            if record.id in seen or not (may_have_runs or record.rerun or is_copy(record.id)):
+                continue
+            runs = self._runs.of(record)
+            if not any(each.has_failed for each in runs):
+                continue
+            seen.update(ids := [each.id for each in runs])
+            self._dependents.settle(ids)
+            if all(map(has_expired, runs)) and not self._family.still_needed(runs):
+                going |= {each.id: (each, version) for each, version in self._read(ids) if has_expired(each)}
+            else:
+                for task_id in ids:
+                    going.pop(task_id, None)
+
+    def _delete(self, ended: Sequence[tuple[TaskRecord, int]]) -> int:
+        self._runs.note_deletion([record for record, _ in ended])
+        return self._tasks.forget(ended)
+
+    # -- whole pieces of work
+
+    def forget_work(self, task_ids: Iterable[str]) -> tuple[int, dict[str, str]]:
+        """See `TaskManager.forget_work`."""
+        self._tasks.format.migrate()
+        named, count = [*dict.fromkeys(task_ids)], 0
+        while True:
+            going, left, budgets = self._plan(named)
+            self._delete_traces([record for record, _ in going], budgets)
+            going.reverse()  # subtasks first, so that a repeat after a crash finds the rest
+            deleted = sum(self._tasks.forget(going[start : start + PAGE]) for start in range(0, len(going), PAGE))
+            count += deleted
+            if deleted >= len(going):  # else one has changed meanwhile
+                return count, left
+
+    def _plan(self, named: Sequence[str]) -> tuple[list[tuple[TaskRecord, int]], dict[str, str], set[str]]:
+        """Return the tasks to delete, parents first; why the others stay; and the budgets that those spend from."""
+        found = [record for record, _ in self._read(named)]
+        still_open = {each.id for each in found if each.is_open}
+        wanted = {first_id(each) for each in named if each not in still_open}
+        repeated = [
+            each for each in found if is_repeated(each) and not each.is_open and (each.rerun or each.has_failed)
+        ]
+        wanted |= {first_id(run.id) for each in repeated for run in self._runs.of(each)}
+        going: list[tuple[TaskRecord, int]] = []
+        left = {each.id: _why_open(each) for each in found if first_id(each.id) not in wanted}
+        budgets: set[str] = set()
+        level: dict[str, str | None] = dict.fromkeys(sorted(wanted))  # by first id: why its parent keeps it, if it does
+        seen = {*level}
+        while level:
+            below: dict[str, str | None] = {}  # the same, by the id of the parent
+            for first, members in self._members(level).items():
+                kept = None if first in wanted else level[first] or _why_apart(members)
+                for record, version in members:
+                    if record.is_open or kept:
+                        left[record.id] = _why_open(record) if record.is_open else str(kept)
+                        budgets.update(budgets_of(record.id, record.constraints))
+                    else:
+                        going.append((record, version))
+                holder = next((each.id for each, _ in members if each.is_open or kept), None)
+                parents = {first, *(task_id for each, _ in members for task_id in copy_ids(each.id))}
+                below |= dict.fromkeys(parents, holder and f"it is a subtask of {holder}, which stays")
+            level = {first: below[parent] for parent, first in self._subtasks(below) if first not in seen}
+            seen.update(level)
+        return going, left, budgets
+
+    def _members(self, first_ids: Collection[str]) -> dict[str, list[tuple[TaskRecord, int]]]:
+        """Return each task with its copies and cleanups, after all that follows from their ends has happened."""
+        self._dependents.settle(first_ids)
+        members: dict[str, list[tuple[TaskRecord, int]]] = {first: [] for first in first_ids}
+        for record, version in self._read([*first_ids]):
+            members[record.id].append((record, version))
+        prefixes = [f"{layout.TASK}{first}~" for first, own in members.items() if not own or own[0][0].has_failed]
+        related: set[str] = set()
+        while new := {key.removeprefix(layout.TASK) for key in self._keys(layout.TASK, prefixes)} - related:
+            self._dependents.settle(new)  # it may submit a cleanup
+            related |= new
+            prefixes = [f"{layout.TASK}{each}~" for each in new]
+        for record, version in self._read(sorted(each for each in related if first_id(each) in members)):
+            members[first_id(record.id)].append((record, version))
+        return members
+
+    def _subtasks(self, parent_ids: Collection[str]) -> Iterator[tuple[str, str]]:
+        """Yield the id of the parent and the first id of each subtask."""
+        parents = {layout.owned(layout.CHILDREN, each): each for each in parent_ids}
+        for key, link in self._values(self._keys(layout.CHILDREN, [*parents])):
+            yield parents[key[: key.index(":", len(layout.CHILDREN)) + 1]], first_id(link["task"])
+
+    def _delete_traces(self, going: Sequence[TaskRecord], kept_budgets: Collection[str]) -> None:
+        """Delete the records of these tasks that have a life of their own when a single task is deleted."""
+        if not going:
+            return
+        store, ids = self._tasks.store, {each.id for each in going}
+        keys = [key for key, each in self._values(store.list(_APPROVAL)) if each.get("task_id") in ids]
+        wake_ups = [entry.key for entry in self._tasks.entries(layout.WAKE_UPS)]
+        keys += [key for key, each in self._values(wake_ups) if each.get("task") in ids]
+        possible = [_BUDGET + each.id for each in going if each.id not in kept_budgets and each.attempt]
+        for record in going:
+            if record.token:
+                possible += layout.edge_keys(record.token, record.depends_on).values()
+                possible += [layout.parent_edge_key(record.token)] if record.rules.parent else []
+        lanes = [layout.NEEDS + task_id for task_id in ids]
+        for start in range(0, len(lanes), PAGE):
+            keys += [entry.key for entry in self._tasks.lanes.read(lanes[start : start + PAGE], PAGE)]
+        for start in range(0, len(possible), PAGE):
+            keys += store.versions_of(possible[start : start + PAGE])
+        for start in range(0, len(keys), PAGE):
+            store.delete_many(keys[start : start + PAGE])
+
+    # -- reading
+
+    def _read(self, task_ids: Sequence[str]) -> list[tuple[TaskRecord, int]]:
+        return [(each.relabelled(result=None), version) for each, version in self._tasks.read_each(task_ids)]
+
+    def _keys(self, family: str, prefixes: Sequence[str]) -> list[str]:
+        store = self._tasks.store
+        if store.blocking or len(prefixes) <= 1:
+            return [key for prefix in prefixes for key in store.list(prefix)]
+        keys = store.list(family)  # a store in memory goes through all its keys for each listing
+        spans = ((bisect_left(keys, each), bisect_left(keys, each[:-1] + chr(ord(each[-1]) + 1))) for each in prefixes)
+        return [key for start, end in spans for key in keys[start:end]]
+
+    def _values(self, keys: Sequence[str]) -> Iterator[tuple[str, dict[str, Any]]]:
+        for start in range(0, len(keys), _AT_ONCE):
+            for key, value, _ in read_some(self._tasks.store, [*keys[start : start + _AT_ONCE]]):
+                if isinstance(value, dict):
+                    yield key, value
+
+
+def _why_open(record: TaskRecord) -> str:
+    if "cleans_up" in record.constraints:
+        return f"it is the cleanup of {record.constraints['cleans_up']} and has not ended; forget it when it has"
+    return f"it is {record.state}; cancel it first"
+
+
+def _why_apart(members: Sequence[tuple[TaskRecord, int]]) -> str | None:
+    """Return why a subtask is not deleted with its parent. Copies and cleanups are detached whatever it was."""
+    for record, _ in members:
+        if is_keyed(record):
+            return "it has a key, so other tasks may share it; forget it by its own id"
+        if record.constraints.get("detached") and first_id(record.id) == record.id:
+            return "it is detached; forget it by its own id"
+    return None
