@@ -40,6 +40,7 @@ from converge.core.errors import CursorExpired, ForeignRecord, StoreCorruption
 from converge.core.plain import repack
 from converge.core.store import DELETED, MAX_KEY_BYTES, versioned
 from converge.core.text import printable, shorten_ids
+from converge.inspection._attempts import describe_attempts
 from converge.inspection._causes import Causes
 from converge.inspection._controls import scope_of
 from converge.inspection._conversation import describe_conversation, total_usage
@@ -321,6 +322,7 @@ class StoreView:
 
         `conversation` lists the work of a model in the same way. `usage` adds up its calls in up to 300 tasks of the
         tree, and says whether that `is_partial`. `unreceived_events` counts by name the events that it has not taken.
+        `attempts` has the `host` and the `build` of each attempt, and the `traceback` and the `log` of a failed one.
         """
         if limit < 1:
             raise ValueError(f"limit must be at least 1, not {limit!r}")
@@ -340,6 +342,7 @@ class StoreView:
             "steps": describe_steps(self.store, task._record, limit),
             "conversation": describe_conversation(self.store, task._record, limit),
             "usage": total_usage(self.store, tree[:_MAX_SUMMED]) | {"is_partial": len(tree) > _MAX_SUMMED},
+            "attempts": describe_attempts(self.store, task._record),
             "unreceived_events": unreceived(self.store, task._record),
             "progress": {
                 "items": [{"position": position, "value": value} for position, value in emitted],
