@@ -73,9 +73,10 @@ def test_a_plugin_cannot_replace_a_command_of_ours(converge: Converge, site: Sit
     assert "List and check the plugins" in converge("--help").out
 
 
-def test_a_plugin_keeps_a_name_that_a_later_command_of_ours_has_too(converge: Converge, site: Site) -> None:
-    install(site, "keys", GREET.replace("greet", "keys"), "acme-keys")
-    assert converge("keys", "you").out == "hello you\n"
+@pytest.mark.parametrize("name", ["keys", "audit", "limit", "pause", "resume"])
+def test_a_plugin_keeps_a_name_that_a_later_command_of_ours_has_too(converge: Converge, site: Site, name: str) -> None:
+    install(site, name, GREET.replace("greet", name), f"acme-{name}")
+    assert converge(name, "you").out == "hello you\n"
 
 
 def test_one_that_is_disabled_is_not_listed_and_says_by_what(

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from converge.cli._rows import RowReader
     from converge.coordination.task_manager import TaskManager
     from converge.core.plain import Plain
+    from converge.ops._audit import Recording
 
 __all__ = ["BulkSubmission", "print_results"]
 
@@ -43,8 +44,9 @@ _CLEAR_LINE: Final = "\r\x1b[K"
 class BulkSubmission:
     """One submission of the rows that `reader` reads from `source`, under `key`. Task ids are written to `ids`."""
 
-    def __init__(self, source: str, reader: RowReader, key: str, ids: IO[str]) -> None:
+    def __init__(self, source: str, reader: RowReader, key: str, ids: IO[str], recording: Recording) -> None:
         self._source, self._reader, self._key, self._ids = source, reader, key, ids
+        self._recording = recording
         self._checked = self._stored = 0
         self._is_storing = self._should_stop = self._is_drawn = False
         self._is_terminal = sys.stderr.isatty()
@@ -58,7 +60,7 @@ class BulkSubmission:
                 if threading.current_thread() is threading.main_thread():
                     for number in (signal.SIGINT, signal.SIGTERM):
                         stack.callback(signal.signal, number, signal.signal(number, self._interrupt))
-                submit_many(self._counted(rows), key=self._key, on_stored=self._note_stored)
+                submit_many(self._counted(rows, stack), key=self._key, on_stored=self._note_stored)
         except _Stopped:
             fail(f"interrupted. {self._state('The')}", EXIT_INTERRUPTED)
         except KeyboardInterrupt:
@@ -74,15 +76,17 @@ class BulkSubmission:
             fail(f"{text} {self._state('At least the')}")
         click.echo(f"Submitted {counted(self._stored, 'task')}.", err=True)
 
-    def _counted(self, rows: Iterable[Mapping[str, Plain]]) -> Iterator[Mapping[str, Plain]]:
+    def _counted(self, rows: Iterable[Mapping[str, Plain]], stack: ExitStack) -> Iterator[Mapping[str, Plain]]:
         for row in rows:
             yield row
             self._checked += 1
             self._show(f"Checked {self._checked:,} rows")
+        stack.enter_context(self._recording)  # not before: a file with a bad row changes nothing
         self._is_storing = True
 
     def _note_stored(self, task_ids: list[str]) -> None:
         self._stored += len(task_ids)
+        self._recording.add(len(task_ids))
         if self._ids.isatty():
             self._clear()
         click.echo("\n".join(task_ids), self._ids)

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from converge.inspection import StoreView
 
 __all__ = [
+    "audit",
     "chosen_store",
     "complete_id",
     "completer",
@@ -38,16 +39,19 @@ __all__ = [
     "open_members",
     "open_store",
     "open_view",
+    "seconds_or_forever",
     "standard_input",
     "store_option",
     "wait_option",
 ]
 
 _MAX_COMPLETIONS: Final = 200
+_MAX_WAITING: Final = 1_000  # of a longer backlog, a view reads only the counts
 _MAX_CHARACTERS: Final = 2**26
 
 
-def _seconds(context: click.Context, parameter: click.Parameter, text: str | None) -> float | None:
+def seconds_or_forever(context: click.Context, parameter: click.Parameter, text: str | None) -> float | None:
+    """Parse the value of a `--wait`."""
     if text is None:
         return None
     with suppress(ValueError):
@@ -63,7 +67,12 @@ store_option = click.option(
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON for scripts.")
 wait_option = click.option(
-    "--wait", metavar="[SECONDS]", is_flag=False, flag_value="inf", callback=_seconds, help="Print the result."
+    "--wait",
+    metavar="[SECONDS]",
+    is_flag=False,
+    flag_value="inf",
+    callback=seconds_or_forever,
+    help="Print the result.",
 )
 
 
@@ -98,17 +107,25 @@ def open_view(name: str | None, *, history: int = 500) -> Iterator[StoreView]:
 
     named = chosen_store(name)
     with open_store(named, read_only=True) as store:
-        yield StoreView(store, history=history, names=named.agent_names())
+        yield StoreView(store, history=history, names=named.agent_names(), open_limit=_MAX_WAITING)
 
 
 @contextmanager
-def open_members(name: str | None) -> Iterator[Members]:
-    """Open the chosen store to change its pools, keys and subscriptions."""
+def open_members(name: str | None, action: str, target: str) -> Iterator[Members]:
+    """Open the chosen store to change its pools, keys and subscriptions, and audit the change if it succeeds."""
     from converge.coordination.members import Members  # few commands need these
     from converge.coordination.pool_manager import PoolManager
 
     with open_store(chosen_store(name)) as store:
         yield Members(PoolManager(store))
+        audit(store, action, target)
+
+
+def audit(store: Store, action: str, target: str, count: int = 1) -> None:
+    """Add an action to the audit trail. A failure to do so is logged to standard error."""
+    from converge.ops import Operator  # the commands that read do not need it
+
+    Operator(store).record(action, target, count)
 
 
 def is_listing() -> bool:

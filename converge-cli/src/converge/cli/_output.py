@@ -10,6 +10,7 @@ import shlex
 import shutil
 import sys
 import textwrap
+from itertools import islice
 from typing import TYPE_CHECKING, Final, NoReturn
 
 import click
@@ -17,7 +18,7 @@ import click
 from converge.core.text import printable, readable_json
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from rich.console import Console
 
@@ -31,6 +32,8 @@ __all__ = [
     "is_in_foreground",
     "join_names",
     "print_json",
+    "print_json_list",
+    "print_rows",
     "printable",
     "readable_json",
     "shell_quoted",
@@ -42,6 +45,7 @@ EXIT_TIMED_OUT: Final = 124  # same as timeout(1)
 EXIT_INTERRUPTED: Final = 130
 
 _MAX_NAMES: Final = 5
+_ROWS_AT_ONCE: Final = 500
 _UNBROKEN: Final = 10_000
 _MIN_LAST_COLUMN: Final = 40
 _COLOURS: Final = {
@@ -141,3 +145,22 @@ def _styled(cell: str, *, bold: bool) -> str:
 def print_json(value: object) -> None:
     """Print `value` as ASCII JSON, for scripts."""
     click.echo(json.dumps(value, indent=2, allow_nan=False))
+
+
+def print_json_list(items: Iterable[object]) -> None:
+    """Print a JSON list of any length as its items come, one on each line."""
+    separator = "["
+    for item in items:
+        click.echo(f"{separator}\n{json.dumps(item, allow_nan=False)}", nl=False)
+        separator = ","
+    click.echo("[]" if separator == "[" else "\n]")
+
+
+def print_rows(header: Sequence[str], rows: Iterable[Sequence[str]]) -> int:
+    """Print a table of any length as its rows come, and return their number. Columns are aligned page by page."""
+    rows, count = iter(rows), 0
+    while page := [*islice(rows, _ROWS_AT_ONCE)]:
+        text = table(header, page)
+        click.echo(text.partition("\n")[2] if count else text)
+        count += len(page)
+    return count

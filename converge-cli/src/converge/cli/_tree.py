@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import textwrap
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
 
     from converge.core.plain import Plain
 
-__all__ = ["cut", "short_json", "show_work"]
+__all__ = ["cut", "short_json", "show_attempts", "show_work"]
 
 _MAX_CALL: Final = 30
 _MAX_VALUE: Final = 200
@@ -42,6 +43,17 @@ def show_work(work: dict[str, Any], now: float) -> None:
     _show("progress", progress, ("position", "item"), rows)
     rows = [(name, f"{count:,}") for name, count in work["unreceived_events"].items()]
     _show("events not received", {"omitted": 0}, ("name", "count"), rows)
+
+
+def show_attempts(attempts: list[dict[str, Any]]) -> None:
+    """Print where each attempt ran, and the traceback and the log of those that have failed."""
+    for each in attempts:
+        place = ", ".join(f"{name} {each[name]}" for name in ("host", "build") if each[name])
+        texts = {name: each[name] for name in ("traceback", "log") if each[name]}
+        if place or texts:
+            click.echo(f"\nattempt {each['attempt']}: {printable(place)}".rstrip())
+        for name, text in texts.items():
+            click.echo(f"  {name}:\n{textwrap.indent(printable(text.rstrip(), lines=True), '    ')}")
 
 
 def _show(title: str, part: dict[str, Any], header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:

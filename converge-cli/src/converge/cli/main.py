@@ -19,6 +19,7 @@ __all__ = ["cli", "main"]
 _COMMANDS = {
     "agents": "List the agents that are running.",
     "approvals": "List, approve and deny decisions that need approval.",
+    "audit": "List who did what.",
     "cancel": "Cancel tasks.",
     "completion": "Print the completion script for a shell.",
     "doctor": "Find what is wrong with this installation.",
@@ -26,16 +27,19 @@ _COMMANDS = {
     "forget": "Delete tasks that have ended.",
     "init": "Create a project to start from.",
     "keys": "List, rotate and revoke the keys of agents.",
+    "limit": "Change a limit without a deploy, or list the controls.",
+    "pause": "Keep workers from starting some tasks.",
     "plugins": "List and check the plugins, or create one.",
     "pools": "List, show and change pools.",
     "release": "Take running tasks from their agents.",
+    "resume": "End a pause.",
     "retry": "Submit failed tasks again.",
     "run": "Run the agents of a config file.",
     "send": "Send a message to an agent.",
     "store": "Show, check and copy the contents of a store.",
     "submit": "Submit a task, and print its result if asked to.",
     "task": "Show the details of a task.",
-    "tasks": "List the most recently changed tasks.",
+    "tasks": "List the most recently changed tasks, or search all.",
     "top": "Watch what needs you, what runs and what waits.",
     "topics": "List and remove the subscriptions of a deployment.",
     "why": "Explain the state of a task.",
@@ -43,9 +47,10 @@ _COMMANDS = {
 _MODULES = {
     **dict.fromkeys(("cancel", "event", "forget", "release", "retry", "submit"), "tasks"),
     **dict.fromkeys(("agents", "task", "tasks", "top", "why"), "status"),
+    **dict.fromkeys(("limit", "pause", "resume"), "controls"),
 }
 """The module of each command that has no module of its own."""
-_ADDED_LATER = ("keys", "topics")
+_ADDED_LATER = ("audit", "keys", "limit", "pause", "resume", "topics")
 """Plugins could have these names before the commands existed, and keep them."""
 
 

@@ -78,7 +78,7 @@ class Recording:
             self._store.put(self._key, asdict(entry) | {"_lane": [_LANE, rank]})
         except (ConvergeError, OSError) as error:
             if not self._has_failed:
-                _log.error("could not write the audit entry for `%s %s`: %s", entry.action, entry.target, error)  # noqa: TRY400  # one line is enough
+                _log.error("could not write the audit entry for `%s %s`: %s", entry.action, entry.target, error)
             self._has_failed = True
 
 

@@ -317,10 +317,11 @@ class Operator:
 
     def record(self, action: str, target: str, count: int = 1, reason: str | None = None) -> None:
         """Add an action that was made in another way to the audit trail. Keep inputs out of `target`."""
-        self._recording(action, target, count, reason).write(is_finished=True)
+        entry = AuditEntry(self._clock.time(), self._user, action, target, count, reason)
+        Recording(self._store, entry).write(is_finished=True)
 
-    def _recording(self, action: str, target: str, count: int = 0, reason: str | None = None) -> Recording:
-        return Recording(self._store, AuditEntry(self._clock.time(), self._user, action, target, count, reason))
+    def _recording(self, action: str, target: str, *, reason: str | None = None) -> Recording:
+        return Recording(self._store, AuditEntry(self._clock.time(), self._user, action, target, 0, reason))
 
 
 def _statuses(action: str, selector: Selector, *, now: bool = False) -> tuple[Status, ...]:

@@ -15,6 +15,7 @@ from converge.coordination.approvals import Approvals, ApprovalState
 from converge.core.plain import to_json
 from converge.core.text import shorten_ids
 from converge.inspection import StoreView, current_user
+from converge.ops import Operator
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -80,7 +81,7 @@ def _show(approval_id: str, store: str | None, as_json: bool) -> None:
 @store_option
 def _approve(approval_ids: tuple[str, ...], by: str | None, reason: str | None, store: str | None) -> None:
     """Approve the decisions with these IDs."""
-    _answer(store, Approvals.approve, approval_ids, by, reason)
+    _answer(store, "approve", Approvals.approve, approval_ids, by, reason)
 
 
 @approvals.command("deny")
@@ -90,11 +91,12 @@ def _approve(approval_ids: tuple[str, ...], by: str | None, reason: str | None, 
 @store_option
 def _deny(approval_ids: tuple[str, ...], by: str | None, reason: str | None, store: str | None) -> None:
     """Deny the decisions with these IDs."""
-    _answer(store, Approvals.deny, approval_ids, by, reason)
+    _answer(store, "deny", Approvals.deny, approval_ids, by, reason)
 
 
 def _answer(
     store: str | None,
+    action: str,
     answer: Callable[..., ApprovalRecord],
     approval_ids: tuple[str, ...],
     by: str | None,
@@ -106,6 +108,7 @@ def _answer(
     with _opened(named) as (approvals, view):
         for approval_id in approval_ids:
             record = answer(approvals, _full_id(approvals, approval_id), by=by, reason=reason)
+            Operator(view.store, user=by).record(action, record.id, reason=reason)
             click.echo(_line(record, view))
 
 

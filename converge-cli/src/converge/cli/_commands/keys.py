@@ -62,7 +62,7 @@ def _rotate(name: str, store: str | None) -> None:
 
     A running agent finishes its tasks and goes on with a new key. One that does not run gets it at its next start.
     """
-    with open_members(store) as members:
+    with open_members(store, "keys rotate", name) as members:
         running = members.rotate(name, by=current_user())
     for key, is_running in running.items():
         if is_running:
@@ -85,7 +85,7 @@ def _revoke(key_id: str, store: str | None) -> None:
 
     Its agent stops, its messages, votes and bids are refused, and its tasks go to others. Its name keeps its seats.
     """
-    with open_members(store) as members:
+    with open_members(store, "keys revoke", key_id) as members:
         key = members.revoke(key_id, by=current_user())
         name = members.name_of(key)
     if name is None:

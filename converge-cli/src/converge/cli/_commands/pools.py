@@ -22,7 +22,7 @@ from converge.cli._tree import short_json
 from converge.coordination.errors import PoolError
 from converge.core.plain import to_json
 from converge.core.text import did_you_mean, shorten_ids
-from converge.inspection import Time
+from converge.inspection import Selector, Time
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -48,7 +48,8 @@ def pools(as_json: bool, store: str | None) -> None:
         return
     with open_view(store, history=1) as view:
         records = view.pools()
-        counts = Counter((each.pool_id, view.status(each)) for each in (view.tasks() if records else ()))
+        tasks = view.select(Selector(statuses=["running", "waiting"])) if records else ()
+        counts = Counter((each.pool_id, "running" if each.state == "assigned" else "waiting") for each in tasks)
         online = {agent.id for node in view.nodes() for agent in node.agents}
         described: list[dict[str, Any]] = [
             {
@@ -198,14 +199,14 @@ def _set(pool_id: str, store: str | None, **settings: object) -> None:
     spec = {name: None if value == "none" else value for name, value in settings.items() if value is not None}
     if not spec:
         raise click.UsageError("Give one or more of --governance, --admission, --trust, --trust-threshold, --topics.")
-    with open_members(store) as members:
+    changed = ", ".join(_LABELS.get(name, name).replace("_", " ") for name in spec)
+    with open_members(store, "pools set", f"{pool_id}: {changed}") as members:
         try:
             unlisted = members.change_pool({"id": pool_id, **spec})
         except (TypeError, ValueError) as error:
             if isinstance(error, PoolError):
                 raise
             fail(str(error), 2)
-    changed = ", ".join(_LABELS.get(name, name).replace("_", " ") for name in spec)
     click.echo(printable(f"Set the {changed} of {pool_id}."))
     if unlisted:
         names = shorten_ids(", ".join(unlisted))
@@ -224,7 +225,7 @@ def _remove(pool_id: str, member: str, store: str | None) -> None:
 
     A name stays out until `converge pools add`, even if a deploy still has it.
     """
-    with open_members(store) as members:
+    with open_members(store, "pools remove", f"{pool_id} {member}") as members:
         name = members.remove(pool_id, member)
     click.echo(printable(f"Removed {shorten_ids(name)} from {pool_id}."))
 
@@ -238,6 +239,6 @@ def _remove(pool_id: str, member: str, store: str | None) -> None:
 @store_option
 def _add(pool_id: str, name: str, store: str | None) -> None:
     """Let a NAME that was removed join the pool again, at its next start."""
-    with open_members(store) as members:
+    with open_members(store, "pools add", f"{pool_id} {name}") as members:
         members.readmit(pool_id, name)
     click.echo(printable(f"{name} may join {pool_id} again, and does at its next start."))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from converge.cli._options import chosen_store, json_object, open_store, store_option, wait_option
+from converge.cli._options import audit, chosen_store, json_object, open_store, store_option, wait_option
 from converge.cli._output import EXIT_INTERRUPTED, EXIT_TIMED_OUT, fail, print_json, printable, shell_quoted
 from converge.core.agent import Agent
 from converge.core.identity import Identity
@@ -49,7 +49,9 @@ def send(agent: str, payload: tuple[str, ...], wait: float | None, store: str | 
     with open_store(named) as opened:
         recipient, transport = _agent_id(StoreView(opened), agent), _transport(named.config, opened, identity)
         try:
-            message = asyncio.run(_send(Message(recipient=recipient, payload=given), transport, identity, wait))
+            message = Message(recipient=recipient, payload=given)
+            audit(opened, "send", agent)  # first: whether a message has arrived is not always known
+            message = asyncio.run(_send(message, transport, identity, wait))
         except TimeoutError:
             fail(f"timed out waiting for {agent}", EXIT_TIMED_OUT)
         except KeyboardInterrupt:

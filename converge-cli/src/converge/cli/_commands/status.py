@@ -5,48 +5,71 @@ from __future__ import annotations
 import sys
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, cast
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Any, Final, get_args
 
 import click
-from attrs import asdict
+from attrs import asdict, evolve
+from click.core import ParameterSource
 
+from converge.cli._commands.controls import control_table, describe_controls
+from converge.cli._figures import cause_table, function_table
 from converge.cli._options import complete_id, full_id, json_option, open_view, store_option
-from converge.cli._output import console, counted, join_names, print_json, printable, readable_json, table
-from converge.cli._tree import cut, short_json, show_work
+from converge.cli._output import (
+    console,
+    counted,
+    join_names,
+    print_json,
+    print_json_list,
+    print_rows,
+    printable,
+    readable_json,
+    table,
+)
+from converge.cli._selecting import selector_options, warn_of_scan, warn_of_unknown
+from converge.cli._tree import cut, short_json, show_attempts, show_work
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import StoreError
 from converge.core.plain import to_json
 from converge.core.text import readable_duration, shorten_ids
-from converge.inspection import Level, Time
+from converge.inspection import Level, Status, Time
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
-    from converge.inspection import Status, StoreView, TaskSummary
+    from converge.inspection import Selector, StoreView, TaskSummary
     from converge.network.nodes import AgentStatus
 
 __all__ = ["agents", "task", "tasks", "top", "why"]
 
 _HISTORY: Final = 500
 _MAX_CALL: Final = 30
+_MAX_COUNTED: Final = 1_000
 _MAX_RESULT: Final = 60
+_REFRESH_AFTER: Final = 2_000
+_TASK_HEADER: Final = ("id", "task", "state", "changed", "agent", "why")
 _TOP_INTERVAL_SEC: Final = 1.0
 _UNSETTLED: Final[Sequence[Status]] = ("running", "waiting", "failed")
 
 
 @click.command()
-@click.option("--running", is_flag=True, help="Tasks that an agent holds.")
-@click.option("--waiting", is_flag=True, help="Tasks that nobody holds.")
-@click.option("--failed", is_flag=True, help="Tasks that have failed and were not retried.")
-@click.option("--done", is_flag=True, help="Tasks that are completed.")
-@click.option("--cancelled", is_flag=True, help="Tasks that were cancelled.")
-@click.option("--pool", help="Only the open and the recent tasks of this pool.")
+@selector_options(*get_args(Status))
 @click.option("--limit", type=click.IntRange(min=1), default=20, show_default=True, help="How many to show.")
+@click.option("--all", "everything", is_flag=True, help="Print all that match, as they are found.")
 @json_option
 @store_option
-def tasks(pool: str | None, limit: int, as_json: bool, store: str | None, **flags: bool) -> None:
-    """List the most recently changed tasks, each with the reason for its state."""
-    wanted = [cast("Status", status) for status, is_set in flags.items() if is_set]
+def tasks(selector: Selector, limit: int, everything: bool, as_json: bool, store: str | None) -> None:
+    """List the most recently changed tasks, each with the reason for its state.
+
+    With --all or a selector, it searches the whole store. --pool alone lists only the open and the recent tasks.
+    """
+    if everything and click.get_current_context().get_parameter_source("limit") is ParameterSource.COMMANDLINE:
+        raise click.UsageError("Use either --all or --limit.")
+    if everything or evolve(selector, pool=None):
+        with open_view(store, history=1) as view:
+            _search(view, selector, None if everything else limit, as_json=as_json)
+        return
+    wanted, pool = selector.statuses, selector.pool
     with open_view(store, history=limit + 1 if pool is None else max(limit + 1, _HISTORY)) as view:
         statuses: Sequence[Status | None] = wanted or [None]
         found = [each for status in statuses for each in view.tasks(status, pool=pool, limit=limit + 1)]
@@ -54,9 +77,7 @@ def tasks(pool: str | None, limit: int, as_json: bool, store: str | None, **flag
         if as_json:
             print_json([to_json(view.describe(each)) for each in listed])
         elif listed:
-            click.echo(
-                table(("id", "task", "state", "changed", "agent", "why"), [_task_row(view, each) for each in listed])
-            )
+            click.echo(table(_TASK_HEADER, [_task_row(view, each) for each in listed]))
         else:
             which = f"{' or '.join(wanted)} tasks".lstrip()
             click.echo(f"no {which}" + ("" if pool is None else f" in the pool {pool!r}"), err=True)
@@ -64,6 +85,41 @@ def tasks(pool: str | None, limit: int, as_json: bool, store: str | None, **flag
             click.echo(f"there are more than these {limit}; raise --limit to see them", err=True)
         if not as_json and (schedules := _schedules(view)):
             click.echo(f"next: {schedules}")
+
+
+def _search(view: StoreView, selector: Selector, limit: int | None, *, as_json: bool) -> None:
+    warn_of_scan(scanned := view.scanned(selector), selector)
+    matches = view.select(selector)
+    first = [*islice(matches, limit or 1)]
+    listed: Iterable[TaskSummary] = sorted(first, key=lambda each: each.changed_at, reverse=True)
+    if limit is None:
+        listed = _refreshing(view, chain(first, matches))
+    if as_json:
+        print_json_list(to_json(view.describe(each)) for each in listed)
+    else:
+        print_rows(_TASK_HEADER, (_task_row(view, each) for each in listed))
+    if not first:
+        warn_of_unknown(view, selector)
+        click.echo("no tasks match", err=True)
+    if len(first) != limit:
+        return
+    if not evolve(selector, name=None, cause=None):
+        total, is_exact = view.count(selector).total(), True
+    else:
+        most = _MAX_COUNTED if selector.where and not scanned else 1
+        total = limit + sum(1 for _ in islice(matches, most))
+        is_exact = total < limit + most
+    if total > limit:
+        count = f"{total:,}" if is_exact else f"more than {total - 1:,}"
+        click.echo(f"{count} tasks match; add --all to see all of them", err=True)
+
+
+def _refreshing(view: StoreView, matches: Iterable[TaskSummary]) -> Iterator[TaskSummary]:
+    """Keep the reasons current during a long listing, and let the view drop the tasks that it has read for them."""
+    for number, each in enumerate(matches, 1):
+        yield each
+        if number % _REFRESH_AFTER == 0:
+            view.refresh()
 
 
 def _task_row(view: StoreView, record: TaskSummary) -> Sequence[str]:
@@ -98,7 +154,7 @@ def _schedules(view: StoreView) -> str:
 @json_option
 @store_option
 def task(task_id: str, limit: int, as_json: bool, store: str | None) -> None:
-    """Show one task with its inputs, result, subtasks, steps, progress and history.
+    """Show one task with its inputs, result, subtasks, steps, progress, attempts and history.
 
     An ID may be shortened, here and in the other commands, as long as only one task begins with it.
     """
@@ -128,6 +184,7 @@ def task(task_id: str, limit: int, as_json: bool, store: str | None) -> None:
         if view.status(record) == "done":
             click.echo(f"result: {readable_json(described['result'])}")
         show_work(work, view.now)
+        show_attempts(work["attempts"])
         rows = [
             (
                 time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(each.at)),
@@ -175,7 +232,12 @@ def agents(as_json: bool, store: str | None) -> None:
         if as_json:
             print_json(_described_agents(view))
         elif rows := _agent_rows(view):
-            click.echo(table(("agent", "host", "process", "offers", "doing"), rows))
+            header = ("agent", "host", "process", "build", "offers", "doing")
+            columns = [
+                number for number, name in enumerate(header) if name != "build" or any(it[number] for it in rows)
+            ]
+            first, *others = ([row[number] for number in columns] for row in (header, *rows))
+            click.echo(table(first, others))
         else:
             click.echo("no agent is running; start them with `converge run`", err=True)
 
@@ -183,7 +245,7 @@ def agents(as_json: bool, store: str | None) -> None:
 def _described_agents(view: StoreView) -> list[dict[str, Any]]:
     return [
         asdict(agent, filter=lambda field, _: not field.name.startswith("_"))
-        | {"host": node.host, "process_id": node.process_id, "heartbeat_at": node.renewed_at}
+        | {"host": node.host, "process_id": node.process_id, "heartbeat_at": node.renewed_at, "build": node.build}
         for node in view.nodes()
         for agent in node.agents
     ]
@@ -191,7 +253,14 @@ def _described_agents(view: StoreView) -> list[dict[str, Any]]:
 
 def _agent_rows(view: StoreView) -> list[Sequence[str]]:
     return [
-        (agent.name, node.host, str(node.process_id), join_names(agent.capabilities), _doing(agent, view.now))
+        (
+            agent.name,
+            node.host,
+            str(node.process_id),
+            node.build or "",
+            join_names(agent.capabilities),
+            _doing(agent, view.now),
+        )
         for node in view.nodes()
         for agent in node.agents
     ]
@@ -212,12 +281,15 @@ def _doing(agent: AgentStatus, now: float) -> str:
 def top(once: bool, as_json: bool, store: str | None) -> None:
     """Watch what needs you, what runs and what waits. Press Ctrl-C to quit.
 
-    Similar tasks with the same reason share a line.
+    It has a row for each function, each control and each cause of failure. Below them, similar tasks with the same
+    reason share a line.
     """
-    with open_view(store) as view:
+    with open_view(store, history=1) as view:
         if as_json:
-            groups = [_explained(view, group[0]) | {"count": len(group)} for group in _groups(view)]
-            print_json({"counts": _counts(view), "tasks": groups, "agents": _described_agents(view)})
+            groups = [_explained(view, first) | {"count": count} for first, count in view.groups()]
+            described = {"counts": _counts(view), "tasks": groups, "agents": _described_agents(view)}
+            figures = {"functions": view.functions(), "causes": view.causes(), "controls": describe_controls(view)}
+            print_json(described | figures)
         elif once or not sys.stdout.isatty():
             click.echo(_screen(view, height=60, wrap=True))
         else:
@@ -247,22 +319,40 @@ def _screen(view: StoreView, *, height: int, wrap: bool) -> str:
     parts = [f"{counted(counts['agents'], 'agent')}; " + ", ".join(f"{counts[each]:,} {each}" for each in _UNSETTLED)]
     if counts["approvals"]:
         parts[0] += f"; {counts['approvals']:,} to approve: converge approvals list"
-    sections: dict[str, list[list[TaskSummary]]] = {"needs you": [], "running": [], "waiting": []}
-    for group in _groups(view):
-        sections["needs you" if view.why(group[0]).level >= Level.STUCK else view.status(group[0])].append(group)
-    older = counts["failed"] - sum(task.state == "failed" for group in sections["needs you"] for task in group)
+    sections: dict[str, list[tuple[TaskSummary, int]]] = {"needs you": [], "running": [], "waiting": []}
+    for first, count in view.groups():
+        is_stuck = view.why(first).level >= Level.STUCK or not first.is_open
+        sections["needs you" if is_stuck else view.status(first)].append((first, count))
     sections = {title: groups for title, groups in sections.items() if groups}
+    functions, controls, causes = view.functions(), view.controls(), view.causes()
+    tables = len(sections) + bool(functions) + bool(controls) + bool(causes)
+
+    def room() -> int:
+        """Return the rows of the next table: an equal part of the lines that the earlier ones have left."""
+        used = sum(part.count("\n") + 2 for part in parts)
+        return max(1, (height - used) // (tables - len(parts) + 1) - 3)
+
+    if functions:
+        parts.append(function_table(functions, room=room(), wrap=wrap))
+    if controls:
+        most = room()
+        more = f"\n… and {len(controls) - most:,} more: converge limit" if controls[most:] else ""
+        parts.append(control_table(view, controls[:most], wrap=wrap) + more)
+    if causes:
+        parts.append(cause_table(causes, view.now, room=room(), wrap=wrap))
     for title, groups in sections.items():
-        room = max(1, (height - 1) // len(sections) - 3)
+        most = room()
+        if groups[most:]:  # many small groups must not hide a backlog
+            groups.sort(key=lambda group: -group[1])
         rows = [
             (
-                cut(shorten_ids(first.id), _MAX_CALL) + (f" +{len(others):,}" if others else ""),
+                cut(shorten_ids(first.id), _MAX_CALL) + (f" +{count - 1:,}" if count > 1 else ""),
                 _call(first).partition("(")[0],
                 view.sentence(first),
             )
-            for first, *others in groups[:room]
+            for first, count in groups[:most]
         ]
-        if left := sum(map(len, groups[room:])) + (older if title == "needs you" else 0):
+        if left := sum(count for _, count in groups[most:]):
             rows.append((f"{left:,} more", "", ""))
         parts.append(table((title, "task", "why"), rows, wrap=wrap))
     return "\n\n".join(parts)
@@ -271,15 +361,6 @@ def _screen(view: StoreView, *, height: int, wrap: bool) -> str:
 def _counts(view: StoreView) -> dict[str, int]:
     counts, running = view.counts(), sum(len(node.agents) for node in view.nodes())
     return {"agents": running, "approvals": len(view.approvals()), **{str(each): counts[each] for each in _UNSETTLED}}
-
-
-def _groups(view: StoreView) -> list[list[TaskSummary]]:
-    """Return the open and the recently failed tasks, grouped by what they require and by their reason."""
-    groups: dict[object, list[TaskSummary]] = {}
-    for record in view.tasks():
-        if view.status(record) in _UNSETTLED:
-            groups.setdefault((view.why(record), *record.required_capabilities), []).append(record)
-    return [*groups.values()]
 
 
 def _call(record: TaskSummary) -> str:

@@ -11,7 +11,7 @@ import click
 from attrs import asdict, frozen
 
 from converge.application import named_store
-from converge.cli._options import json_option
+from converge.cli._options import audit, json_option
 from converge.cli._output import print_json, printable, readable_json
 from converge.core.errors import ConvergeError, ForeignRecord, StoreCorruption, StoreError
 from converge.core.plain import pack, to_json
@@ -166,6 +166,8 @@ def _check(name: str | None, repair: bool, as_json: bool) -> None:
     """
     with _opened(name, read_only=not repair) as opened:
         moved = _print_problems(_repair(opened), "moved aside: ", quiet=as_json) if repair else []
+        if moved:
+            audit(opened, "store check", "--repair", len(moved))
         problems = _print_problems(_problems(opened), "", quiet=as_json)
     if as_json:
         print_json({"sound": not problems, "problems": _plain(problems), "repaired": _plain(moved)})

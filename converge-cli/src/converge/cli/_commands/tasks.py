@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-import re
+import math
 import sys
 import time
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -26,6 +26,7 @@ from converge.cli._options import (
     wait_option,
 )
 from converge.cli._output import EXIT_INTERRUPTED, EXIT_TIMED_OUT, counted, fail, print_json, printable
+from converge.cli._selecting import act_on_matches, has_selector, parsed_by, print_left, selector_options, yes_option
 from converge.coordination.errors import InvalidTransition, TaskError
 from converge.coordination.task_io import TaskStream, send_event
 from converge.coordination.task_manager import TaskManager
@@ -34,6 +35,9 @@ from converge.core.task import TaskState
 from converge.core.text import did_you_mean, shorten_ids
 from converge.inspection import StoreView, TaskSubmitter, current_user
 from converge.network.nodes import NodeDirectory
+from converge.ops import AuditEntry, Operator
+from converge.ops._audit import Recording
+from converge.ops._text import parse_duration
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -41,15 +45,18 @@ if TYPE_CHECKING:
     from converge.cli._cleaning import ReadOptions, RowCleaner
     from converge.core.store import Store
     from converge.core.task import Task
+    from converge.inspection import Selector
 
 __all__ = ["cancel", "event", "forget", "release", "retry", "submit"]
 
 _STARTING_SEC: Final = 5.0
 _POLL_INTERVAL_SEC: Final = 0.1
 _FORMATS: Final = {".jsonl": "jsonl", ".ndjson": "jsonl", ".csv": "csv", ".tsv": "csv"}
-_UNITS: Final = {"s": 1, "min": 60, "h": 3_600, "d": 86_400, "w": 604_800}  # no "m": it could mean months
+
 
 _task_ids = click.argument("task_ids", metavar="ID...", nargs=-1, required=True, shell_complete=complete_id)
+_optional_ids = click.argument("task_ids", metavar="[ID]...", nargs=-1, shell_complete=complete_id)
+_reason = click.option("--reason", metavar="TEXT", help="The reason, for the record.")
 
 
 @click.command()
@@ -63,6 +70,7 @@ _task_ids = click.argument("task_ids", metavar="ID...", nargs=-1, required=True,
     "--timeout", type=float, metavar="SECONDS", help="How long one attempt may take.  [default: the function's own]"
 )
 @click.option("--delay", type=float, metavar="SECONDS", help="How long it waits before it can start.")
+@click.option("--at", metavar="TIME[..TIME]", help="Run a schedule for its past times on a day or in a range.")
 @click.option("--id", "task_id", help="The task id.  [default: a new one]")
 @click.option("--key", help="Submit it only once, however often this is called with this key.")
 @click.option(
@@ -98,6 +106,7 @@ def submit(
     retries: int | None,
     timeout: float | None,
     delay: float | None,
+    at: str | None,
     task_id: str | None,
     key: str | None,
     form: str | None,
@@ -126,6 +135,9 @@ def submit(
     for what, value in (("NAME", name), ("--pool", pool)):
         if value == "":
             raise click.UsageError(f"{what} is empty; is a shell variable not set?")
+    if at is not None:
+        _submit_at(name, at, store)
+        return
     if form is None and inputs and inputs[0].lower().endswith((*_FORMATS,)) and task_id is None:
         form = _FORMATS.get(Path(inputs[0]).suffix.lower())
     if types and form != "csv":
@@ -154,11 +166,25 @@ def submit(
                 task_id = submitter.submit(name, given, task_id=task_id, key=key, **options)
             except (TypeError, ValueError) as error:
                 raise click.ClickException(printable(str(error))) from error
+            Operator(manager.store).record("submit", f"{name} {task_id}")
             _report(manager, task_id, wait)
         except KeyboardInterrupt:  # between the commit and the wait
             if task_id is None or not manager.open_among([task_id]):
                 raise
             fail(f"interrupted; {_cancel_hint(task_id)}", EXIT_INTERRUPTED)
+
+
+def _submit_at(name: str, at: str, store: str | None) -> None:
+    from converge.cli._commands.backfill import submit_at  # as above
+
+    context = click.get_current_context()
+    for each in context.command.params:
+        is_given = context.get_parameter_source(each.name or "") is click.core.ParameterSource.COMMANDLINE
+        if is_given and context.params[each.name or ""] != () and each.name not in ("name", "at", "store"):
+            what = "INPUTS" if each.name == "inputs" else each.opts[0]
+            raise click.UsageError(f"--at submits tasks as their schedule does, so it takes no {what}")
+    with _manager(store) as manager, _recording(manager, "submit", f"{name} --at {at}") as recording:
+        recording.add(submit_at(name, at, store))
 
 
 def _by_column(pairs: tuple[str, ...]) -> dict[str, str]:
@@ -215,7 +241,7 @@ def _submit_rows(
         cleaner = _cleaner(submitter, name, reading)
         has_commas = reading.decimal == "comma"
         reader = RowReader(file, source, reading.encoding, reading.skip_lines, has_decimal_commas=has_commas)
-        BulkSubmission(source, reader, key or uuid4().hex[:16], ids).run(
+        BulkSubmission(source, reader, key or uuid4().hex[:16], ids, _recording(manager, "submit", name)).run(
             partial(submitter.submit_many, name, cell_types=cleaner.types if is_csv else None, **options),
             cleaner.csv(reader) if is_csv else cleaner.json_lines(reader),
         )
@@ -243,60 +269,115 @@ def event(task_id: str, name: str, value: str, key: str | None, store: str | Non
             send_event(manager, task_id, name, given, key=key)
         except (TypeError, ValueError) as error:
             fail(str(error))
+        Operator(manager.store).record("event", f"{task_id} {name}")
     click.echo(printable(f"Sent {name} to {shorten_ids(task_id)}."))
 
 
+def _rate(text: str) -> float:
+    number, _, unit = text.partition("/")
+    with suppress(ValueError):
+        if 0 < (rate := float(number) / parse_duration(f"1{unit or 's'}")) < math.inf:
+            return rate
+    raise ValueError(f"write a number of tasks in a unit of time, such as 20/s or 100/min, not {text!r}")
+
+
 @click.command()
-@_task_ids
+@_optional_ids
+@selector_options("failed", "cancelled", "waiting")
+@click.option(
+    "--rate", metavar="N/s", callback=parsed_by(_rate), help="With a selector: at most so many, such as 20/s."
+)
+@click.option("--now", is_flag=True, help="Also start the tasks that wait for their next attempt.")
 @click.option("--fresh", is_flag=True, help="Start over: repeat finished steps and subtasks, under new once keys.")
 @click.option(
     "--changed",
     is_flag=True,
     help="Resume although the task now makes other calls than before, as after a change of configuration.",
 )
+@_reason
+@yes_option
 @wait_option
 @store_option
-def retry(task_ids: tuple[str, ...], fresh: bool, changed: bool, wait: float | None, store: str | None) -> None:
+def retry(
+    task_ids: tuple[str, ...],
+    selector: Selector,
+    rate: float | None,
+    now: bool,
+    fresh: bool,
+    changed: bool,
+    reason: str | None,
+    yes: bool,
+    wait: float | None,
+    store: str | None,
+) -> None:
     """Submit failed or cancelled tasks again, and print the ids of the new ones. A durable task resumes.
 
-    With --wait and one ID, the result is printed instead, as by `converge submit`.
+    A subtask whose parent is retried too is left to that parent. With --wait and one ID, the result is printed instead,
+    as by `converge submit`.
+
+    With a selector in place of ids, it shows the failed tasks that match, asks, and prints a count.
     """
-    if wait is not None and len(task_ids) > 1:
+    is_selected = has_selector(task_ids, selector)
+    if wait is not None and len(task_ids) != 1:
         raise click.UsageError("--wait takes one task; retry them one by one, or leave it out")
     if fresh and changed:
         raise click.UsageError("--fresh starts over and --changed resumes; choose one")
+    if is_selected:
+        act_on_matches(
+            "retry", selector, store, yes=yes, rate=rate, now=now, fresh=fresh, changed=changed, reason=reason
+        )
+        return
+    if rate is not None:
+        raise click.UsageError("--rate is for a selector, such as --cause ID")
+    with _manager(store) as manager:
+        ids, view = _full_ids(manager, task_ids), StoreView(manager.store)
+        earlier = {task_id: view.latest_retry(task_id) for task_id in ids}
+        # Warnings are read first: a worker may soon go on with the journal.
+        warnings = {
+            task.id: view.retry_warning(task)
+            for task in view.tasks_by_id([each for each in ids if earlier[each] is None and not fresh])
+        }
+        with _recording(manager, "retry", " ".join(ids), reason) as recording:
+            results: dict[str, str | Exception] = {each: each for each in (manager.end_backoffs(ids) if now else ())}
+            ended = [each for each in ids if each not in results]
+            results |= manager.requeue_many(ended, by=current_user(), fresh=fresh, changed=changed)
+            recording.add(sum(isinstance(results[each], str) and earlier[each] is None for each in ids))
 
-    def act(manager: TaskManager, task_id: str) -> None:
-        view = StoreView(manager.store)
-        latest, task = view.latest_retry(task_id), view.task(task_id)
-        warning = None
-        if task is not None and latest is None and not fresh:  # first: a worker may soon go on with the journal
-            warning = view.retry_warning(task)
-        # This submits nothing if there is a copy.
-        copy_id = manager.requeue(task_id, by=current_user(), fresh=fresh, changed=changed)
-        if warning:
-            click.echo(printable(shorten_ids(f"warning: task {task_id}: {warning}")), err=True)
-        if latest is not None and latest.state in ("failed", "cancelled"):
-            text = f"task {task_id} was already retried without success; run `converge retry {latest.id}`"
-            raise InvalidTransition(shorten_ids(text), task_id)
-        if latest is not None and (fresh or changed):
-            flag = "--fresh" if fresh else "--changed"
-            text = f"task {task_id} was already retried as {latest.id}, so {flag} cannot be applied"
-            raise InvalidTransition(shorten_ids(text), task_id)
-        _report(manager, copy_id if latest is None else latest.id, wait)
+        def report(task_id: str) -> None:
+            latest = earlier[task_id]
+            if isinstance(result := results[task_id], Exception):
+                raise result
+            if warning := warnings.get(task_id):
+                click.echo(printable(shorten_ids(f"warning: task {task_id}: {warning}")), err=True)
+            if latest is not None and latest.state in ("failed", "cancelled"):
+                text = f"task {task_id} was already retried without success; run `converge retry {latest.id}`"
+                raise InvalidTransition(shorten_ids(text), task_id)
+            if latest is not None and (fresh or changed):
+                flag = "--fresh" if fresh else "--changed"
+                text = f"task {task_id} was already retried as {latest.id}, so {flag} cannot be applied"
+                raise InvalidTransition(shorten_ids(text), task_id)
+            _report(manager, result if latest is None else latest.id, wait)
 
-    _for_each(task_ids, store, act)
+        has_failed = _for_each(ids, report)
+    if has_failed:
+        raise SystemExit(1)
 
 
 @click.command()
-@_task_ids
-@click.option("--reason", metavar="TEXT", help="The reason, for the record.")
+@_optional_ids
+@selector_options("running", "waiting")
+@_reason
+@yes_option
 @store_option
-def cancel(task_ids: tuple[str, ...], reason: str | None, store: str | None) -> None:
+def cancel(task_ids: tuple[str, ...], selector: Selector, reason: str | None, yes: bool, store: str | None) -> None:
     """Cancel tasks. Their agents are told to stop, and tasks that depend on them fail.
 
-    The exit code is 1 when one of them has already ended.
+    The exit code is 1 when one of them has already ended. With a selector in place of ids, it shows the open tasks that
+    match, asks, and prints a count.
     """
+    if has_selector(task_ids, selector):
+        act_on_matches("cancel", selector, store, yes=yes, reason=reason)
+        return
 
     def act(manager: TaskManager, task_id: str) -> None:
         if not manager.cancel_task(task_id, reason, agent_id=current_user()):
@@ -305,7 +386,7 @@ def cancel(task_ids: tuple[str, ...], reason: str | None, store: str | None) -> 
             raise InvalidTransition(f"task {task_id} has already ended ({state})", task_id)
         click.echo(f"Cancelled {printable(shorten_ids(task_id))}.")
 
-    _for_each(task_ids, store, act)
+    _act_on_ids("cancel", task_ids, store, act, reason)
 
 
 @click.command()
@@ -321,38 +402,60 @@ def release(task_ids: tuple[str, ...], store: str | None) -> None:
         manager.revoke_claim(task_id, by=current_user())
         click.echo(f"Released {printable(shorten_ids(task_id))}.")
 
-    _for_each(task_ids, store, act)
-
-
-def _age(context: click.Context, parameter: click.Parameter, text: str | None) -> float | None:
-    if text is None:
-        return None
-    if (found := re.fullmatch(r"(\d+(?:\.\d+)?) ?([a-z]+)", text)) is None or found[2] not in _UNITS:
-        raise click.BadParameter(f"write a number and a unit ({', '.join(_UNITS)}), such as 30d, not {text!r}")
-    return float(found[1]) * _UNITS[found[2]]
+    _act_on_ids("release", task_ids, store, act)
 
 
 @click.command()
-@click.argument("task_ids", metavar="[ID]...", nargs=-1, shell_complete=complete_id)
-@click.option("--older-than", metavar="AGE", callback=_age, help="All that ended over AGE ago, such as 30d or 12h.")
+@_optional_ids
+@click.option(
+    "--older-than",
+    metavar="AGE",
+    callback=parsed_by(parse_duration),
+    help="All that ended over AGE ago, such as 30d or 12h.",
+)
+@selector_options("failed", "done", "cancelled", "retried")
+@_reason
+@yes_option
 @store_option
-def forget(task_ids: tuple[str, ...], older_than: float | None, store: str | None) -> None:
-    """Delete tasks that have ended, with their results. This cannot be undone; open tasks always stay."""
-    if bool(task_ids) == (older_than is not None):
-        raise click.UsageError("Give either the ids of tasks or an age, such as --older-than 30d.")
+def forget(
+    task_ids: tuple[str, ...],
+    older_than: float | None,
+    selector: Selector,
+    reason: str | None,
+    yes: bool,
+    store: str | None,
+) -> None:
+    """Delete tasks that have ended, with their results. This cannot be undone; open tasks always stay.
+
+    A task takes its subtasks, retries, journal and approvals with it, and whatever stays is listed. With a selector in
+    place of ids, it shows the tasks that match, asks, and prints a count.
+    """
+    if bool(task_ids) + (older_than is not None) + bool(selector) != 1 or (selector.statuses and not selector):
+        raise click.UsageError(
+            "Give either the ids of tasks or an age, such as --older-than 30d. "
+            "Or else give a selector, such as --where customer=c42 --until 30d."
+        )
 
     def act(manager: TaskManager, task_id: str) -> None:
-        manager.forget(task_id)
+        _, left = manager.forget_work([task_id])
+        if left.pop(task_id, None) is not None:
+            manager.forget(task_id)  # raises, unless it has just ended
         click.echo(f"Deleted {printable(shorten_ids(task_id))}.")
+        print_left(left, len(left))
 
-    if older_than is None:
-        _for_each(task_ids, store, act)
-        return
-    with _manager(store) as manager:
-        if sys.stderr.isatty():
-            click.echo("Deleting; it is safe to interrupt this and to run it again.", err=True)
-        total = manager.forget_ended(older_than)
-    click.echo(f"Deleted {counted(total, 'task')}.")
+    if selector:
+        act_on_matches("forget", selector, store, yes=yes, reason=reason)
+    elif older_than is None:
+        _act_on_ids("forget", task_ids, store, act, reason)
+    else:
+        with (
+            _manager(store) as manager,
+            _recording(manager, "forget", f"--older-than {older_than:.0f}s", reason) as entry,
+        ):
+            if sys.stderr.isatty():
+                click.echo("Deleting; it is safe to interrupt this and to run it again.", err=True)
+            entry.add(total := manager.forget_ended(older_than))
+        click.echo(f"Deleted {counted(total, 'task')}.")
 
 
 @contextmanager
@@ -361,18 +464,45 @@ def _manager(store: str | None, *, create: bool = False) -> Iterator[TaskManager
         yield manager
 
 
-def _for_each(starts: tuple[str, ...], store: str | None, act: Callable[[TaskManager, str], None]) -> None:
-    """Act on each task. A bad id aborts before any change; a task in the wrong state does not stop the others."""
-    has_failed = False
+def _recording(manager: TaskManager, action: str, target: str, reason: str | None = None) -> Recording:
+    return Recording(manager.store, AuditEntry(time.time(), current_user(), action, target, 0, reason))
+
+
+def _full_ids(manager: TaskManager, starts: tuple[str, ...]) -> list[str]:
+    return [*dict.fromkeys(full_id(manager, start) for start in starts)]
+
+
+def _act_on_ids(
+    action: str,
+    starts: tuple[str, ...],
+    store: str | None,
+    act: Callable[[TaskManager, str], None],
+    reason: str | None = None,
+) -> None:
+    """Act on each task. A bad id aborts before any change."""
     with _manager(store) as manager:
-        for task_id in dict.fromkeys(full_id(manager, start) for start in starts):
-            try:
+        ids = _full_ids(manager, starts)
+        with _recording(manager, action, " ".join(ids), reason) as recording:
+
+            def act_and_count(task_id: str) -> None:
                 act(manager, task_id)
-            except TaskError as error:
-                has_failed = True
-                click.echo(f"Error: {printable(str(error))}", err=True)
+                recording.add(1)
+
+            has_failed = _for_each(ids, act_and_count)
     if has_failed:
         raise SystemExit(1)
+
+
+def _for_each(task_ids: list[str], act: Callable[[str], None]) -> bool:
+    """Act on each task, and return whether one was in the wrong state, which does not stop the others."""
+    has_failed = False
+    for task_id in task_ids:
+        try:
+            act(task_id)
+        except TaskError as error:
+            has_failed = True
+            click.echo(f"Error: {printable(str(error))}", err=True)
+    return has_failed
 
 
 def _wait_for_agents(store: Store, capability: str, seconds: float, outcome: str = "the task waits for one") -> None:

@@ -50,7 +50,7 @@ def _remove(topic: str, name: str, store: str | None) -> None:
         found = [each for each in view.describe_subscriptions() if (each["topic"], each["name"]) == (topic, name)]
     if not found:
         fail(f"topic {topic!r} has no subscriber {name!r}; `converge topics` lists them")
-    with open_members(store) as members:
+    with open_members(store, "topics remove", f"{topic} {name}") as members:
         members.unsubscribe(topic, name)
     click.echo(printable(f"Removed {name} from {topic}."))
     if left := found[0]["running"] + found[0]["waiting"]:

@@ -1,0 +1,56 @@
+"""`converge audit`: who did what."""
+
+from __future__ import annotations
+
+import time
+from itertools import islice
+from typing import TYPE_CHECKING
+
+import click
+from attrs import asdict
+
+from converge.cli._options import chosen_store, json_option, open_store, store_option
+from converge.cli._output import print_json_list, print_rows
+from converge.cli._selecting import parsed_by
+from converge.ops import read_audit
+from converge.ops._text import parse_time
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from converge.ops import AuditEntry
+
+__all__ = ["audit"]
+
+_DEFAULT_LIMIT = 50
+
+
+@click.command()
+@click.option("--since", metavar="TIME", callback=parsed_by(parse_time), help="From then on: 1d, 2030-01-31T09:00.")
+@click.option("--limit", type=click.IntRange(min=1), help="How many to show.  [default: 50, or all with --since]")
+@json_option
+@store_option
+def audit(since: float | None, limit: int | None, as_json: bool, store: str | None) -> None:
+    """List what people have done with commands, the dashboard and converge.ops, newest first.
+
+    Names are recorded, not verified. A count such as 200+ belongs to an action that is running or was interrupted.
+    """
+    limit = _DEFAULT_LIMIT if limit is None and since is None else limit
+    with open_store(chosen_store(store), read_only=True) as opened:
+        entries = read_audit(opened, since=since)
+        if as_json:
+            print_json_list(map(asdict, islice(entries, limit)))
+        elif not print_rows(("time", "who", "action", "count", "what"), map(_row, islice(entries, limit))):
+            click.echo("no actions", err=True)
+        if next(entries, None) is not None:
+            click.echo(f"there are more than these {limit}; raise --limit to see them", err=True)
+
+
+def _row(entry: AuditEntry) -> Sequence[str]:
+    return (
+        time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(entry.at)),
+        entry.who,
+        entry.action,
+        f"{entry.count:,}{'' if entry.is_finished else '+'}",
+        entry.target + (f" ({entry.reason})" if entry.reason else ""),
+    )

@@ -1,0 +1,263 @@
+"""The selector of `tasks`, `retry`, `cancel` and `forget`: its options, its warnings, and asking before an action."""
+
+from __future__ import annotations
+
+import sys
+import time
+from contextlib import closing, suppress
+from functools import wraps
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, get_args
+
+import click
+
+from converge.cli._options import chosen_store, completer, open_store
+from converge.cli._output import EXIT_INTERRUPTED, counted, fail, join_names, printable, table
+from converge.cli._tree import cut
+from converge.coordination.task_manager import TaskManager
+from converge.core.text import did_you_mean, shorten_ids
+from converge.inspection import Selector, Status, StoreView, TaskSubmitter
+from converge.ops import Operator
+from converge.ops._text import parse_time, parse_where
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from converge.ops import Outcome
+
+__all__ = [
+    "act_on_matches",
+    "complete_function",
+    "has_selector",
+    "parsed_by",
+    "print_left",
+    "selector_options",
+    "warn_of_scan",
+    "warn_of_unknown",
+    "where_option",
+    "yes_option",
+]
+
+_T = TypeVar("_T")
+_PROGRESS_SEC: Final = 2.0
+_MAX_CALL: Final = 60
+_DONE: Final = {"retry": "Retried", "cancel": "Cancelled", "forget": "Deleted"}
+_STATES: Final = (
+    *("ready", "limited", "delayed", "asleep", "blocked", "running"),
+    *("completed", "failed", "retried", "cancelled"),
+)
+_STATUSES: Final = {
+    "running": "Tasks that an agent holds.",
+    "waiting": "Tasks that nobody holds.",
+    "failed": "Tasks that have failed and were not retried.",
+    "done": "Tasks that are completed.",
+    "cancelled": "Tasks that were cancelled.",
+    "retried": "Tasks that were retried.",
+}
+
+
+def parsed_by(parse: Callable[[Any], _T]) -> Callable[[click.Context, click.Parameter, Any], _T | None]:
+    """Return the callback of an option. A `ValueError` of `parse` becomes a usage error."""
+
+    def callback(context: click.Context, parameter: click.Parameter, given: object) -> _T | None:
+        try:
+            return None if given is None else parse(given)
+        except ValueError as error:
+            raise click.BadParameter(printable(str(error))) from None
+
+    return callback
+
+
+def _only(texts: tuple[str, ...]) -> str | None:
+    """Refuse a repeated option, of which click would keep only the last."""
+    if len({*texts}) > 1:
+        raise ValueError("it is given twice; select one value at a time")
+    if texts and not texts[0]:
+        raise ValueError("it is empty; is a shell variable not set?")
+    return texts[0] if texts else None
+
+
+def _time(texts: tuple[str, ...]) -> float | None:
+    return None if (text := _only(texts)) is None else parse_time(text)
+
+
+complete_function = completer(lambda view, _: (row["name"] for row in view.functions()))
+where_option = click.option(
+    "--where",
+    metavar="FIELD=VALUE",
+    multiple=True,
+    callback=parsed_by(parse_where),
+    help="Tasks with this input, such as customer=c42 or order.id=7.",
+)
+yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask before acting on a selector.")
+
+
+def selector_options(*statuses: Status) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Add the options of a selector, with a flag for each of `statuses`. The command gets them as `selector`."""
+
+    def text(flag: str, metavar: str, description: str, **more: Any) -> Callable[[Any], Any]:
+        more.setdefault("callback", parsed_by(_only))
+        return click.option(flag, metavar=metavar, multiple=True, help=description, **more)
+
+    options = [
+        text("--name", "FUNCTION", "Tasks of this function.", shell_complete=complete_function),
+        where_option,
+        text("--cause", "ID", "Tasks that failed in this way; `converge top` lists the causes."),
+        text("--since", "TIME", "Tasks that last changed since then: 2h, 2030-01-31T09:00.", callback=parsed_by(_time)),
+        text("--until", "TIME", "Tasks that last changed before then.", callback=parsed_by(_time)),
+        text("--host", "HOST", "Tasks whose latest attempt ran on this host."),
+        text("--build", "BUILD", "Tasks whose latest attempt ran in this build."),
+        click.option("--pool", help="Tasks of this pool."),
+        *(click.option(f"--{status}", is_flag=True, help=_STATUSES[status]) for status in statuses),
+    ]
+
+    def decorate(command: Callable[..., None]) -> Callable[..., None]:
+        @wraps(command)
+        def with_selector(**given: Any) -> None:
+            flags: list[Any] = [name for name in [*given] if name in get_args(Status) and given.pop(name)]
+            names = ("name", "where", "cause", "since", "until", "host", "build", "pool")
+            fields = {name: given.pop(name) for name in names}
+            try:
+                selector = Selector(statuses=flags, **fields)
+            except ValueError as error:
+                raise click.UsageError(printable(str(error))) from None
+            command(selector=selector, **given)
+
+        for option in reversed(options):
+            with_selector = option(with_selector)
+        return with_selector
+
+    return decorate
+
+
+def has_selector(task_ids: tuple[str, ...], selector: Selector) -> bool:
+    """Return whether an action has a selector and not ids. Raises a usage error if it has both or neither."""
+    if task_ids and (selector or selector.statuses):
+        raise click.UsageError("Give either the ids of tasks or a selector, not both.")
+    if not task_ids and not selector:
+        raise click.UsageError("Missing argument 'ID...', or a selector such as --name FUNCTION or --since 2h.")
+    return not task_ids
+
+
+def warn_of_scan(scanned: Mapping[str, int], selector: Selector) -> None:
+    """Say that tasks are read one by one, and how to avoid that."""
+    if scanned:
+        name, functions = next(iter(selector.where)), join_names([each or "no function" for each in scanned])
+        text = (
+            f"Scanning {counted(sum(scanned.values()), 'task')} of {functions} for {name}. "
+            f'To index it for new tasks: @app.task(index=["{name}"])'
+        )
+        click.echo(printable(text), err=True)
+
+
+def warn_of_unknown(view: StoreView, selector: Selector) -> None:
+    """Warn of each name in `selector` that no running worker has, nor, for functions and inputs, a stored task."""
+    for text in _unknown(view, selector):
+        click.echo(f"Warning: {printable(text)}", err=True)
+
+
+def _unknown(view: StoreView, selector: Selector) -> Iterator[str]:
+    nodes = view.nodes()
+    functions = {name for node in nodes for agent in node.agents for name in agent.capabilities}
+    for row in view.functions():  # a control alone may have given a function its row
+        if any(row[state] for state in _STATES):
+            functions |= {row["name"], *row["name"].split(",")}
+    if selector.name is not None and selector.name not in functions:
+        yield f"no worker offers {selector.name!r}, and it has no tasks.{did_you_mean(selector.name, functions)}"
+    elif selector.where:
+        fields = _fields(view, functions if selector.name is None else {selector.name})
+        for name in selector.where:
+            if fields.isdisjoint({name, name.partition(".")[0], "**"}):
+                owner = "no function has an" if selector.name is None else f"{selector.name} has no"
+                yield f"{owner} input {name!r}.{did_you_mean(name, fields)}"
+    if selector.host is not None and selector.host not in (hosts := {node.host for node in nodes}):
+        yield f"no worker runs on the host {selector.host!r}.{did_you_mean(selector.host, hosts)}"
+    if selector.build is not None and selector.build not in (builds := {node.build or "" for node in nodes}):
+        running = f" These run: {join_names(sorted(builds - {''}))}." if builds - {""} else ""
+        yield f"no worker runs the build {selector.build!r}.{running}"
+    if selector.cause is not None and not any(each["id"].startswith(selector.cause) for each in view.causes()):
+        yield f"no failed task has the cause {selector.cause!r}; `converge top` lists the causes."
+
+
+def _fields(view: StoreView, functions: set[str]) -> set[str]:
+    """Return the parameters that workers have published, and the inputs of a few tasks of each function."""
+    fields: set[str] = set()
+    with closing(TaskManager(view.store)) as manager:
+        for name in functions:
+            with suppress(LookupError):
+                fields.update(TaskSubmitter(manager).parameters(name) or ())
+            fields.update(field for task in islice(view.select(Selector(name=name)), 20) for field in task.inputs)
+    return fields
+
+
+def act_on_matches(
+    action: Literal["retry", "cancel", "forget"],
+    selector: Selector,
+    store: str | None,
+    *,
+    yes: bool,
+    **options: Any,
+) -> None:
+    """Show what an action would do, ask unless `yes`, do it, and print the outcome."""
+    done = 0
+    shown_at = time.monotonic()
+
+    def show_progress(count: int) -> None:
+        nonlocal done, shown_at
+        done = count
+        if time.monotonic() - shown_at >= _PROGRESS_SEC:
+            click.echo(f"{_DONE[action]} {count:,} so far", err=True)
+            shown_at = time.monotonic()
+
+    with open_store(chosen_store(store)) as opened:
+        operator, view = Operator(opened), StoreView(opened, open_limit=100)
+        try:
+            warn_of_scan(view.scanned(selector), selector)
+            if not yes and not _is_confirmed(action, selector, operator, view, now=options.get("now", False)):
+                return
+            shown_at = time.monotonic()
+            outcome: Outcome = getattr(operator, action)(selector, on_progress=show_progress, **options)
+        except ValueError as error:
+            raise click.UsageError(printable(str(error))) from None
+        except KeyboardInterrupt:
+            fail(f"interrupted after at least {counted(done, 'task')}; repeat the command to go on", EXIT_INTERRUPTED)
+        if not outcome.count and not outcome.left_count:
+            warn_of_unknown(view, selector)
+    click.echo(f"{_DONE[action]} {counted(outcome.count, 'task')}.")
+    print_left(outcome.left, outcome.left_count)
+    if outcome.left_count and action != "forget":
+        raise SystemExit(1)
+
+
+def _is_confirmed(
+    action: Literal["retry", "cancel", "forget"], selector: Selector, operator: Operator, view: StoreView, *, now: bool
+) -> bool:
+    """Print the preview and ask. Returns False if there is nothing to do, and exits if the answer is no."""
+    preview = operator.preview(action, selector, now=now)
+    if not preview.count and action == "forget":  # to list the open tasks, which it leaves
+        return True
+    if not preview.count:
+        warn_of_unknown(view, selector)
+        click.echo(f"{_DONE[action]} 0 tasks.")
+        return False
+    note = {"cancel": ", with their subtasks", "forget": ", with their subtasks and retries"}.get(action, "")
+    note = " (of those that wait, only the ones in a backoff)" if now else note
+    rows = [
+        (shorten_ids(each.id), cut(each.title, _MAX_CALL), view.status(each), view.sentence(each))
+        for each in preview.examples
+    ]
+    click.echo(f"This would {action} {counted(preview.count, 'task')}{note}. For example:", err=True)
+    click.echo(table(("id", "task", "state", "why"), rows), err=True)
+    if sys.stdin is None or not sys.stdin.isatty():
+        fail("nothing was changed; add --yes to go ahead without a terminal", 2)
+    if not click.confirm("Go ahead?", err=True):
+        fail("nothing was changed")
+    return True
+
+
+def print_left(left: Mapping[str, str], count: int) -> None:
+    """List what an action has left, on standard error."""
+    for task_id, why in left.items():
+        click.echo(printable(f"Left {shorten_ids(task_id)}: {shorten_ids(why)}"), err=True)
+    if count > len(left):
+        click.echo(f"… and {count - len(left):,} more", err=True)
