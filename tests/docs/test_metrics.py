@@ -21,6 +21,9 @@ def source_of(package: str) -> str:
 def metrics_in_the_code() -> set[str]:
     templates = {
         "decisions_{status}_total": get_args(get_type_hints(Outcome)["status"]),
+        "function_{metric}": ("oldest_ready_seconds", "workers", "paused"),
+        "function_{metric}_seconds_bucket": ("wait", "run"),
+        "function_{metric}_seconds_count": ("wait", "run"),
         "hub_{name}": _GAUGES,
         "llm_{name}_total": re.findall(r'counts\.add\(\s*"(\w+)"', source_of("converge.extensions.llm")),
         "otel_spans_{result}_total": get_args(SpanResult),

@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from converge.application._health import Health, Report, merge_reports
+from converge.application._health import Health, ProcessMonitor, Report, merge_reports
 from converge.application._supervisor import run
 from converge.application.config import load_config
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
-from converge.observability.metrics import Family
+from converge.observability.metrics import Family, MetricsCollector, format_families
 from converge.runtime.errors import ConfigError
 from tests.core.runtime.conftest import until
 
@@ -238,3 +238,33 @@ def test_reports_are_merged_with_what_is_missing() -> None:
     ]
     data: Any = json.loads(json.dumps(whole.to_plain()))
     assert Report.from_plain(data) == whole
+
+
+async def test_a_store_that_refuses_writes_is_not_ready_until_it_recovers(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("converge.application._health._PROBE_INTERVAL_SEC", 0.0)
+    with SQLiteStore(tmp_path / "run.db") as store:
+        TaskManager(store).submit(Task(objective="bill", required_capabilities=["bill"]))
+        monitor = ProcessMonitor(MetricsCollector(), {}, [], [], tasks=TaskManager(store))
+        resource = pytest.importorskip("resource")
+        limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+        resource.setrlimit(resource.RLIMIT_FSIZE, ((tmp_path / "run.db-wal").stat().st_size, limits[1]))
+        try:
+            async with asyncio.timeout(PATIENCE_SEC):
+                while (await monitor.report()).ready.ok:
+                    pass
+            full = await monitor.report()
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+        assert full.health.ok
+        assert full.ready.problems[0].startswith("the store takes no writes: ")
+        assert "converge_store_writable 0" in format_families(full.families)
+        assert caplog.text.count("not ready until") == 1
+        async with asyncio.timeout(PATIENCE_SEC):
+            while not (report := await monitor.report()).ready.ok or "_function_" not in str(report.families):
+                pass
+        text = format_families(report.families)
+        assert 'converge_function_tasks{function="bill",state="ready"} 1' in text
+        assert "# TYPE converge_function_run_seconds histogram" in text
+        bounds = [*map(float, re.findall(r'run_seconds_bucket{function="bill",le="(.*)"}', text))]
+        assert bounds == sorted(bounds) != []
+        monitor.close()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from converge.coordination.controls import Control
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
@@ -54,3 +55,34 @@ def test_many_kinds_are_counted_as_others() -> None:
     for n in range(60):
         tasks.cancel_task(str(n))
     assert counted(tasks)['converge_tasks_ended_total{kind="other",state="cancelled"}'] == 10
+
+
+def test_a_prompt_is_no_kind_and_kinds_do_not_crowd_out_a_function():
+    tasks = TaskManager()
+    asked = {"required_capabilities": ["support"]}
+    tasks.submit_many(
+        [
+            Task("app", "hunter2", constraints={"claim_ttl_sec": 27.0}, **asked),
+            Task("chat", "hunter2", constraints={"session": "s"}, **asked),
+            Task("remote", "Reset my password", submitted_by="ann", **asked),
+            Task("kind", "sort the mail", **asked),
+        ]
+    )
+    assert tasks.oldest_pending().keys() == {"support", "sort the mail"}
+    pages = tasks.submit_many([Task(objective=f"page {n}") for n in range(60)])
+    for task_id in (*pages, "app", "chat", "remote"):
+        tasks.cancel_task(task_id)
+    assert counted(tasks)['converge_tasks_ended_total{kind="support",state="cancelled"}'] == 3
+
+
+def test_only_the_time_in_which_a_task_could_run_is_its_age():
+    clock = ManualClock()
+    tasks = TaskManager(clock=clock)
+    tasks.submit(Task("1", "late", constraints={"delay_sec": 100}))
+    tasks.submit(Task("2", "paused", required_capabilities=["paused"]))
+    tasks.submit(Task("3", "blocked", depends_on=["1"]))
+    Control(name="paused", at=clock.time(), until=clock.time() + 80).save(tasks.store)
+    clock.advance(50)
+    assert tasks.oldest_pending() == {"late": 0, "paused": 0, "blocked": 0}
+    clock.advance(60)
+    assert tasks.oldest_pending() == pytest.approx({"late": 10, "paused": 30, "blocked": 0})

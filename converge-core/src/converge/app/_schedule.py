@@ -108,10 +108,14 @@ class Timetable:
         assert context.tasks is not None  # it belongs to a worker
         assert context.store is not None  # as above
         self._awaited = None
+        failures = 0
         while True:
             now = time.time()
             try:
                 await context.run(self.submit_due, context.tasks, context.store, now)
+                failures = 0
             except Exception:  # noqa: BLE001  # the store may be down; the next iteration retries
-                _log.exception("failed to submit the scheduled task of %s", self.name)
+                failures += 1
+                if failures.bit_count() == 1:  # the 1st, 2nd, 4th, …: the log may be on the disk that is full
+                    _log.exception("failed to submit the scheduled task of %s (%d in a row)", self.name, failures)
             await asyncio.sleep(min(self._schedule.following(now) - time.time(), _MAX_SLEEP_SEC))

@@ -5,17 +5,21 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import math
+import os
+import re
 import socket
 import time
 from collections import Counter
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar
 
 from attrs import frozen
 
 from converge.application._private import private
-from converge.core._user_code import call_directly, call_in_thread
+from converge.core._user_code import call_in_thread, describe
 from converge.observability.errors import AddressError
 from converge.observability.metrics import CONTENT_TYPE, Family, MetricsCollector, Sample, format_families
 from converge.plugins._options import InvalidOptions, read_secret
@@ -25,6 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 
     from converge.application.config import Config
+    from converge.coordination._tasks.figures import Figures
     from converge.coordination.task_manager import TaskManager
     from converge.core.store import Store
     from converge.network.transport.base import Transport
@@ -57,14 +62,20 @@ REPORT_TIMEOUT_SEC: Final = 0.8
 GetReport: TypeAlias = "Callable[[], Awaitable[Report]]"
 """Returns the report of the whole run."""
 
-_STORE_METRICS = frozenset({"converge_tasks", "converge_task_oldest_pending_seconds"})
+_STORE_METRICS = re.compile(r"(converge)_(tasks|task_oldest_pending_seconds|function_\w+)")
 """Store-wide metrics. Every process reports the same values, so a run shows them once."""
-_PROGRESS_TIMEOUT_SEC = 0.5
-_OLDEST_INTERVAL_SEC = 10.0
+_STORE_TIMEOUT_SEC = 0.5
+_PROBE_KEY = "converge:probe"
+_PROBE_BYTES = 16_384  # a few bytes still fit into the last page of a full disk
+_PROBE_INTERVAL_SEC = 2.0
+_PROBE_TIMEOUT_SEC = 5.0  # a busy store is not a store that is down
 _MAX_LINE_BYTES = 4 * 1024 * 1024
 _MIN_TOKEN_LENGTH = 16
 _STARTED_AT = time.time()
 _VERSION = version("converge-core")  # read once: it searches the disk, where an upgrade may change it
+_T = TypeVar("_T")
+_asked_path = ContextVar("converge_asked_path", default="/metrics")
+"""What a report is for. `/health` needs nothing from the store, and `/ready` no figures."""
 _log = logging.getLogger(__name__)
 
 
@@ -104,6 +115,66 @@ class Report:
         return cls(health, ready, families)
 
 
+class _StoreCall(Generic[_T]):
+    """A call that may hang. It runs once at a time in a thread of its own, so the agents never wait for it."""
+
+    def __init__(self, call: Callable[[], _T]) -> None:
+        self._call = call
+        self._job: asyncio.Task[_T | Exception] | None = None
+        self.started_at = -math.inf  # by the monotonic clock
+
+    async def outcome(self) -> _T | Exception | None:
+        """Start the call or join the running one. Return its result or its error, or None if it takes too long."""
+        if self._job is None or self._job.done():
+            self._job = asyncio.create_task(self._run())
+            self.started_at = time.monotonic()
+        done, _ = await asyncio.wait({self._job}, timeout=_STORE_TIMEOUT_SEC)
+        return next((job.result() for job in done if not job.cancelled()), None)
+
+    @property
+    def is_running(self) -> bool:
+        return self._job is not None and not self._job.done()
+
+    def cancel(self) -> None:
+        if self._job is not None:
+            self._job.cancel()
+
+    async def _run(self) -> _T | Exception:
+        try:
+            return await call_in_thread("converge-monitor", self._call)
+        except Exception as error:  # noqa: BLE001  # the store may be down, which `_WriteProbe` reports
+            _log.debug("the monitor could not use the store: %s", describe(error))
+            return error
+
+
+class _WriteProbe:
+    """Finds out whether a store takes writes, with at most one in two seconds."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._problem: str | None = None  # of the last write that has ended
+        self.call = _StoreCall(self._write)
+
+    async def problem(self) -> str | None:
+        """Return why the store cannot be used, if so."""
+        if self.call.is_running or time.monotonic() - self.call.started_at >= _PROBE_INTERVAL_SEC:
+            await self.call.outcome()
+        if self.call.is_running and (waited := time.monotonic() - self.call.started_at) >= _PROBE_TIMEOUT_SEC:
+            return self._problem or f"the store has not answered a write for {waited:.0f} s"
+        return self._problem
+
+    def _write(self) -> None:
+        try:
+            self._store.put(_PROBE_KEY, os.urandom(_PROBE_BYTES))
+            self._store.delete(_PROBE_KEY)
+        except Exception as error:  # noqa: BLE001  # a store of a plugin may raise anything
+            if self._problem is None:
+                _log.warning("not ready until the store takes writes again: %s", describe(error))
+            self._problem = f"the store takes no writes: {describe(error)}"
+        else:
+            self._problem = None
+
+
 class ProcessMonitor:
     """Watches the agents of one process, by name. Metrics are summed over all agents.
 
@@ -127,8 +198,10 @@ class ProcessMonitor:
         self._parts = dict(parts or {})
         self._task_counts: dict[str, int] = {}
         self._oldest_pending: dict[str, float] = {}
-        self._look_at = 0.0  # for the oldest pending tasks, by the monotonic clock
-        self._node = node
+        self._figures: Figures | None = None
+        self._reading = _StoreCall(self._read_figures)
+        self._ageing = _StoreCall(dict[str, float] if tasks is None else tasks.oldest_pending)
+        self._probe = _WriteProbe(tasks.store) if tasks is not None and tasks.store.shared else None
         self._remove = metrics.add_source(self._samples)
 
     @property
@@ -139,27 +212,48 @@ class ProcessMonitor:
     def close(self) -> None:
         """Stop watching."""
         self._remove()
+        self._reading.cancel()
+        self._ageing.cancel()
+        if self._probe is not None:
+            self._probe.call.cancel()
 
     async def report(self) -> Report:
-        """Return the current state. Task counts that the store does not return within 0.5 s are left out."""
-        await self._count_tasks()
-        healthy = {name: runtime.is_healthy() for name, runtime in self._runtimes.items()}
-        ready = {name: runtime.is_ready() for name, runtime in self._runtimes.items()}
-        return Report(_health_of(healthy), _health_of(ready), self._metrics.collect())
+        """Return the current state. Figures that the store does not return within 0.5 s are left out."""
+        problem, families = None, []
+        if (path := _asked_path.get()) == "/metrics":
+            problem, figures = await asyncio.gather(self._store_problem(), self._store_figures())
+            figures.append(Sample("converge_store_writable", int(problem is None), "gauge"))
+            collector = MetricsCollector(max_series=len(figures))
+            collector.add_source(lambda: figures)
+            families = sorted([*self._metrics.collect(), *collector.collect()])
+        elif path == "/ready":
+            problem = await self._store_problem()
+        healthy = _health_of({name: runtime.is_healthy() for name, runtime in self._runtimes.items()})
+        ready = _health_of({name: runtime.is_ready() for name, runtime in self._runtimes.items()})
+        if problem is not None:
+            ready = Health(False, ready.agents, (problem, *ready.problems)[:MAX_NAMED])
+        return Report(healthy, ready, families)
 
-    async def _count_tasks(self) -> None:
-        tasks = self._tasks
-        if tasks is None:
-            return
-        self._task_counts = {}
-        on_store = call_directly if self._node is None else self._node.run
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_PROGRESS_TIMEOUT_SEC):
-                pending, held = await on_store(tasks._progress.open)
-                self._task_counts = {"pending": pending, "claimed": sum(held.values())}
-                if (now := time.monotonic()) >= self._look_at:  # it costs 0.1 s for 100,000 tasks
-                    self._look_at = now + _OLDEST_INTERVAL_SEC
-                    self._oldest_pending = await on_store(tasks.oldest_pending)
+    async def _store_problem(self) -> str | None:
+        return None if self._probe is None else await self._probe.problem()
+
+    async def _store_figures(self) -> list[Sample]:
+        figures, oldest = await asyncio.gather(self._reading.outcome(), self._ageing.outcome())
+        self._oldest_pending = oldest if isinstance(oldest, dict) else {}
+        self._task_counts, samples = figures if isinstance(figures, tuple) else ({}, [])
+        return [*samples]
+
+    def _read_figures(self) -> tuple[dict[str, int], list[Sample]]:
+        """Return the numbers of open tasks by state, and the samples of each function."""
+        from converge.coordination._tasks.figures import WAITING_STATES, Figures  # most runs are never scraped
+
+        if self._tasks is None:
+            return {}, []
+        self._figures = self._figures or Figures(self._tasks.store)
+        reading = self._figures.read()
+        counts = sum((row.tasks for row in reading.rows.values()), Counter[str]())
+        pending = sum(counts[state] for state in WAITING_STATES)
+        return {"pending": pending, "claimed": counts["running"]}, self._figures.samples(reading)
 
     def _samples(self) -> Iterator[Sample]:
         runtimes = list(self._runtimes.values())
@@ -218,7 +312,7 @@ class ReportClient:
                 self._streams = await asyncio.open_connection(sock=self._socket, limit=_MAX_LINE_BYTES)
             reader, writer = self._streams
             self._number += 1
-            writer.write(b"%d\n" % self._number)
+            writer.write(f"{self._number} {_asked_path.get()}\n".encode())
             while line := await reader.readline():
                 number, data = json.loads(line)
                 if number == self._number:  # else it belongs to a request that has timed out
@@ -239,8 +333,10 @@ async def answer_reports(descriptor: int, monitor: ProcessMonitor) -> None:
     reader, writer = await asyncio.open_connection(sock=socket.socket(fileno=descriptor))
     try:
         while line := await reader.readline():
+            number, _, path = line.decode().strip().partition(" ")
+            _asked_path.set(path or "/metrics")
             report = await monitor.report()
-            writer.write(json.dumps([int(line), report.to_plain()]).encode() + b"\n")
+            writer.write(json.dumps([int(number), report.to_plain()]).encode() + b"\n")
             await writer.drain()
     except ConnectionError:
         _log.debug("the parent has closed the connection")
@@ -255,7 +351,7 @@ def merge_reports(answers: Mapping[int, Report | str], extra: Iterable[Family] =
     families: dict[str, Family] = {family.name: family for family in extra}
     for number, report in reports.items():
         for name, kind, series in report.families:
-            if name in _STORE_METRICS:
+            if _STORE_METRICS.fullmatch(name):
                 families.setdefault(name, Family(name, kind, series))
                 continue
             known = families.setdefault(name, Family(name, kind, []))
@@ -268,7 +364,7 @@ def merge_reports(answers: Mapping[int, Report | str], extra: Iterable[Family] =
 
 
 def _merged_health(parts: list[Health], missing: list[str]) -> Health:
-    problems = missing + [problem for part in parts for problem in part.problems]
+    problems = [*missing, *dict.fromkeys(problem for part in parts for problem in part.problems)]
     agents = sum(part.agents for part in parts)
     return Health(not missing and all(part.ok for part in parts), agents, tuple(problems[:MAX_NAMED]))
 
@@ -291,11 +387,18 @@ async def serve_health(
     With a token, the task API on `store` is served too. Raises `OSError` when the address cannot be listened on.
     """
 
+    async def report_for(path: str) -> Report:
+        token = _asked_path.set(path)
+        try:
+            return await get_report()
+        finally:
+            _asked_path.reset(token)
+
     async def health() -> Response:
-        return _health_response((await get_report()).health, "healthy")
+        return _health_response((await report_for("/health")).health, "healthy")
 
     async def ready() -> Response:
-        return _health_response((await get_report()).ready, "ready")
+        return _health_response((await report_for("/ready")).ready, "ready")
 
     async def metrics() -> Response:
         from converge.observability._http import Response  # as in `_server`

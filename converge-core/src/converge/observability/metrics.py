@@ -29,6 +29,7 @@ SOURCE_FAILURES: Final = "converge_metrics_source_failures_total"
 _MAX_LABEL_VALUE = 256
 _NAME = re.compile(r"[a-zA-Z_:][a-zA-Z0-9_:]*", re.ASCII)
 _LABEL_NAME = re.compile(r"(?!__)[a-zA-Z_][a-zA-Z0-9_]*", re.ASCII)
+_BUCKETS = re.compile(r"converge\w+_seconds_bucket")
 _ESCAPES = str.maketrans({"\\": r"\\", "\n": r"\n", '"': r"\""})
 
 _Kind: TypeAlias = Literal["counter", "gauge"]
@@ -185,14 +186,30 @@ class MetricsCollector:
 
 
 def format_families(families: Iterable[Family]) -> str:
-    """Return `families` in the Prometheus text exposition format, version 0.0.4."""
+    """Return `families` in the Prometheus text exposition format, version 0.0.4.
+
+    The counters `converge_X_bucket` and `converge_X_count` are written as the histogram `converge_X`. For the text of
+    some `Sample`s, add them as a source to a `MetricsCollector` with enough `max_series`, and call `format_prometheus`.
+    """
     lines: list[str] = []
+    histogram = None
     for name, kind, series in families:
         if name in OLD_METRICS:
             lines.append(f"# HELP {name} Deprecated; use {OLD_METRICS[name]}.")
-        lines.append(f"# TYPE {name} {kind}")
-        lines.extend(f"{name}{_braces(labels)} {_number(value)}" for labels, value in series)
+        if _BUCKETS.fullmatch(name) and all("le" in dict(labels) for labels, _ in series):
+            histogram = name.removesuffix("_bucket")
+            lines.append(f"# TYPE {histogram} histogram")
+        elif name != f"{histogram}_count":
+            lines.append(f"# TYPE {name} {kind}")
+        ordered = sorted(series, key=_bucket_order) if name == f"{histogram}_bucket" else series
+        lines.extend(f"{name}{_braces(labels)} {_number(value)}" for labels, value in ordered)
     return "".join(f"{line}\n" for line in lines)
+
+
+def _bucket_order(bucket: tuple[_Labels, float]) -> tuple[list[tuple[str, str]], float]:
+    labels = dict(bucket[0])
+    bound = float(labels.pop("le"))
+    return [*labels.items()], bound
 
 
 def _is_finite(value: object) -> bool:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import shutil
 from collections import Counter
 from importlib.metadata import version
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 import click
@@ -30,6 +33,9 @@ if TYPE_CHECKING:
 __all__ = ["doctor"]
 
 _MIN_FREE_BYTES: Final = 100_000_000
+_PROBE_BYTES: Final = 1_000_000
+_PROBE_KEY: Final = "converge:probe"
+_MAKE_ROOM: Final = "free some space, for instance with `converge forget --older-than 1d`"
 _MAX_SKEW_SEC: Final = 30.0
 _MAX_FINDINGS: Final = 5
 _ABSENT: Final = "start the members that are not running, or take them out with `converge pools remove`"
@@ -44,10 +50,11 @@ class _Finding(NamedTuple):
 
 
 @click.command()
+@click.option("--write", is_flag=True, help="Also write a record to the store, and delete it.")
 @json_option
 @store_option
-def doctor(as_json: bool, store: str | None) -> None:
-    """Check the plugins, the config file, the keys, the store, the agents, the pools and the tasks.
+def doctor(as_json: bool, store: str | None, write: bool = False) -> None:
+    """Check the plugins, the config file, the keys, the store, the agents, the pools, the controls and the tasks.
 
     It imports the modules that the config file names. The exit code is 1 when there is a problem; warnings do not
     count.
@@ -57,7 +64,7 @@ def doctor(as_json: bool, store: str | None) -> None:
     for name, found, fix in (
         ("plugins", _plugins(), "correct CONVERGE_DISABLE_PLUGINS, or reinstall the plugin"),
         ("config", _config(file, store), f"correct {file}, or install what it names"),
-        ("store", _store(store), "check [store] or --store, that its server runs and that you may use it"),
+        ("store", _store(store, write=write), "check [store] or --store, that its server runs and that you may use it"),
     ):
         try:
             findings += found
@@ -120,7 +127,7 @@ def _keys(state: Path) -> Iterator[_Finding]:
             yield _Finding("problem", "keys", str(error), fix)
 
 
-def _store(name: str | None) -> Iterator[_Finding]:
+def _store(name: str | None, *, write: bool) -> Iterator[_Finding]:
     if not name and find_config() is None:
         return
     named = named_store(name)
@@ -128,9 +135,7 @@ def _store(name: str | None) -> Iterator[_Finding]:
         if not path.exists():
             yield _Finding("warning", "store", f"{path} does not exist yet", "`converge run` creates it")
             return
-        if (free := shutil.disk_usage(path).free) < _MIN_FREE_BYTES:
-            fix = "free some space, for instance with `converge forget --older-than 1d`"
-            yield _Finding("problem", "store", f"only {free / 1e6:.0f} MB are free on its disk", fix)
+        yield from _disk(path)
     with named.open(create=False, read_only=True) as store:
         if not store.shared:
             text = "it lives in one process, so commands cannot see its tasks"
@@ -138,9 +143,46 @@ def _store(name: str | None) -> Iterator[_Finding]:
             return
         yield from _records(store)
         view = StoreView(store, history=1)
-        found = [*_agents(view), *_pools(view), *_tasks(view)]
+        found = [*_agents(view), *_pools(view), *_controls(view), *_tasks(view)]
     yield _Finding("ok", "store", f"{named.table['use']} can be read")
+    if write:
+        yield _written(named)
     yield from found
+
+
+def _disk(path: Path) -> Iterator[_Finding]:
+    """Write a file without a name beside the store: a quota does not show in the free space."""
+    if (free := shutil.disk_usage(path).free) < _MIN_FREE_BYTES:
+        yield _Finding("problem", "store", f"only {free / 1e6:.0f} MB are free on its disk", _MAKE_ROOM)
+        return
+    try:
+        with TemporaryFile(dir=path if path.is_dir() else path.parent) as file:
+            file.write(os.urandom(_PROBE_BYTES))
+            file.flush()
+            os.fsync(file.fileno())
+    except OSError as error:
+        if error.errno == errno.EROFS:
+            yield _Finding("warning", "store", "its disk is read-only", "mount it for writing, unless it is a backup")
+        elif not isinstance(error, PermissionError):  # a user who may only read learns nothing about the workers
+            yield _Finding("problem", "store", f"its disk takes no writes: {error.strerror}", _MAKE_ROOM)
+
+
+def _written(named: NamedStore) -> _Finding:
+    try:
+        with named.open(create=False) as store:
+            store.put(_PROBE_KEY, os.urandom(_PROBE_BYTES))
+            store.delete(_PROBE_KEY)
+    except (ConvergeError, OSError) as error:
+        fix = "check that its disk has room, that it is not a standby, and that you may write to it"
+        return _Finding("problem", "store", f"it takes no writes: {error}", fix)
+    return _Finding("ok", "store", f"{named.table['use']} can be written")
+
+
+def _controls(view: StoreView) -> Iterator[_Finding]:
+    for control in view.controls():
+        command = "converge resume" if control.kind == "pause" else "converge limit --reset"
+        text = f"{view.control_scope(control)}: {view.control_text(control)}"
+        yield _Finding("warning", "controls", text, f"if it is no longer needed, end it with `{command}`")
 
 
 def _records(store: Store) -> Iterator[_Finding]:

@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from converge.coordination._tasks.record import OPEN
+from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from converge.coordination._tasks.record import TaskRecord
 
-__all__ = ["EndedTasks", "oldest_by_kind"]
+__all__ = ["EndedTasks", "oldest_by_kind", "with_zeros"]
 
 _MAX_KINDS = 50
+_MAX_FUNCTIONS = 250  # on top of the kinds, so that objectives cannot crowd a function out
 _OTHER = "other"
 _MAX_LENGTH = 64
+_NAME = re.compile(r"[\w.:/-]+", re.ASCII)
 
 
 class EndedTasks:
@@ -25,6 +29,7 @@ class EndedTasks:
 
     def __init__(self) -> None:
         self._kinds: set[str] = set()
+        self._functions = 0  # how many of the kinds are what their tasks require
         self._totals: defaultdict[tuple[str, str], list[float]] = defaultdict(lambda: [0, 0.0])  # tasks and seconds
 
     def add(self, records: Iterable[TaskRecord]) -> None:
@@ -32,30 +37,44 @@ class EndedTasks:
         for record in records:
             if record.state in OPEN or record.retried:
                 continue
-            objective = record.objective
-            kind = objective if isinstance(objective, str) and objective in self._kinds else _kind(record)
-            if kind not in self._kinds:
-                if len(self._kinds) < _MAX_KINDS:
-                    self._kinds.add(kind)
-                else:
-                    kind = _OTHER
+            kind, required = record.objective, record.required_capabilities
+            if not (isinstance(kind, str) and kind in self._kinds and required in ([], [kind])):
+                kind = self._admitted(_kind(record), required)
             totals = self._totals[kind, record.state]
             totals[0] += 1
             if record.claimed_at is not None:
                 totals[1] += max(0.0, record.ended_at - record.claimed_at)
+
+    def _admitted(self, kind: str, required: list[str]) -> str:
+        if kind not in self._kinds:
+            if len(required) == 1 and kind == required[0][:_MAX_LENGTH] and self._functions < _MAX_FUNCTIONS:
+                self._functions += 1
+            elif len(self._kinds) - self._functions >= _MAX_KINDS:
+                return _OTHER
+            self._kinds.add(kind)
+        return kind
 
     def __iter__(self) -> Iterator[tuple[str, str, int, float]]:
         """Iterate over (kind, state, number of tasks, total seconds)."""
         return iter([(*key, int(count), seconds) for key, (count, seconds) in self._totals.items()])
 
 
-def oldest_by_kind(records: Iterable[TaskRecord]) -> dict[str, float]:
-    """Return the Unix submission time of the oldest task of each kind, for the longest-waiting kinds."""
+def with_zeros(
+    ended: Iterable[tuple[str, str, int, float]], functions: Iterable[str]
+) -> list[tuple[str, str, int, float]]:
+    """Add the missing states of `functions` to `EndedTasks`: Prometheus misses an event that creates its series."""
+    names = sorted(functions)[:_MAX_FUNCTIONS]
+    totals = {(name[:_MAX_LENGTH], state): (0, 0.0) for name in names for state in ("completed", "failed", "cancelled")}
+    totals |= {(kind, state): (count, seconds) for kind, state, count, seconds in ended}
+    return [(*key, *values) for key, values in totals.items()]
+
+
+def oldest_by_kind(waiting: Iterable[tuple[TaskRecord, float]]) -> dict[str, float]:
+    """Return the earliest of these tasks' times for each kind, for the longest-waiting kinds."""
     oldest: dict[str, float] = {}
-    for record in records:  # there may be a million
+    for record, since in waiting:
         kind = _kind(record)
-        if kind not in oldest or record.submitted_at < oldest[kind]:
-            oldest[kind] = record.submitted_at
+        oldest[kind] = min(since, oldest.get(kind, since))
     if len(oldest) <= _MAX_KINDS:
         return oldest
     by_age = sorted(oldest.items(), key=itemgetter(1))
@@ -63,8 +82,18 @@ def oldest_by_kind(records: Iterable[TaskRecord]) -> dict[str, float]:
 
 
 def _kind(record: TaskRecord) -> str:
-    """Return the objective if it is a short text, as for functions; else what the task requires."""
+    """Return the objective if it is a short text and no prompt; else what the task requires."""
     objective = record.objective
-    if isinstance(objective, str) and 0 < len(objective) <= _MAX_LENGTH:
+    if isinstance(objective, str) and 0 < len(objective) <= _MAX_LENGTH and not _is_prompt(record, objective):
         return objective
     return ",".join(record.required_capabilities)[:_MAX_LENGTH] or _OTHER
+
+
+def _is_prompt(record: TaskRecord, objective: str) -> bool:
+    """Return whether the task asks an agent by name: through an app, in a session, or on somebody's behalf."""
+    if not record.required_capabilities:
+        return False
+    is_of_app = record.constraints.get("claim_ttl_sec") == APP_CLAIM_TTL_SEC
+    if "session" in record.constraints or (is_of_app and "claim_ttl_sec" not in (record.adopted or ())):
+        return True
+    return record.submitted_by is not None and (is_of_app or not _NAME.fullmatch(objective))
