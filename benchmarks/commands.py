@@ -1,19 +1,30 @@
 """How long a command takes on SQLite, in seconds of processor time, from the start of Python to its end.
 
 python benchmarks/commands.py [rounds]
+
+The part `scale` compares a large store with one of 10,000 tasks, on PostgreSQL and SQLite, in seconds on the clock. It
+also has the peak memory of each command in MB, and the time to cancel a tenth as many tasks against submitting them.
+
+python benchmarks/commands.py scale [--tasks 1000000] [--keep FOLDER] [--store sqlite|postgres] [--rounds 5]
 """
 
 from __future__ import annotations
 
+import argparse
+import json
+import os
 import resource
 import statistics
 import subprocess
 import sys
 import tempfile
+import time
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from figures import Figure, header, report, summary
+from _incident import MATCHES, SEARCH, empty, filled
+from figures import Figure, compare, header, report, summary
 
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
@@ -27,6 +38,23 @@ COMMANDS = (
     *("tasks", "tasks --failed", "tasks --waiting --pool p --json", "task {id}", "why {id}", "top", "agents", "pools"),
     *("doctor", "approvals list", "submit add", "release {id}", "cancel {id}", "retry {id}", "forget --older-than 30d"),
 )
+
+SMALL = 10_000
+MAX_MB = 150
+COMPARED = ("top", f"tasks --where {SEARCH} --all --json")
+READING = (
+    *("top --json", "tasks", "tasks --waiting", "tasks --failed", "tasks --name export", "tasks --where problem=3"),
+    *("tasks --all --json", "task {id}", "why {id}", "agents", "pools", "limit", "audit", "doctor"),
+    *("cancel --name export --where tenant=acme", "retry --name charge_card", f"forget --where {SEARCH}"),
+)
+"""Without --yes, an action only counts."""
+MEASURED = """
+import atexit, os, re, sys
+from converge.cli.main import main
+atexit.register(lambda: print(re.search(r"VmHWM:\\s*(\\d+)", open("/proc/self/status").read())[1], file=sys.stderr))
+main()
+"""
+"""The command, and then its peak memory. That of `getrusage` would include the memory of the parent."""
 
 
 def fill(path: Path, count: int) -> list[str]:
@@ -69,6 +97,81 @@ def figures(rounds: int) -> Iterator[Figure]:
                 yield Figure(f"{count:,} tasks: {command.format(id='ID')}", taken, 0, taken, bar, at_most=True)
 
 
+def run(command: str, store: str, output: Path = Path(os.devnull)) -> tuple[float, float]:
+    """The seconds on the clock and the peak MB of one command."""
+    begin = time.perf_counter()
+    with output.open("wb") as file:
+        done = subprocess.run(
+            [sys.executable, "-c", MEASURED, *command.split()],
+            env=os.environ | {"CONVERGE_STORE": store},
+            stdin=subprocess.DEVNULL,
+            stdout=file,
+            stderr=subprocess.PIPE,
+            text=True,
+            check=False,
+        )
+    taken = time.perf_counter() - begin
+    is_expected = "nothing was changed" in done.stderr or command == "doctor"  # it finds that no agent runs
+    if "Traceback" in done.stderr or (done.returncode and not is_expected):
+        raise RuntimeError(f"{command}: {done.stderr[-1500:]}")
+    return taken, int(done.stderr.split()[-1]) / 1024
+
+
+def memory(kind: str, command: str, taken: float, megabytes: float) -> Figure:
+    return Figure(f"{kind}: MB of {command}"[:60], taken, 0, megabytes, MAX_MB, at_most=True)
+
+
+def reading(kind: str, count: int, keep: Path | None, rounds: int, output: Path) -> Iterator[Figure]:
+    """What the commands that change nothing cost in a large store."""
+    with filled(kind, SMALL, keep) as small, filled(kind, count, keep) as large:
+        for command in COMPARED:
+            ours, theirs = (partial(lambda *given: run(*given)[0], command, store) for store in (large, small))
+            yield compare(f"{kind}: {command}", 2, rounds, ours, theirs, at_most=True)
+            yield memory(kind, command, *run(command, large, output))
+        found = json.loads(output.read_text())
+        assert len(found) == MATCHES, len(found)
+        for command in READING:
+            yield memory(kind, command.format(id="ID"), *run(command.format(id=found[0]["id"]), large))
+
+
+def acting(kind: str, count: int, output: Path) -> Iterator[Figure]:
+    """Submit, cancel, retry and delete `count` tasks in a store of their own."""
+    rows = output.with_name("rows.jsonl")
+    rows.write_text("".join(f'{{"tenant": "acme", "page": {page}}}\n' for page in range(count)))
+    with empty(kind) as store:
+        submitted, megabytes = run(f"submit export @{rows}", store)
+        yield memory(kind, "submit", submitted, megabytes)
+        for command, said in (
+            ("cancel --where tenant=acme --yes", f"Cancelled {count:,} "),
+            ("retry --name export --cancelled --yes", f"Retried {count:,} "),
+            ("cancel --name export --yes", f"Cancelled {count:,} "),
+            ("forget --name export --yes", f"Deleted {2 * count:,} "),
+        ):
+            taken, megabytes = run(command, store, output)
+            assert output.read_text().startswith(said), output.read_text()
+            yield memory(kind, command, taken, megabytes)
+            if command.startswith("cancel --where"):
+                name = f"{kind}: cancel {count:,}, against submitting them"
+                yield Figure(name, taken, submitted, taken / submitted, 2, at_most=True)
+
+
+def scale(arguments: list[str]) -> Iterator[Figure]:
+    parser = argparse.ArgumentParser(prog="commands.py scale")
+    parser.add_argument("--tasks", type=int, default=1_000_000)
+    parser.add_argument("--keep", type=Path, help="a folder in which the filled stores stay for the next run")
+    parser.add_argument("--store", choices=("sqlite", "postgres"))
+    parser.add_argument("--rounds", type=int, default=5)
+    options = parser.parse_args(arguments)
+    if options.tasks <= SMALL:
+        parser.error(f"--tasks must be above {SMALL:,}")
+    with tempfile.TemporaryDirectory() as folder:
+        for kind in [options.store] if options.store else ["sqlite", "postgres"]:
+            yield from reading(kind, options.tasks, options.keep, options.rounds, Path(folder, "output"))
+            yield from acting(kind, options.tasks // 10, Path(folder, "output"))
+
+
 if __name__ == "__main__":
     print(header("s"))
+    if sys.argv[1:2] == ["scale"]:
+        sys.exit(summary("commands at scale", report(scale(sys.argv[2:]))))
     sys.exit(summary("commands", report(figures(int(sys.argv[1]) if sys.argv[1:] else 3))))

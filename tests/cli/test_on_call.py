@@ -16,6 +16,7 @@ import pytest
 
 from converge.app import App, Limit
 from converge.coordination.approvals import Approvals
+from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
 from converge.core.decisions import InvokeTool
 from converge.core.errors import StoreError
@@ -274,8 +275,8 @@ async def test_a_worker_is_steered_through_an_incident(converge, store, monkeypa
 
         # Retry it, and its parent: each order is paid once.
         is_up = True
-        await run("retry", "--name", "checkout", "--yes")
         await run("retry", "--cause", bank["id"][:4], "--yes")
+        await run("retry", "--name", "checkout", "--yes")
         assert await run("retry", mails[0].id, "--now") == f"{mails[0].id}\n"
         assert await run("retry", "--name", "mail", "--now", "--yes") == "Retried 1 task.\n"
         await asyncio.gather(*mails)
@@ -293,7 +294,7 @@ async def test_a_worker_is_steered_through_an_incident(converge, store, monkeypa
         gate.set()
         assert "Nothing that matches is running." in await draining
         assert counts(store, name="export") == {"done": 2, "waiting": 1}
-        assert "aused by erin" in await run("tasks", "--waiting")
+        assert f"Paused on host {socket.gethostname()} by erin" in await run("tasks", "--waiting")
         await run("resume", "--host", socket.gethostname())
         await asyncio.gather(*pages)
 
@@ -355,6 +356,14 @@ def test_each_action_is_audited_without_its_values(converge, tasks, store, tmp_p
     printed = converge("audit", "--since", "1h", "--json").out
     assert ({each["who"] for each in json.loads(printed)}, "secret" in printed) == ({"erin"}, False)
     assert converge("store", "check").code == 0
+
+
+def test_changes_of_pools_and_repairs_are_audited(converge, tasks, store):
+    PoolManager(store).create_pool({"id": "p"})
+    store.put("task:broken", 5)
+    converge("pools", "set", "p", "--topics", "orders")
+    converge("store", "check", "--repair")
+    assert trail(store) == [("pools set", "p: topics", 1), ("store check", "--repair", 1)]
 
 
 def test_the_trail_is_read_in_pages_newest_first(store):

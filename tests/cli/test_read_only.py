@@ -42,10 +42,11 @@ READING = [
     *("why {task}", "top", "top --json", "agents", "pools", "doctor", "approvals list --all"),
     *("approvals show {approval}", "store ls --long", "store get converge:format", "store check"),
     *("store copy {store} sqlite:../copy.db", "dashboard --listen 127.0.0.1:0"),
-    *("pools show editors", "keys list", "topics"),
+    *("pools show editors", "keys list", "topics", "audit", "limit", "tasks --all --where a=1"),
 ]
 OTHERS = {
     *("a2a", "cancel", "completion", "event", "forget", "hub", "init", "mcp", "plugins", "release", "retry", "run"),
+    *("pause", "resume"),
     *("fence", "send", "submit", "work", "approvals approve", "approvals deny", "store compact"),
     *("pools set", "pools remove", "pools add", "keys rotate", "keys revoke", "topics remove"),
 }

@@ -113,11 +113,11 @@ class Operator:
         size = _HEAVY_BATCH if rate is None else max(1, min(_HEAVY_BATCH, int(rate / _BATCHES_PER_SEC)))
 
         def start_waiting(manager: TaskManager) -> Iterator[_Step]:
-            for ids in self._batches(selector, {"waiting"} & {*statuses}, size):
+            for ids in self._batches(selector, ["waiting"] if "waiting" in statuses else [], size):
                 yield ids, len(manager.end_backoffs(ids)), {}
 
         def submit_copies(manager: TaskManager) -> Iterator[_Step]:
-            for ids in self._batches(selector, {*statuses} - {"waiting"}, size):
+            for ids in self._batches(selector, [each for each in statuses if each != "waiting"], size):
                 results = manager.requeue_many(ids, by=self._user, fresh=fresh, changed=changed)
                 left = _refusals(results.items())
                 yield ids, len(results) - len(left), left

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 __all__ = ["store"]
 
 _DAMAGED: Final = "damaged"
+_FORMAT_KEY: Final = "converge:format"
 
 
 def _checked_key(context: click.Context, parameter: click.Parameter, key: str) -> str:
@@ -166,7 +167,7 @@ def _check(name: str | None, repair: bool, as_json: bool) -> None:
     """
     with _opened(name, read_only=not repair) as opened:
         moved = _print_problems(_repair(opened), "moved aside: ", quiet=as_json) if repair else []
-        if moved:
+        if moved and opened.list(_FORMAT_KEY):  # a store that holds only a program's own keys gets none of ours
             audit(opened, "store check", "--repair", len(moved))
         problems = _print_problems(_problems(opened), "", quiet=as_json)
     if as_json:
