@@ -153,7 +153,7 @@ class LogReceiver:
     def _log(self, fields: dict[str, Any], traceparent: str, call: list[Any] | None) -> None:
         record = logging.makeLogRecord(fields)
         logged_agent.set(self._agent)
-        if call is not None and (slots := self._slots and self._slots()) is not None:
+        if call is not None and self._slots is not None and (slots := self._slots()) is not None:
             current_job.set(slots.job_of(*call))
         with continuing(traceparent):
             logging.getLogger(record.name).handle(record)

@@ -273,8 +273,10 @@ class Slots:
     def timeout_details(self, task_id: str) -> dict[str, str]:
         """Return what to store of the attempt at a task that is timing out. For any thread."""
         job = next((job for key, job in self._jobs.copy().items() if key[0] == task_id), None)
+        if job is None:  # it has just ended
+            return {}
         try:
-            return failure_details(origin_of_timeout(job and (job.body or job.future)), job and job.log)
+            return failure_details(origin_of_timeout(job.body or job.slot.future), job.log)
         except Exception:  # noqa: BLE001  # the job goes on meanwhile, and the timeout has to be stored in any case
             _log.exception("could not find out where task %s has timed out", task_id)
             return {}
