@@ -1,5 +1,6 @@
 """`converge submit --at` submits the tasks of a schedule for past times."""
 
+import os
 from datetime import UTC, datetime
 
 import click
@@ -116,3 +117,11 @@ def test_a_durable_function_sees_its_time_in_steps_and_retries(tasks):
         return await nightly.handle(copy), await nightly.submit()
 
     assert app.run(main()) == (["2025-01-05 02:30:00+01:00"] * 2, ["None"] * 2)
+
+
+def test_a_run_has_its_build_before_it_starts(converge, monkeypatch):
+    monkeypatch.setenv("CONVERGE_BUILD", "40")
+    seen = []
+    monkeypatch.setattr("converge.application.run", lambda *_, **__: seen.append(os.environ["CONVERGE_BUILD"]) or True)
+    assert [converge("run", "jobs.py", "--build", text).code for text in ("41", "", "a\nb")] == [0, 2, 2]
+    assert seen == ["41"]

@@ -121,7 +121,8 @@ class TaskSubmitter:
         self._set_constraints(model, None, None, None)
 
         def task_of(at: float, era: int) -> Task:
-            return evolve(model, id=None, idempotency_key=task_key(name, at, era), evaluator=schedule.evaluator(at))
+            key = task_key(name, at, era)
+            return evolve(model, id=cast("str", None), idempotency_key=key, evaluator=schedule.evaluator(at))
 
         is_new: dict[str, bool] = {}
         left = schedule.times_in(times, self._tasks._clock.time())
