@@ -125,9 +125,9 @@ def read_controls(store: Store) -> list[Control]:
 
 
 def _stored(store: Store) -> dict[str, tuple[Control, int]]:
-    records, found = versioned(store), {}
-    values: dict[str, Any] = records.get_many(records.list(CONTROL))
-    for key, (value, version) in values.items():
+    found = {}
+    changes: list[Any] = versioned(store).changes(0, CONTROL)[1]
+    for key, value, version in changes:
         try:
             found[key] = Control(**known_fields(Control, value)), version
         except UNREADABLE as error:

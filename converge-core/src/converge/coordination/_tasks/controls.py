@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from converge.coordination._tasks.limits import digest_of
 from converge.coordination.controls import Control, _readings, read_controls
 from converge.core._store.tags import Tag, function_of
-from converge.core._store.task_layout import MISSING, field_of
+from converge.core._store.task_layout import CONTROLS, MISSING, field_of
 from converge.core.plain import same
 
 if TYPE_CHECKING:
@@ -73,7 +73,8 @@ class Controls:
     def update(self) -> None:
         """Take in new and expired controls, and wake the agents if they may find more."""
         if self._seen != (seen := self._cache.controls_seen):
-            self._stored, self._seen = read_controls(self._tasks.store), seen
+            has_any = self._tasks.lanes.read([CONTROLS], 1)  # on some stores, this is much cheaper
+            self._stored, self._seen = read_controls(self._tasks.store) if has_any else [], seen
             self._choose()
         elif self.active and self._clock.time() >= self._ends_at:
             self._choose()
