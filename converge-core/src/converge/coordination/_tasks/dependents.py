@@ -54,7 +54,7 @@ class Dependents:
     An edge without `then` is a dependency. The others say "cancel" (a subtask, if its parent is cancelled), "abandon"
     (a subtask, unless its parent has completed), "wake" (a parked parent), "withdraw" (an approval), "close" (a
     ballot or an auction, if the task that waits for it is cancelled), "clean" (submit its cleanup, if it was
-    interrupted) or "report" (log the events that it has not received).
+    interrupted), "report" (log the events that it has not received) or "follow" (a subtask that stands for it).
     """
 
     def __init__(self, tasks: TaskStore, cache: TaskCache, writer: TaskWriter, clock: AwakeClock) -> None:
@@ -219,7 +219,7 @@ class Dependents:
                 self._report(needed)
             elif action == "close":
                 self._close(target, state)
-            elif action is None and state == "completed":
+            elif action == "follow" or (action is None and state == "completed"):
                 changes.setdefault(target, Change(target, self._release))
             elif action is None:
                 changes[target] = Change(target, self._fail, (needed, state))
@@ -289,7 +289,7 @@ class Dependents:
         if not record.blocked or not record.is_pending:
             return record
         if record.stands_for is not None:
-            return self._take_outcome(record, record.stands_for, now)
+            return self._take_outcome(record, now)
         for needed, _ in self._tasks.read_each(record.depends_on[::-1]):  # the last one is the likeliest to be open
             if not needed.is_open and not needed.has_failed:
                 continue
@@ -299,23 +299,33 @@ class Dependents:
         return record.relabelled(blocked=None, ready_at=now)
 
     def _fail(self, record: TaskRecord, needed: str, state: str, now: float) -> TaskRecord:
-        if needed == record.stands_for and record.is_pending:
-            return self._take_outcome(record, needed, now)
+        if record.stands_for is not None and record.is_pending:
+            return self._take_outcome(record, now)
         return record.miss_dependency(needed, state, now) if needed in record.depends_on else record
 
-    def _take_outcome(self, record: TaskRecord, run_id: str, now: float) -> TaskRecord:
-        """End a subtask like the run that it stands for. If that has failed and left no journal, it runs itself."""
-        found = self._tasks.read_many([run_id]).get(run_id)
-        if found is None:
-            return record.miss_dependency(run_id, "deleted", now)
-        run = found[0]
-        if run.is_open:
-            return record
-        last = deciding([each for each in self._runs.of(run) if not each.stands_for]) if run.has_failed else run
-        if last is None or not last.has_failed or self._runs.have_journal([last]):
-            return record.stand_for(run if last is None or last.is_open else last, now)
-        self.mark_retried([found])
-        return record.relabelled(stands_for=None, depends_on=None, blocked=None, ready_at=now)
+    def _take_outcome(self, record: TaskRecord, now: float) -> TaskRecord:
+        """End a subtask like the run that it stands for. After a failure without a journal, one such subtask runs."""
+        while True:
+            runs = {each.id: each for each in self._runs.of_id(str(record.stands_for)) if each.id != record.id}
+            last = deciding([each for each in runs.values() if not (each.stands_for and each.is_open)])
+            if last is None:
+                return record.miss_dependency(str(record.stands_for), "deleted", now)
+            if last.has_failed and not self._runs.have_journal([last]):
+                failed = {each.id for each in runs.values() if each.has_failed}
+                first = min(
+                    [record.id, *(each.id for each in runs.values() if each.is_open and each.stands_for in failed)]
+                )
+                if first == record.id:
+                    self.mark_retried(self._tasks.read_each([last.id]))
+                    return record.relabelled(stands_for=None, depends_on=None, blocked=None, ready_at=now)
+                last = runs[first]
+            if not last.is_open:
+                return record.stand_for(last, now)
+            self._tasks.store.put_many(self.edge("follow", last.id, record.id))
+            if any(
+                each.is_open for each, _ in self._tasks.read_each([last.id])
+            ):  # else its end may have missed the edge
+                return record.stand_for(last, now)
 
 
 def has_ended_attempt(record: TaskRecord) -> bool:

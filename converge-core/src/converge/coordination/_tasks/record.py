@@ -77,6 +77,7 @@ _COMPLETED, _FAILED = TaskState.COMPLETED.value, TaskState.FAILED.value
 _UNKNOWN = "_unknown"
 _ENDED_BY_CLAIM = ("not_before", "blocked", "waits_for", "ready_at")
 _ENDED_BY_REPORT = ("lease_expires_at", "not_before", "waits_for", "error", "journal_kind", "waited")
+_ENDED_BY_FAILURE = ("lease_expires_at", "not_before", "waits_for", "result")
 _NUMBER = (int, float)
 OPEN = frozenset({PENDING, ASSIGNED})
 _STATE_NAMED = {state.value: state for state in TaskState}
@@ -827,15 +828,8 @@ class TaskRecord(_WithRules):
         return self._end(state.value, state.value, now, error=_storable(reason), by=by)
 
     def _end(self, state: str, event: str, now: float, *, error: str, by: str | None = None) -> TaskRecord:
-        return self._with(
-            state=state,
-            lease_expires_at=None,
-            not_before=None,
-            waits_for=None,
-            result=None,
-            error=error,
-            history=self._history(now, event, by or self.assigned_to, self.attempt, error),
-        )
+        entry: list[Plain] = [now, event, by or self.assigned_to, self.attempt, error[:_MAX_REASON_IN_HISTORY]]
+        return self._after(entry, {"state": state, "error": error}, _ENDED_BY_FAILURE)
 
     def _with(self, **changes: object) -> TaskRecord:
         """Return a changed copy. The values come from this class, so they are not checked."""
@@ -851,7 +845,7 @@ class TaskRecord(_WithRules):
         return record
 
     def _after(self, event: list[Plain], changes: Mapping[str, Plain], cleared: Sequence[str]) -> TaskRecord:
-        """Like `_with` and `_history` in half the time, for the two transitions that every task makes."""
+        """Like `_with` and `_history` in half the time, for a claim and for the end of a task."""
         kept = self.history if len(self.history) < MAX_HISTORY else [self.history[0], *self.history[2 - MAX_HISTORY :]]
         values = {**self.__dict__, **changes, "history": [*kept, event]}
         for name in cleared:

@@ -58,7 +58,9 @@ class Runs:
 
     def of_calls(self, parent_id: str, calls: Sequence[TaskRecord], depth: int = 0) -> list[list[TaskRecord]]:
         """Return the stored runs for each of these subtasks of one parent. They need not be stored themselves."""
-        last_ids = [*(each.id for each in self.of_id(parent_id, depth)), parent_id]
+        parents = self.of_id(parent_id, depth)
+        deleted = self.deleted_retries(each for each in parents if each.has_failed)
+        last_ids = [*(each.id for each in parents), *(each.id for each in deleted.values()), parent_id]
         found: list[list[str]] = [[] for _ in calls]
         for run_id in dict.fromkeys(each for last in last_ids for each in copy_ids(last)):
             places = {call_prefix(run_id, each.constraints): place for place, each in enumerate(calls)}

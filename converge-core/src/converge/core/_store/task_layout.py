@@ -24,6 +24,7 @@ submitted again under the same id shares none with the earlier one.
 - `task-turn:<token>`, in the lane of its `session_name`, is the place of a task in its session.
 
 `failure:<digest>:<attempt>` has the traceback and the log of a failed attempt, and is written in the same commit.
+`retry:<digest>` says what a retry had done that was deleted before its original.
 `task-wanted:<token>` lists the parents that want a shared subtask, once that is no longer just the first.
 `task-wake:<random>`, in the lane `wake-ups`, asks any process to make a parked task ready. A task's journal, events and
 stream are under the prefixes of `owned`.
