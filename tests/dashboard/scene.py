@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from attrs import evolve
+
 from converge.coordination.approvals import Approvals
 from converge.coordination.ballots import PoolBallots
 from converge.coordination.pool_manager import PoolManager
@@ -102,7 +104,7 @@ def fill(store: Store) -> None:
 
     for host, agents in (("studio", [*AGENTS][:3]), ("office", [*AGENTS][3:])):
         node = NodeRecord(host, host, 4711, time.time() - 9000, "0.1.0", tuple(map(status, agents)), ttl_sec=3600)
-        NodeDirectory(store).write(node)
+        NodeDirectory(store).write(evolve(node, build="41"))
 
     message = Message(sender="editor-1", recipient="writer", payload={"text": "How is the summary going?"})
     store.put(REPLAY_KEY, [summarize(message, clock.time())])

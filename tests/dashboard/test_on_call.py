@@ -288,6 +288,7 @@ def test_a_person_drains_a_host_and_resumes_it_and_a_build(browser, scene):
         confirm(browser, "[data-key=controls] [name=resume]", "Resume ")
         wait_until(lambda: not browser.text("[data-key=controls]"))
         browser.press("3")
+        browser.see("build 41", "[data-key=studio] h2")
         confirm(browser, "[data-key=studio] [name=drain]", "Drain studio?")
         browser.see("Draining: 3 still running", "[data-key=studio]")
         assert [each.host for each in StoreView(scene).controls()] == ["studio"]

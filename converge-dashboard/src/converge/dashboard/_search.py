@@ -57,11 +57,7 @@ class Found(NamedTuple):
     latest: dict[Status, list[tuple[float, str]]]
     at: float
     seconds: float
-
-    @property
-    def is_live(self) -> bool:
-        """Whether the search is repeated when the store changes."""
-        return self.seconds < _SLOW_SEC
+    is_live: bool  # the search is repeated when the store changes
 
     def ids(self, status: Status | None) -> list[str]:
         """Return the latest matches of one status or of all, newest first."""
@@ -133,7 +129,9 @@ class Search:
                 at = self._view.now
                 self.scanned = self._view.scanned(self.query.selector)
                 counts, latest = self._look_up() if self.query.is_counted else self._read_all()
-                self.found, self.error = Found(counts, latest, at, time.monotonic() - began), None
+                seconds = time.monotonic() - began
+                self.found = Found(counts, latest, at, seconds, self.query.is_counted or seconds < _SLOW_SEC)
+                self.error = None
         except _Abandoned:
             self.is_outdated = True
         except Exception as error:  # noqa: BLE001  # the page shows it
@@ -196,7 +194,8 @@ class Searches:
             now = time.monotonic()
             kept = [(name, each) for name, each in self._searches.items() if now - each.wanted_at < _KEPT_SEC]
             self._searches = dict(kept[-_MAX_KEPT:])
-            search = self._searches[key] = self._searches.pop(key, None) or Search(query, self._new_view())
+            search = self._searches.pop(key) if key in self._searches else Search(query, self._new_view())
+            self._searches[key] = search
             search.wanted_at = now
             if not (is_typing and search.is_large):
                 search.start_if_due(self._store.changes()[0], depth, self._turns)
