@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from converge.coordination._schedule import Schedule, task_key
 from converge.coordination.errors import TaskConflict
+from converge.core._user_code import is_worth_logging
 from converge.core.errors import VersionConflict
 from converge.core.store import versioned
 from converge.core.task import TaskState
@@ -116,6 +117,6 @@ class Timetable:
                 failures = 0
             except Exception:  # noqa: BLE001  # the store may be down; the next iteration retries
                 failures += 1
-                if failures.bit_count() == 1:  # the 1st, 2nd, 4th, …: the log may be on the disk that is full
+                if is_worth_logging(failures):
                     _log.exception("failed to submit the scheduled task of %s (%d in a row)", self.name, failures)
             await asyncio.sleep(min(self._schedule.following(now) - time.time(), _MAX_SLEEP_SEC))

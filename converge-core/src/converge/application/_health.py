@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from converge.runtime._inbox import Inbox
     from converge.runtime.lifecycle import Lifecycle
     from converge.runtime.loop import AgentRuntime
-    from converge.runtime.node import Node
 
 __all__ = [
     "MAX_NAMED",
@@ -189,7 +188,6 @@ class ProcessMonitor:
         inboxes: list[Inbox],
         *,
         tasks: TaskManager | None = None,
-        node: Node | None = None,
         lifecycle: Lifecycle | None = None,
         parts: Mapping[str, Any] | None = None,
     ) -> None:

@@ -198,7 +198,6 @@ class Application:
                 [runtime.transport for runtime in runtimes.values()],
                 inboxes,
                 tasks=builder.tasks,
-                node=builder._node,
                 lifecycle=builder._lifecycle,
                 parts={"tasks": builder.tasks, "pools": builder.pools, "discovery": builder._discovery},
             )

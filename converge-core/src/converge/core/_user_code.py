@@ -36,6 +36,7 @@ __all__ = [
     "cancel_all",
     "describe",
     "describe_import",
+    "is_worth_logging",
     "traceback_of",
     "undo_cancel",
     "wait_cancelled",
@@ -245,6 +246,11 @@ def _is_own(frame: FrameSummary) -> bool:
 @cache
 def _libraries() -> tuple[str, ...]:
     return (*converge.__path__, *map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), "<frozen")
+
+
+def is_worth_logging(failures: int) -> bool:
+    """Return whether to log this failure in a row: the first 8, the 16th, the 32nd, …. The log may share a full disk."""
+    return failures <= 8 or failures.bit_count() == 1  # noqa: PLR2004  # see above
 
 
 class FailureStreak:

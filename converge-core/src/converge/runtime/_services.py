@@ -19,7 +19,7 @@ from converge.coordination.task_manager import TaskBatcher
 from converge.core._lineage import digest
 from converge.core._store.notices import POLL_INTERVAL_SEC, Pace, as_of_now
 from converge.core._store.task_layout import READY
-from converge.core._user_code import FailureStreak, as_exception, describe
+from converge.core._user_code import FailureStreak, as_exception, describe, is_worth_logging
 from converge.core.clock import backoff
 from converge.observability.logging import logged_agent
 from converge.runtime._poll_budget import PollBudget
@@ -259,7 +259,8 @@ class TaskService:
                     await self._rest((self._tasks.cursor or 0) - (cursor or 0), has_news=has_news)
             except Exception:  # noqa: BLE001  # the store may be down; retry with backoff
                 failures += 1
-                _log.exception("following the task store failed (%d in a row)", failures)
+                if is_worth_logging(failures):
+                    _log.exception("following the task store failed (%d in a row)", failures)
 
     def _rest_if_idle(self) -> None:
         """Let the store wake only one of the idle processes whose workers are alike. Call it when that may change.
@@ -392,7 +393,8 @@ class TaskService:
             streak.failed()
             member.renewal_failed()
             text = "%s: renewing its claims failed (%d in a row): %s"
-            _log.warning(text, member.agent.name, streak.failures, describe(pause), exc_info=pause)
+            if is_worth_logging(streak.failures):
+                _log.warning(text, member.agent.name, streak.failures, describe(pause), exc_info=pause)
             pause = streak.pause
         else:
             streaks.pop(agent_id, None)
@@ -437,7 +439,8 @@ class ApprovalService:
                 failures = 0
             except Exception:  # noqa: BLE001  # the store may be down; retry with backoff
                 failures += 1
-                _log.exception("following the approvals failed (%d in a row)", failures)
+                if is_worth_logging(failures):
+                    _log.exception("following the approvals failed (%d in a row)", failures)
 
 
 def start_job(work: Coroutine[None, None, _T], name: str) -> asyncio.Task[_T]:

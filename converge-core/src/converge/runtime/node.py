@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar
 from uuid import uuid4
 
 from converge.coordination._tasks.terms import BUILD_VARIABLE
-from converge.core._user_code import as_exception, call_directly
+from converge.core._user_code import as_exception, call_directly, is_worth_logging
 from converge.core.clock import backoff
 from converge.network.nodes import AgentStatus, NodeRecord
 from converge.runtime._cpus import usable_cpus
@@ -272,7 +272,8 @@ class Node:
                 failures = 0
             except Exception:  # noqa: BLE001  # the store may be down; retried before the record is out of date
                 failures += 1
-                _log.exception("renewing the record of node %s failed (%d in a row)", self.id, failures)
+                if is_worth_logging(failures):
+                    _log.exception("renewing the record of node %s failed (%d in a row)", self.id, failures)
 
     def _renew(self, discovery: DiscoveryService, record: NodeRecord) -> None:
         assert discovery.nodes is not None  # else it was not announced there

@@ -11,7 +11,7 @@ from attrs import evolve
 
 from converge.coordination.errors import TaskError
 from converge.coordination.task_manager import Claim, FailedAttempt
-from converge.core._user_code import call_user_code, describe
+from converge.core._user_code import call_user_code, describe, is_worth_logging
 from converge.core.agent import Agent, AgentState, Outcome
 from converge.core.clock import backoff
 from converge.core.decisions import ClaimTask, Decision, FailTask, ReleaseTask, ReportTask, SubmitTask
@@ -71,6 +71,7 @@ class DecisionRunner:
         self._unsaved: list[Decision] = []  # decisions that could not be stored yet
         self._ending_attempts: dict[str, int | None] = {}  # the attempt that each unsaved ending belongs to, by task
         self._save_failures = 0
+        self._store_failures = 0  # of claims and reports, since one was stored
         self.save_at: float | None = None  # when they are tried again
         self._was_told = False  # the agent has just been called to hear of a task that cannot be submitted
 
@@ -80,6 +81,8 @@ class DecisionRunner:
         have_failed = bool([one for one in outcomes if one.status in _BAD or isinstance(one.decision, FailTask)])
         if have_failed:
             outcomes = tuple(map(self._logged_or_kept, outcomes))
+        elif self._store_failures and has_outcome(outcomes, ClaimTask, "done"):
+            self._store_failures = 0
         if self._reporter.lifecycle is not None:
             await self._reporter.lifecycle.notify_outcomes(self._agent, outcomes)
         if have_failed:
@@ -107,6 +110,8 @@ class DecisionRunner:
 
     def count_unseen(self, done: int, refused: int) -> None:
         """Count the claims and reports that were made without decisions."""
+        if done:
+            self._store_failures = 0
         self._reporter.count("converge_decisions_done_total", done)
         self._reporter.count("converge_decisions_refused_total", refused)
 
@@ -259,11 +264,17 @@ class DecisionRunner:
             self._log_attempt(outcome.value, decision.details)
         if outcome.status not in ("refused", "failed"):
             return
+        repeats = ""
+        if outcome.is_temporary and isinstance(decision, ClaimTask | ReportTask):
+            self._store_failures += 1
+            if not is_worth_logging(self._store_failures):
+                return
+            repeats = f" ({self._store_failures} in a row)" if self._store_failures > 1 else ""
         about = getattr(decision, "task_id", None) or getattr(getattr(decision, "task", None), "id", None)
         what = type(decision).__name__ + (f" of task {about}" if about else "")
         is_race = isinstance(decision, ClaimTask) and outcome.status == "refused"  # another agent was faster
         level = logging.INFO if is_race else logging.WARNING
-        _log.log(level, "%s: %s %s: %s", self._agent.name, what, outcome.status, outcome.error)
+        _log.log(level, "%s: %s %s: %s%s", self._agent.name, what, outcome.status, outcome.error, repeats)
 
 
 def has_outcome(outcomes: Iterable[Outcome], kind: type[Decision], status: str | None = None) -> bool:
