@@ -249,8 +249,8 @@ def _libraries() -> tuple[str, ...]:
 
 
 def is_worth_logging(failures: int) -> bool:
-    """Return whether to log this failure in a row: the first 8, the 16th, the 32nd, …. The log may share a full disk."""
-    return failures <= 8 or failures.bit_count() == 1  # noqa: PLR2004  # see above
+    """Return whether to log this failure in a row: the first 8, the 16th, the 32nd, …. The disk may be full."""
+    return failures <= 8 or failures.bit_count() == 1
 
 
 class FailureStreak:
