@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 
-from converge.app import App, Retry, TaskFailed, sleep
+from converge.app import App, Retry, TaskFailed, Worker, sleep
 from converge.coordination.task_manager import CancelMove, FailMove, TaskManager
 from converge.core.agent import Agent
-from converge.core.decisions import ClaimTask, FailTask
+from converge.core.decisions import ClaimTask, FailTask, ReportTask
 from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
 from converge.inspection._attempts import describe_attempts
@@ -28,6 +28,7 @@ from converge.runtime._tools.worker import ToolWorker
 from converge.runtime._work.origins import origin_of_timeout
 from converge.testing.simulation import run_in_virtual_time
 from tests.core.app import failing_places
+from tests.core.runtime.conftest import until
 
 SOURCE = Path(failing_places.__file__).read_text().splitlines()
 KINDS = {"raises": "ValueError", "library": "ValueError", "gives up": "GiveUp", "group": "KeyError"}
@@ -322,6 +323,58 @@ def test_the_details_of_a_decision_are_stored_as_its_traceback():
         return await ended(app, Task())
 
     assert [each["traceback"] for each in app.run(main())[1]] == ["line 1\nline 2"]
+
+
+def test_a_result_that_cannot_be_stored_and_an_error_in_decide_have_details_too():
+    app = App()
+
+    class Odd(Worker):
+        capabilities = ("odd",)
+
+        async def work(self, task):
+            return failing_places.act("unstorable", "<odd>")
+
+    class Broken(Agent):
+        capabilities = ("broken",)
+
+        def decide(self, messages, tasks):
+            return [failing_places.act("raises", "x") if t.assigned_to else ClaimTask(t.id) for t in tasks]
+
+    app.add("odd", Odd)
+    app.add("broken", Broken)
+
+    async def main():
+        return [await ended(app, Task(required_capabilities=[name])) for name in ("odd", "broken")]
+
+    (odd_cause, [odd]), (broken_cause, [broken]) = app.run(main())
+
+    assert (odd_cause, broken_cause) == ("result not stored", f"ValueError {at('raises')}")
+    assert "begins <odd>" in odd["log"]
+    assert "in decide" in broken["traceback"]
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_an_attempt_that_ends_after_its_task_was_cancelled_logs_no_warning(caplog, fails):
+    app = App()
+    caplog.set_level(logging.DEBUG, "converge.runtime.loop")
+
+    class Late(Agent):
+        def decide(self, messages, tasks):
+            for task in tasks:
+                if task.assigned_to:
+                    app.tasks.cancel_task(task.id)
+                    return [FailTask(task.id, "no") if fails else ReportTask(task.id, None)]
+            return [ClaimTask(task.id) for task in tasks]
+
+    app.add("late", Late)
+
+    async def main():
+        await ended(app, Task())
+        await until(lambda: "nothing was stored" in caplog.text)
+
+    app.run(main())
+
+    assert [each.getMessage() for each in caplog.records if each.levelno > logging.INFO] == []
 
 
 def claimed(tasks, **constraints):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from attrs import evolve
 
 from converge.coordination.errors import TaskError
+        level = logging.DEBUG if _is_too_late(outcome) else level
 from converge.coordination.task_manager import Claim, FailedAttempt
 from converge.core._user_code import call_user_code, describe, is_worth_logging
 from converge.core.agent import Agent, AgentState, Outcome
@@ -18,6 +19,8 @@ from converge.core.decisions import ClaimTask, Decision, FailTask, ReleaseTask, 
 from converge.observability.logging import log_with_details
 from converge.observability.tracing import is_tracing
 from converge.runtime._inbox import loop_time
+from converge.runtime._work.failure_details import failure_details
+from converge.runtime._work.origins import Origin
 from converge.runtime.executor import StandardExecutor
 
 if TYPE_CHECKING:
@@ -35,6 +38,7 @@ _TURN_EVENTS = (
     *("decide_starting", "decide_finished", "task_claimed", "task_reported"),
     *("decision_executed", "decision_failed", "decision_waiting"),
 )
+_CANCELLED = ": it is cancelled; nothing was stored"  # how that `ClaimLost` ends
 _BAD = ("failed", "refused")
 _ENDINGS = (ReportTask, FailTask, ReleaseTask)
 _log = logging.getLogger("converge.runtime.loop")  # the public name that users configure
@@ -155,13 +159,20 @@ class DecisionRunner:
         return bool(outcomes)
 
     async def fail_task(
-        self, task_id: str, reason: str, *, retry: bool, details: str | None = None, attempt: int | None = None
+        self,
+        task_id: str,
+        reason: str,
+        *,
+        retry: bool,
+        details: str | None = None,
+        attempt: int | None = None,
+        kept: dict[str, str] | None = None,
     ) -> bool:
         """Record that the agent has failed at a task; False when it does not hold the task, or `attempt`, any more."""
         if self._tasks is None:
             return False
         claim = None if attempt is None else Claim(task_id, self._agent.id, attempt, 0.0)
-        fail = partial(self._tasks.fail_task, task_id, reason, agent_id=self._agent.id, claim=claim, retry=retry)
+        fail = partial(self._tasks._move, FailMove(self._agent.id, task_id, reason, retry, claim, details=kept))
         try:
             self._log_attempt(await self._on_store(fail), details)
         except TaskError as error:
@@ -169,7 +180,7 @@ class DecisionRunner:
             return False
         except Exception as error:  # noqa: BLE001  # the store may be full or down
             _log.warning("%s: the failure of task %s could not be stored yet: %s", self._agent.name, task_id, error)
-            self._save_later(FailTask(task_id, reason, retry=retry, details=details, _attempt=attempt))
+            self._save_later(FailTask(task_id, reason, retry=retry, details=details, _attempt=attempt, _kept=kept))
         return True
 
     async def save_again(self) -> None:
@@ -244,12 +255,16 @@ class DecisionRunner:
     async def _end_unreported(self, outcomes: Iterable[Outcome]) -> None:
         """Fail the tasks that the agent could not end: the result is not plain data, or somebody does not allow it."""
         for outcome in outcomes:
-            if isinstance(outcome.decision, _ENDINGS) and outcome.status in ("failed", "refused"):
+            if isinstance(outcome.decision, _ENDINGS) and outcome.status in _BAD and not _is_too_late(outcome):
                 is_release = isinstance(outcome.decision, ReleaseTask)
                 reason = f"{'it was not put back' if is_release else 'its result was not stored'}: {outcome.error}"
                 may_pass = is_release or outcome.is_temporary
+                cause = Origin("not put back" if is_release else "result not stored")
+                kept = outcome.decision._kept if isinstance(outcome.decision, FailTask) else None
+                log = outcome.decision._log if isinstance(outcome.decision, ReportTask) else None
+                kept = kept or failure_details(cause, log)
                 await self.fail_task(
-                    outcome.decision.task_id, reason, retry=may_pass, attempt=outcome.decision._attempt
+                    outcome.decision.task_id, reason, retry=may_pass, attempt=outcome.decision._attempt, kept=kept
                 )
 
     def _log_attempt(self, failed: FailedAttempt, details: str | None) -> None:
@@ -274,7 +289,13 @@ class DecisionRunner:
         what = type(decision).__name__ + (f" of task {about}" if about else "")
         is_race = isinstance(decision, ClaimTask) and outcome.status == "refused"  # another agent was faster
         level = logging.INFO if is_race else logging.WARNING
+        level = logging.DEBUG if _is_too_late(outcome) else level
         _log.log(level, "%s: %s %s: %s%s", self._agent.name, what, outcome.status, outcome.error, repeats)
+
+
+def _is_too_late(outcome: Outcome) -> bool:
+    """Return whether an attempt has ended after its task was cancelled, which is nobody's fault."""
+    return isinstance(outcome.decision, _ENDINGS) and (outcome.error or "").endswith(_CANCELLED)
 
 
 def has_outcome(outcomes: Iterable[Outcome], kind: type[Decision], status: str | None = None) -> bool:

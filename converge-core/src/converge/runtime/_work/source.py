@@ -11,6 +11,8 @@ from converge.core._store.notices import as_of_now
 from converge.core._user_code import GRACE_SEC, describe, wait_cancelled
 from converge.core.decisions import ClaimTask, Decision
 from converge.runtime._inbox import loop_time
+from converge.runtime._work.failure_details import failure_details
+from converge.runtime._work.origins import origin_of
 from converge.runtime._work.view import MAX_TASKS_SHOWN, TaskView
 
 if TYPE_CHECKING:
@@ -195,7 +197,8 @@ class TaskSource:
         if task.assigned_to != self._agent.id:
             self.view.skip(task)
             return False
-        return await self.parts.decisions.fail_task(task.id, describe(error), retry=True, details=details)
+        kept = failure_details(origin_of(error))
+        return await self.parts.decisions.fail_task(task.id, describe(error), retry=True, details=details, kept=kept)
 
     def oldest(self) -> Held | None:
         """Return the task that the agent has held longest, as of the last look."""
