@@ -15,7 +15,7 @@ PUBLIC = {
     "converge.application": ". application config tools",
     "converge.cli": ". main",
     "converge.coordination": (
-        ". approvals ballots bidding consensus contract_net delegation errors members negotiation paths "
+        ". approvals ballots bidding consensus contract_net controls delegation errors members negotiation paths "
         "pool_manager retention task_io task_manager task_trust"
     ),
     "converge.core": (

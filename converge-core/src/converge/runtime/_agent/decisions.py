@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Any
 from attrs import evolve
 
 from converge.coordination.errors import TaskError
-        level = logging.DEBUG if _is_too_late(outcome) else level
-from converge.coordination.task_manager import Claim, FailedAttempt
+from converge.coordination.task_manager import Claim, FailedAttempt, FailMove
 from converge.core._user_code import call_user_code, describe, is_worth_logging
 from converge.core.agent import Agent, AgentState, Outcome
 from converge.core.clock import backoff
