@@ -208,6 +208,18 @@ def test_forgetting_work_lists_what_it_leaves(manager):
     assert not [key for key in manager.store.list() if key.startswith(("task:", "task-", "approval", "budget", "jou"))]
 
 
+def test_retention_deletes_what_a_worker_writes_for_forgotten_work(manager, clock):
+    manager.submit(Task("a"))
+    manager.claim("worker", "a")
+    journal = JournalLog(manager.store, "a")
+    journal.append("a", 1, [])
+    manager.cancel_task("a")
+    assert manager.forget_work(["a"]) == (1, {})
+    journal.append("a", 1, [("step", {"result": "private"})])
+    sweep(manager, clock, 1)
+    assert manager.store.list("journal:") + manager.store.list("forgotten:") == []
+
+
 def test_many_tasks_cost_few_commits():
     class Counting(MemoryStore):
         commits = 0

@@ -199,6 +199,7 @@ class Sweeper:
         """Delete the other records. There are few, so each hour all keys are listed, and read unless they are known."""
         now, monotonic = self._clock.time(), self._clock.monotonic()
         if not self._unread and monotonic - self._listed_at >= _LIST_EVERY_SEC:
+            self._tasks._forgetting.delete_late_writes()
             keys = {key for prefix in _RECORDS for key in self._store.list(prefix)}
             self._due = {key: due for key, due in self._due.items() if key in keys}
             self._unread = sorted(key for key in keys if self._due.get(key, now) <= now)

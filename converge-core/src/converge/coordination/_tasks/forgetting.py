@@ -11,7 +11,7 @@ from converge.coordination._tasks.runs import copy_ids, is_copy, is_keyed, is_re
 from converge.coordination._tasks.store import PAGE, id_of
 from converge.coordination.errors import InvalidTransition
 from converge.core._budgets import budgets_of
-from converge.core._lineage import first_id
+from converge.core._lineage import digest, first_id, journal_id
 from converge.core._store import task_layout as layout
 from converge.core._store.updates import read_some
 from converge.core.task import TaskState
@@ -30,7 +30,9 @@ __all__ = ["Forgetting"]
 
 _AT_ONCE = 100
 _SPARED_SEC = 3_600.0
+_LATE_SEC = 3_600.0  # how long the worker of a cancelled task may go on writing for it
 _APPROVAL, _BUDGET = "approval:", "budget:"
+_LATE = "forgotten:"  # lists the ids for `delete_late_writes`
 
 
 class Forgetting:
@@ -196,7 +198,10 @@ class Forgetting:
         if not going:
             return
         store, ids = self._tasks.store, {each.id for each in going}
-        keys = [key for key, each in self._values(store.list(_APPROVAL)) if each.get("task_id") in ids]
+        now, keys = self._clock.time(), self._approvals_of(ids)
+        held = [each for each in going if each.was_interrupted and each.assigned_to and each.ended_at > now - _LATE_SEC]
+        if late := sorted({name for each in held for name in (each.id, journal_id(each.id, each.constraints))}):
+            store.put(_LATE + digest([*late]), {"at": now, "tasks": [*late]})
         wake_ups = [entry.key for entry in self._tasks.entries(layout.WAKE_UPS)]
         keys += [key for key, each in self._values(wake_ups) if each.get("task") in ids]
         possible = [_BUDGET + each.id for each in going if each.id not in kept_budgets and each.attempt]
@@ -212,7 +217,24 @@ class Forgetting:
         for start in range(0, len(keys), PAGE):
             store.delete_many(keys[start : start + PAGE])
 
+    def delete_late_writes(self) -> None:
+        """Delete what workers stored for tasks that were cancelled and forgotten before they had noticed."""
+        store = self._tasks.store
+        for key, late in self._values(store.list(_LATE)):
+            if late["at"] > self._clock.time() - _LATE_SEC:
+                continue
+            members = self._members({*map(first_id, late["tasks"])})
+            gone = {each for each in late["tasks"] if not members[first_id(each)]}  # an id can be used again
+            keys = self._approvals_of(gone)
+            for family in (layout.JOURNAL, layout.EVENTS, layout.STREAM):
+                keys += self._keys(family, [layout.owned(family, each) for each in gone])
+            store.delete_many([*keys, key])
+
     # -- reading
+
+    def _approvals_of(self, task_ids: Collection[str]) -> list[str]:
+        found = self._values(self._tasks.store.list(_APPROVAL))
+        return [key for key, each in found if each.get("task_id") in task_ids]
 
     def _read(self, task_ids: Sequence[str]) -> list[tuple[TaskRecord, int]]:
         return [(each.relabelled(result=None), version) for each, version in self._tasks.read_each(task_ids)]
