@@ -8,6 +8,8 @@ import pytest
 
 from converge.app import App, GiveUp
 from converge.coordination.errors import InvalidTransition
+from converge.core._lineage import journal_id
+from converge.core._store.task_layout import JOURNAL, owned
 from converge.core.task import TaskState
 from converge.core.tools import current_call
 from converge.extensions.storage.memory import MemoryStore
@@ -23,14 +25,14 @@ class Tree:
 
     def __init__(self, seed):
         self.random = random.Random(seed)
-        self.ledger, self.failures, self.below, self.kinds = Counter(), {}, {}, {}
+        self.effects, self.failures, self.below, self.kinds = [], {}, {}, {}
         self.grow("r")
         app = self.app = App(MemoryStore())
         self.tasks = app.tasks
 
         @app.step
         async def book(path: str, secret: str) -> str:
-            self.ledger[f"step of {path}"] += 1
+            self.effects.append((f"step of {path}", None))
             return secret
 
         @app.task(index=["secret"])
@@ -43,6 +45,12 @@ class Tree:
             return await self.work(path, secret)
 
         self.functions = {"ordinary": ordinary, "durable": durable}
+
+    @property
+    def ledger(self):
+        """How often each unit has succeeded. A task that was cancelled before its report has not."""
+        cancelled = self.ids("cancelled")
+        return Counter(unit for unit, task_id in self.effects if task_id not in cancelled)
 
     def grow(self, path):
         ties = ["awaited"] * 5 + ["detached", "keyed", "unawaited"]
@@ -68,9 +76,7 @@ class Tree:
         if self.failures[path]:
             self.failures[path] -= 1
             raise GiveUp(f"no luck with {secret}")
-        if self.tasks.get_task(current_call().task_id).state is TaskState.CANCELLED:
-            await asyncio.Future()  # until its worker notices: what a cancelled task does is no success
-        self.ledger[path] += 1
+        self.effects.append((path, current_call().task_id))
         return path + secret
 
     def ids(self, *states):
@@ -126,9 +132,11 @@ async def test_each_unit_of_work_succeeds_once_and_is_forgotten_whole(seed):
     assert {*left} <= {*tasks.find_ids("")}
     if not expired:  # else what was below a deleted task is a piece of work of its own
         assert {*left} == {*tasks.find_ids("")}
+    staying = tasks.get_tasks(tasks.find_ids(""))
+    journals = tuple(owned(JOURNAL, journal_id(each.id, each.constraints)) for each in staying)
     for key in tasks.store.list():
-        if MARKER in repr(value := tasks.store.get(key)) and not key.startswith("journal:"):
-            assert tasks.get_task(value.get("task") or value["id"]) is not None, key
+        if MARKER in repr(value := tasks.store.get(key)) and not key.startswith(journals):
+            assert (value.get("task") or value["id"]) in [each.id for each in staying], key
     assert tasks.forget_work(tasks.find_ids(""))[1] == {}
     assert not [key for key in tasks.store.list() if MARKER in repr(tasks.store.get(key))]
     assert not [key for key in tasks.store.list() if key.startswith(OF_TASKS)]
