@@ -26,6 +26,7 @@ from converge.coordination._subscriptions import subscriptions_in
 from converge.coordination._tasks.family import Family
 from converge.coordination._tasks.figures import WAITING_STATES, Figures
 from converge.coordination._tasks.record import retry_id
+from converge.coordination._tasks.runs import Runs, deciding
 from converge.coordination._tasks.store import TaskStore, id_of
 from converge.coordination.contract_net import Contract
 from converge.coordination.controls import read_controls
@@ -618,6 +619,7 @@ class StoreView:
             calls=lambda task_id: self._awaited_by_task.get(task_id, ()),
             enrolled_name=self._roster.name,
             is_running=self._roster.is_running,
+            latest_run=lambda task: deciding(Runs(self._tasks).of(task)),
             controls=self._controls,
             places={agent.id: (node.host, node.build) for node in nodes for agent in node.agents},
         )

@@ -126,6 +126,8 @@ class Facts:
     """The open calls of the ballots and auctions that a task holds."""
     enrolled_name: Callable[[str], str | None] = lambda _agent_id: None
     is_running: Callable[[str], bool] = lambda _name_or_id: False
+    latest_run: Callable[[TaskRecord], TaskRecord | None] = lambda _task: None
+    """The task that has the work of a retried one, which may be a subtask of its parent's copy."""
     controls: Sequence[Control] = ()
     """Those that are active."""
     places: Mapping[str, tuple[str, str | None]] = field(factory=dict)
@@ -478,6 +480,8 @@ def _approval(approval: ApprovalRecord, facts: Facts) -> Reason:
 def _ended(task: TaskRecord, facts: Facts) -> Reason:
     number = readable_attempt(task)
     attempt = f" on attempt {number}" if number > 1 else ""
+    if not task.has_failed and task.stands_for is not None:
+        return Reason("completed", Level.ENDED, ("has the result of ", _task(task.stands_for), ", which did its work"))
     if not task.has_failed:
         began = task.claimed_at or task.ended_at
         if number < task.attempt:
@@ -493,7 +497,10 @@ def _ended(task: TaskRecord, facts: Facts) -> Reason:
     if (copy := facts.task(retry_id(task.id))) is not None:
         return Reason("retried", Level.ENDED, (*parts, "; retried as ", _task(copy.id)))
     if task.retried:
-        return Reason("retried", Level.ENDED, (*parts, "; it was retried, and the retry has been deleted"))
+        other = facts.latest_run(task)
+        if other is None or other.id == task.id:
+            return Reason("retried", Level.ENDED, (*parts, "; it was retried, and the retry has been deleted"))
+        return Reason("retried", Level.ENDED, (*parts, "; retried as ", _task(other.id)))
     return Reason(task.state, Level.FAILED if task.is_dead else Level.ENDED, parts)
 
 
