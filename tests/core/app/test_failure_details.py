@@ -212,7 +212,10 @@ def test_a_step_that_failed_before_a_wait_is_still_the_cause():
     assert "charge failed: ValueError" in attempt["traceback"]
 
 
-def test_a_long_traceback_keeps_both_ends_and_a_long_log_its_end():
+def test_a_long_traceback_keeps_both_ends_and_a_long_log_its_end(monkeypatch):
+    # pytest-xdist cannot send a captured log with a lone surrogate.
+    monkeypatch.setattr(logging.getLogger("converge.runtime.loop"), "disabled", True)
+
     async def verbose() -> None:
         for number in range(500):
             log.warning("%s line %d", "€" * 20, number)
