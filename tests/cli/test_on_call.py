@@ -18,11 +18,13 @@ from converge.app import App, Limit
 from converge.coordination.approvals import Approvals
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
+from converge.core._store.task_layout import session_name
 from converge.core.decisions import InvokeTool
 from converge.core.errors import StoreError
 from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import Selector, StoreView
+from converge.network.nodes import NodeDirectory, NodeRecord
 from converge.ops import Operator, parse_selector, read_audit, selector_text
 from tests.core.runtime.conftest import until
 
@@ -383,6 +385,7 @@ def test_an_action_that_is_killed_has_its_entry_and_can_be_repeated(converge, ta
     program = """
 import os, sys
 from converge.extensions.storage.sqlite import SQLiteStore
+from converge.network.nodes import NodeDirectory, NodeRecord
 from converge.ops import Operator, parse_selector
 assert "click" not in sys.modules
 Operator(SQLiteStore("run.db")).cancel(parse_selector("--name export"), on_progress=lambda _: os._exit(9))
@@ -403,3 +406,57 @@ def test_an_audit_entry_that_cannot_be_written_is_reported(converge, tasks, monk
     monkeypatch.setattr(SQLiteStore, "put", refuse)
     assert converge("cancel", "export-0").out == "Cancelled export-0.\n"
     assert caplog.messages == ["could not write the audit entry for `cancel export-0`: the disk is full"]
+
+
+# -- beside other features
+
+
+def test_a_repeated_cancel_leaves_the_cleanups_of_the_first(converge, tasks, store):
+    rules = {"cleans_up": "export-0", "resumes": "export-0"}
+    tasks.submit(Task("export-0~cleanup", "export", constraints=rules, required_capabilities=["export"]))
+    outcome = Operator(store).cancel(Selector(name="export"))
+    assert (outcome.count, [*outcome.left]) == (30, ["export-0~cleanup"])
+    assert counts(store, name="export") == {"cancelled": 30, "waiting": 1}
+
+
+@pytest.mark.parametrize("finisher", ["the repeated command", "a worker"])
+def test_the_subtasks_of_an_interrupted_cancel_do_not_run(store, monkeypatch, finisher):
+    tasks = TaskManager(store)
+    parents = tasks.submit_many(call("order", n) for n in range(450))
+    tasks.submit_many(Task(constraints={"parent": [each, None]}, required_capabilities=["ship"]) for each in parents)
+
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(TaskManager, "_finish", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            Operator(store).cancel(Selector(name="order"))
+    assert counts(store, name="ship") == {"waiting": 450}
+    if finisher == "a worker":
+        assert TaskManager(store).list_pending_tasks_for_agent(WORKER) == []
+    else:
+        Operator(store).cancel(Selector(name="order"))
+    assert counts(store, name="ship") == {"cancelled": 450}
+
+
+def test_a_search_says_which_tasks_lack_the_field(converge, tasks):
+    tasks.submit(call("export", 99))
+    assert "left out 1 task of export without a value for tenant" in converge("tasks", "--where", "tenant=acme").err
+
+
+def test_forget_lists_the_conversation_that_it_leaves(store):
+    tasks = TaskManager(store)
+    tasks.cancel_task(tasks.submit(Task(constraints={"session": "c42"}, required_capabilities=["support"])))
+    store.put(key := session_name(["support"], "c42"), {"used_at": 0})
+    outcome = Operator(store).forget(Selector(name="support"))
+    assert (outcome.count, [*outcome.left]) == (1, [key])
+
+
+def test_a_pause_names_the_one_that_it_replaces_and_the_workers_that_ignore_it(converge, tasks, store):
+    NodeDirectory(store).write(NodeRecord("old", "web-3", 7, 0.0, "0.2.0"))
+    converge("pause", "export", "--reason", "incident")
+    warnings = converge("pause", "export", "--for", "3h").err
+    assert "replaces the earlier pause: paused by erin: incident" in warnings
+    assert "web-3 (process 7) run an older Converge" in warnings
+    assert converge("resume", "export").err == ""

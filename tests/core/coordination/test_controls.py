@@ -125,6 +125,23 @@ def test_a_build_gets_its_share_and_all_that_no_other_build_may_do(tmp_path, mon
         assert run(2) == {"web-2": 20}
 
 
+async def test_the_pause_of_a_value_holds_the_calls_that_leave_it_to_the_default(tmp_path):
+    app, started = App(f"sqlite:{tmp_path}/s.db"), []
+
+    @app.task
+    async def export(region: str = "eu") -> None:
+        started.append(region)
+
+    Control(where=("region", "eu")).save(app.tasks.store)
+    async with asyncio.timeout(20), app.workers():
+        held = await export.submit().stored()
+        for _ in range(2):
+            await export.submit("us")
+        assert started == ["us", "us"]
+        Control(where=("region", "eu"), until=0).save(app.tasks.store)
+        await held
+
+
 async def test_a_running_app_follows_a_pause_its_end_and_a_limit(tmp_path):
     app, started = App(f"sqlite:{tmp_path}/s.db"), []
 

@@ -150,6 +150,16 @@ def warn_of_scan(scanned: Mapping[str, int], selector: Selector) -> None:
         click.echo(printable(text), err=True)
 
 
+def warn_of_defaults(view: StoreView, selector: Selector) -> None:
+    """Say which tasks cannot match, because only their workers know the default of a field."""
+    if lacking := view.without_input(selector) if selector.where else None:
+        tasks, fields = counted(sum(lacking.values()), "task"), " or ".join(selector.where)
+        text = (
+            f"Warning: left out {tasks} of {join_names([*lacking])} without a value for {fields}, whatever its default."
+        )
+        click.echo(printable(text), err=True)
+
+
 def warn_of_unknown(view: StoreView, selector: Selector) -> None:
     """Warn of each name in `selector` that no running worker has, nor, for functions and inputs, a stored task."""
     for text in _unknown(view, selector):
@@ -213,6 +223,7 @@ def act_on_matches(
         operator, view = Operator(opened), StoreView(opened, open_limit=100)
         try:
             warn_of_scan(view.scanned(selector), selector)
+            warn_of_defaults(view, selector)
             if not yes and not _is_confirmed(action, selector, operator, view, now=options.get("now", False)):
                 return
             shown_at = time.monotonic()

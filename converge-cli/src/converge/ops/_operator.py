@@ -43,6 +43,8 @@ _HEAVY_BATCH: Final = 200  # a retry or a deletion reads inputs, journals and su
 _BATCHES_PER_SEC: Final = 10
 _EXAMPLES: Final = 3
 _MAX_LEFT: Final = 1_000
+_UNFINISHED_SEC: Final = 3_600.0
+_CLEANUP_STAYS: Final = "it cleans up, or is protected from a cancel; to stop it, cancel it by its id"
 
 
 @frozen
@@ -133,13 +135,21 @@ class Operator:
     def cancel(
         self, selector: Selector, *, reason: str | None = None, on_progress: Callable[[int], object] | None = None
     ) -> Outcome:
-        """Cancel the matching open tasks, and with them their subtasks."""
+        """Cancel the matching open tasks, and with them their subtasks. Cleanups stay: cancel those by their ids."""
         statuses = _statuses("cancel", selector)
 
         def steps(manager: TaskManager) -> Iterator[_Step]:
-            for ids in self._batches(selector, statuses, _BATCH):
+            recent = evolve(
+                selector, since=max(selector.since or 0.0, self._clock.time() - _UNFINISHED_SEC), until=None
+            )
+            for ids in self._batches(recent, ["cancelled"], _BATCH):  # an interrupted call has left their subtasks
+                manager.carry_out(CancelMove(self._user, each, reason) for each in ids)
+            tasks = ((each.id, each.is_cleanup) for each in self._view().select(evolve(selector, statuses=statuses)))
+            while batch := [*islice(tasks, _BATCH)]:
+                ids = [task_id for task_id, is_cleanup in batch if not is_cleanup]
                 results = manager.carry_out(CancelMove(self._user, each, reason) for each in ids)
-                yield ids, sum(each is True for each in results), _refusals(zip(ids, results, strict=True))
+                left = {task_id: _CLEANUP_STAYS for task_id, is_cleanup in batch if is_cleanup}
+                yield ids, sum(each is True for each in results), left | _refusals(zip(ids, results, strict=True))
 
         return self._run("cancel", selector_text(selector), steps, reason, on_progress)
 

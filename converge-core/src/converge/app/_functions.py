@@ -7,6 +7,7 @@ import logging
 import math
 import os
 from datetime import timedelta
+from functools import cache, partial
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -28,7 +29,7 @@ from attrs import field, frozen, validators
 from converge.app._endings import GiveUp
 from converge.app._handle import Batch, Handle, LookedUp
 from converge.app._hooks import TaskHooks
-from converge.app._limits import Limit, index_constraints, limit_constraints
+from converge.app._limits import Limit, defaults_of, index_constraints, limit_constraints
 from converge.app._options import CallOptions, checked, with_options
 from converge.app._processes import NotBegun, NotImportable, ProcessBatch, begin_in, call_in_process, reference_of
 from converge.app._replaying import current_replay
@@ -373,6 +374,12 @@ class FunctionWorker(Worker):
             return None
         self.concurrency = context.node._process_share.count
         return context.node._process_share
+
+    def bind(self, context: AgentContext | None) -> None:
+        """Set the context like `Worker.bind`, and tell its manager the defaults, for the pause of an input value."""
+        super().bind(context)
+        if context is not None and context.tasks is not None:
+            context.tasks._terms.defaults[self._task_name] = cache(partial(defaults_of, self._function))
 
     async def on_start(self) -> None:
         """Start submitting scheduled tasks."""

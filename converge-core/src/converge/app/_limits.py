@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from converge.app._typed_function import TypedFunction
     from converge.core.plain import Plain
 
-__all__ = ["Limit", "index_constraints", "limit_constraints"]
+__all__ = ["Limit", "defaults_of", "index_constraints", "limit_constraints"]
 
 
 @frozen(kw_only=True)
@@ -62,6 +62,12 @@ def index_constraints(name: str, function: TypedFunction, index: Sequence[str]) 
             takes = ", ".join(function._parameters) or "none"
             raise ValueError(f"{name}: index names {field!r}, which is no parameter; its parameters are {takes}")
     return {"index": [*index]} if index else {}
+
+
+def defaults_of(function: TypedFunction) -> dict[str, Plain]:
+    """Return the values under which a call counts for the parameters that it leaves out."""
+    found = {name: _default("", function, name) for name in function._parameters}
+    return {name: each["default"] for name, each in found.items() if each}
 
 
 def _default(name: str, function: TypedFunction, per: str | None) -> dict[str, Plain]:

@@ -46,7 +46,7 @@ from converge.coordination._tasks.terms import Terms
 from converge.coordination._tasks.waiting import TaskWaits
 from converge.coordination._tasks.writer import Change, Changed, TaskWriter, raised, stored_ids
 from converge.coordination.controls import read_controls
-from converge.coordination.errors import ClaimLost, UnknownTask
+from converge.coordination.errors import ClaimLost, InvalidTransition, UnknownTask
 from converge.core._deprecated import keep_old_names
 from converge.core._store.memory import MemoryStore
 from converge.core._store.task_layout import HELD, LATER, PREFIX, READY, WAITING, held_lane, milliseconds
@@ -825,6 +825,8 @@ class TaskManager:
                 elif record.depends_on and not record.attempt:
                     ended |= dict.fromkeys(record.depends_on)
                     may_defer = False
+            elif type(result) is InvalidTransition and result.task_id:  # a repeated cancel finishes an interrupted one
+                ended[result.task_id] = None
         try:
             if ended and not (may_defer and self._dependents.defer(ended)):
                 self._dependents.settle(ended)

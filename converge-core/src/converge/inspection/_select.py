@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, get_args
 
-from attrs import field, fields, frozen
+from attrs import evolve, field, fields, frozen
 
 from converge.coordination._tasks.controls import has_value
 from converge.coordination._tasks.figures import WAITING_STATES, tag_of
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from converge.core.store import LaneEntry
     from converge.inspection._summaries import TaskSummary
 
-__all__ = ["Search", "Selector", "Status", "cause_id", "status_of"]
+__all__ = ["Search", "Selector", "Status", "cause_id", "status_of", "without_input"]
 
 Status: TypeAlias = Literal["running", "waiting", "failed", "done", "cancelled", "retried"]
 """The state of a task as people see it. A task stops being "failed" when somebody retries it."""
@@ -151,6 +151,17 @@ def status_of(task: TaskRecord) -> Status:
     if task.is_open:
         return "running" if task.is_assigned else "waiting"
     return "retried" if task.retried else _STATUSES[task.state]
+
+
+def without_input(selector: Selector, counts: Mapping[bytes, tuple[int, int]]) -> dict[str, int]:
+    """See `StoreView.without_input`."""
+    tags = [(Tag.of(raw), count) for raw, (count, _) in counts.items() if count > 0]
+    functions = {selector.name, *(tag.function for tag, _ in tags if Selector(where=selector.where)._allows(tag))}
+    others, found = evolve(selector, where={}), Counter[str]()
+    for tag, count in tags:
+        if tag.function in functions and others._allows(tag) and not selector._allows(tag):
+            found[tag.function] += count
+    return dict(found)
 
 
 class Search:

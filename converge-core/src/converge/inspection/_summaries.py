@@ -67,6 +67,11 @@ class TaskSummary:
         return self._record.is_open
 
     @property
+    def is_cleanup(self) -> bool:
+        """Whether it cleans up after a cancelled task, or is a subtask that is protected from its parent's end."""
+        return "cleans_up" in self._record.constraints or "protected" in self._record.constraints
+
+    @property
     def changed_at(self) -> float:
         """The Unix time of its latest event."""
         return self._record.ended_at

@@ -47,7 +47,7 @@ from converge.inspection._controls import scope_of
 from converge.inspection._conversation import describe_conversation, total_usage
 from converge.inspection._rates import Rates
 from converge.inspection._roster import Roster
-from converge.inspection._select import Search, Selector, Status, status_of
+from converge.inspection._select import Search, Selector, Status, status_of, without_input
 from converge.inspection._steps import describe_steps, read_approval
 from converge.inspection._summaries import PoolSummary, TaskSummary
 from converge.inspection._why import Facts, Level, Reason, Time, control_parts, why
@@ -221,6 +221,13 @@ class StoreView:
     def scanned(self, selector: Selector) -> dict[str, int]:
         """Return how many tasks `select` has to read because none of the `where` fields is indexed, by function."""
         return Search(self._tasks, self._figures, selector).scanned()
+
+    def without_input(self, selector: Selector) -> dict[str, int]:
+        """Return how many tasks cannot match because they were submitted without a `where` field, by function.
+
+        Their function may have a default for it. Only functions that are named, or have other tasks with it, count.
+        """
+        return without_input(selector, self._counts)
 
     def groups(self) -> list[tuple[TaskSummary, int]]:
         """Return the open and the failed tasks in groups, each as its latest task and its count, latest first.

@@ -5,13 +5,23 @@ from __future__ import annotations
 import re
 import time
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Final, NoReturn
 
 import click
 from attrs import asdict, evolve
 
 from converge.cli._options import chosen_store, json_option, open_store, open_view, seconds_or_forever, store_option
-from converge.cli._output import EXIT_INTERRUPTED, EXIT_TIMED_OUT, counted, fail, print_json, printable, table
+from converge.cli._output import (
+    EXIT_INTERRUPTED,
+    EXIT_TIMED_OUT,
+    counted,
+    fail,
+    join_names,
+    print_json,
+    printable,
+    table,
+)
 from converge.cli._selecting import complete_function, parsed_by, warn_of_unknown, where_option
 from converge.inspection import Selector, StoreView
 from converge.ops import Operator
@@ -26,6 +36,7 @@ __all__ = ["limit", "pause", "resume"]
 
 _TAKES_EFFECT_SEC: Final = 2.0
 _POLL_INTERVAL_SEC: Final = 0.25
+_OLDER: Final = ("0.1.", "0.2.")
 
 _name = click.argument("name", metavar="[FUNCTION]", required=False, shell_complete=complete_function)
 _host = click.option("--host", metavar="HOST", help="The workers on this host; `converge agents` lists them.")
@@ -75,14 +86,25 @@ def pause(
     """
     with _opened(store) as (operator, view):
         selector = Selector(name=name, where=where, host=host, build=build)
+        earlier = view.controls()
         control = operator.pause(name, where=where, host=host, build=build, seconds=seconds, reason=reason)
         click.echo(f"{view.control_scope(control)}: {view.control_text(control)}")
+        for each in filter(partial(_is_same_pause, control), earlier):
+            click.echo(f"Warning: this replaces the earlier pause: {view.control_text(each)}", err=True)
         warn_of_unknown(view, selector)
+        _warn_of_older_workers(view)
         if wait is not None:
             try:
                 _drain(view, control, evolve(selector, statuses=["running"]), wait)
             except KeyboardInterrupt:
                 fail("interrupted; the pause stays", EXIT_INTERRUPTED)
+
+
+def _warn_of_older_workers(view: StoreView) -> None:
+    older = [f"{node.host} (process {node.process_id})" for node in view.nodes() if node.version.startswith(_OLDER)]
+    if older:
+        text = f"Warning: the workers on {join_names(older)} run an older Converge, and ignore controls; upgrade them."
+        click.echo(printable(text), err=True)
 
 
 def _drain(view: StoreView, control: Control, running: Selector, seconds: float) -> None:
@@ -123,6 +145,7 @@ def resume(
     """End the pause that was made with the same arguments. The exit code is 1 when there is none."""
     with _opened(store) as (operator, view):
         ended = operator.resume(name, where=where, host=host, build=build, reason=reason)
+        view.refresh()  # at its earlier time, the pause had not ended
         pauses = [each for each in view.controls() if each.kind == "pause"]
         if not ended:
             _fail_with_list("pause", pauses, view)
@@ -177,6 +200,10 @@ def limit(
                 _fail_with_list("limit", [each for each in view.controls() if each.kind != "pause"], view)
             for each in ended:
                 click.echo(f"{view.control_scope(each)}: no longer {view.control_text(each)}")
+            view.refresh()
+            for each in view.controls():
+                if each.kind != "pause" and name is not None and each.name == name:
+                    click.echo(f"Still there: {view.control_scope(each)}: {view.control_text(each)}", err=True)
             return
         control = operator.limit(
             name,
@@ -191,6 +218,7 @@ def limit(
         )
         click.echo(f"{view.control_scope(control)}: {view.control_text(control)}")
         warn_of_unknown(view, Selector(name=name, where=where or ({per: ""} if per else {}), build=build))
+        _warn_of_older_workers(view)
 
 
 def _list_controls(store: str | None, *, as_json: bool) -> None:

@@ -26,7 +26,7 @@ from converge.cli._output import (
     readable_json,
     table,
 )
-from converge.cli._selecting import selector_options, warn_of_scan, warn_of_unknown
+from converge.cli._selecting import selector_options, warn_of_defaults, warn_of_scan, warn_of_unknown
 from converge.cli._tree import cut, short_json, show_attempts, show_work
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import StoreError
@@ -89,6 +89,7 @@ def tasks(selector: Selector, limit: int, everything: bool, as_json: bool, store
 
 def _search(view: StoreView, selector: Selector, limit: int | None, *, as_json: bool) -> None:
     warn_of_scan(scanned := view.scanned(selector), selector)
+    warn_of_defaults(view, selector)
     matches = view.select(selector)
     first = [*islice(matches, limit or 1)]
     listed: Iterable[TaskSummary] = sorted(first, key=lambda each: each.changed_at, reverse=True)

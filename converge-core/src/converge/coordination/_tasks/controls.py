@@ -11,14 +11,14 @@ from collections import Counter
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from converge.coordination._tasks.limits import digest_of
+from converge.coordination._tasks.limits import LIMITS, digest_of
 from converge.coordination.controls import Control, _readings, read_controls
 from converge.core._store.tags import Tag, function_of
 from converge.core._store.task_layout import CONTROLS, MISSING, field_of
 from converge.core.plain import same
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Collection, Iterable, Mapping
 
     from converge.coordination._tasks.cache import TaskCache
     from converge.coordination._tasks.limits import Limits
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from converge.coordination._tasks.store import TaskStore
     from converge.coordination._tasks.terms import Terms
     from converge.core.clock import AwakeClock
+    from converge.core.plain import Plain
     from converge.network.nodes import NodeDirectory
 
 __all__ = ["Controls", "has_value", "with_controls"]
@@ -86,7 +87,10 @@ class Controls:
         found = self._terms.limits()
         changed = {name: own for name in found if (own := [each for each in self.active if self._admits(each, name)])}
         self._admitted = frozenset(changed)
-        return found | {name: with_controls(found[name], own) for name, own in changed.items()}
+        return found | {
+            name: with_controls(found[name], own, self._terms.defaults.get(name, dict)())
+            for name, own in changed.items()
+        }
 
     def allows_function(self, required: Collection[str]) -> bool:
         """Return whether an agent here may start tasks that require this."""
@@ -112,8 +116,10 @@ class Controls:
         if not (record.is_admitted or record.is_award_only or self._admitted.isdisjoint(required)):
             return False
         own = [each for each in self.active if each.kind == "pause" and each.name in (None, *required)]
-        if any(each.where and has_value(whole, *each.where) for each in own for whole in self._tasks.whole([record])):
-            return False
+        for whole in self._tasks.whole([record]) if any(each.where for each in own) else ():
+            defaults = self._terms.defaults.get(function_of(required), dict)()
+            if any(each.where and has_value(whole, *each.where, defaults) for each in own):
+                return False
         if self._share_of(required) is not None:
             self._credit[function_of(required)] -= 1
         return True
@@ -187,16 +193,15 @@ class Controls:
         return NodeDirectory(self._tasks.store)
 
 
-def has_value(record: TaskRecord, field: str, text: str) -> bool:
+def has_value(record: TaskRecord, field: str, text: str, defaults: Mapping[str, Plain] | None = None) -> bool:
     """Return whether a task with its inputs has the value that a person has written as `text`."""
-    value = field_of(record.inputs, record.constraints, field)
+    value = field_of({**defaults, **record.inputs} if defaults else record.inputs, record.constraints, field)
     return value is not MISSING and any(same(value, each) for each in _readings(text))
 
 
-def with_controls(limits: Limits, controls: Iterable[Control]) -> Limits:
+def with_controls(limits: Limits, controls: Iterable[Control], defaults: Mapping[str, Plain]) -> Limits:
     """Return the limits of a function under its controls. A rule may be `only` for some values, or for all `but`."""
     rules: Limits = [{**each} for each in limits]
-    defaults = {each["per"]: {"default": each["default"]} for each in limits if "default" in each}
     for control in sorted(controls, key=lambda each: (each.kind == "pause", each.where is not None)):
         per = control.per if control.where is None else control.where[0]
         new: dict[str, Any] = {kind: number for kind in _KINDS if (number := getattr(control, kind)) is not None}
@@ -207,6 +212,10 @@ def with_controls(limits: Limits, controls: Iterable[Control]) -> Limits:
                 if values:
                     rules.append({key: rule[key] for key in rule.keys() - _KINDS} | {kind: number})
                     rules[-1]["but"] = [*rule.get("but", ()), *values]
-        scope = ({"per": per} | defaults.get(per, {}) if per else {}) | ({"only": values} if values else {})
+        scope: dict[str, Any] = {"per": per} if per else {}
+        if per and (default := field_of(defaults, {LIMITS: limits}, per)) is not MISSING:
+            scope["default"] = default
+        if values:
+            scope["only"] = values
         rules.append((new or {"running": 0}) | scope)
     return [each for each in rules if not each.keys().isdisjoint(_KINDS)]

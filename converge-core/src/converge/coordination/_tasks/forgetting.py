@@ -31,6 +31,10 @@ __all__ = ["Forgetting"]
 _AT_ONCE = 100
 _SPARED_SEC = 3_600.0
 _LATE_SEC = 3_600.0  # how long the worker of a cancelled task may go on writing for it
+_SESSION_STAYS = (
+    "this key has the conversation of a session, which other tasks may share; it expires by [retention] sessions_sec, "
+    "or store.delete(key) deletes it"
+)
 _APPROVAL, _BUDGET = "approval:", "budget:"
 _LATE = "forgotten:"  # lists the ids for `delete_late_writes`
 
@@ -169,6 +173,12 @@ class Forgetting:
                 below |= dict.fromkeys(parents, holder and f"it is a subtask of {holder}, which stays")
             level = {first: below[parent] for parent, first in self._subtasks(below) if first not in seen}
             seen.update(level)
+        sessions = {
+            layout.session_name(each.required_capabilities, each.constraints["session"])
+            for each, _ in going
+            if "session" in each.constraints
+        }
+        left |= dict.fromkeys(self._tasks.store.versions_of(sessions) if sessions else (), _SESSION_STAYS)
         return going, left, budgets
 
     def _members(self, first_ids: Collection[str]) -> dict[str, list[tuple[TaskRecord, int]]]:
@@ -256,7 +266,7 @@ class Forgetting:
 
 def _why_open(record: TaskRecord) -> str:
     if "cleans_up" in record.constraints:
-        return f"it is the cleanup of {record.constraints['cleans_up']} and has not ended; forget it when it has"
+        return f"it is the cleanup of {record.constraints['cleans_up']!s} and has not ended; forget it when it has"
     return f"it is {record.state}; cancel it first"
 
 

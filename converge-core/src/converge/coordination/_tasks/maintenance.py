@@ -118,7 +118,9 @@ class TaskMaintenance:
         if adopted:
             self._cache.sync()  # their edges
             _log.warning("a process of an older release has stored %d tasks; upgrade it", adopted)
-        moved = self._dependents.sweep()
+        moved = latest = self._dependents.sweep()
+        while latest and self._dependents.swept_to:  # a crash has left many, and workers would start those subtasks
+            moved = moved + (latest := self._dependents.sweep())
         if is_new_round:
             self._repaired = generation
         return bool(adopted or moved), moved

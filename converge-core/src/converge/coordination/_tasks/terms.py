@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
     from converge.coordination._tasks.record import TaskRecord
     from converge.core.capability import Capability
+    from converge.core.plain import Plain
 
 APP_CLAIM_TTL_SEC: Final = 27.0
 """With the time to notice, another agent of an app takes over within 30 s when a process has died."""
@@ -39,6 +40,8 @@ class Terms:
         self._functions: dict[str, dict[str, dict[str, Any]]] = {}  # their constraints, by agent and name
         self.journal_kinds: dict[str, str | None] = {}
         self._parameters: dict[str, Any] = {}  # as published, by function
+        self.defaults: dict[str, Callable[[], dict[str, Plain]]] = {}
+        """By function: returns the defaults of its parameters, as far as they can be stored."""
         self.app_agents: set[str] = set()
         self.details_of: dict[str, Callable[[str], Mapping[str, str] | None]] = {}
         """By agent: returns the `cause`, `traceback` and `log` of a task that is timing out. For any thread."""

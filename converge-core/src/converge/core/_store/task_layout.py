@@ -141,8 +141,12 @@ def split(task: dict[str, Any], token: str) -> dict[str, Any]:
 def field_of(inputs: Mapping[str, Any], constraints: Mapping[str, Any], field: str) -> Any:  # noqa: ANN401  # as stored
     """Return an input, or with dots a part of one, or `MISSING`. A limit may name the default of its parameter."""
     name, *path = (field,) if field in inputs else field.split(".")
-    defaults = (each["default"] for each in _limits_in(constraints) if each.get("per") == name and "default" in each)
-    value = plain_part(inputs[name]) if name in inputs else next(defaults, MISSING)
+    if name not in inputs:
+        defaults = (
+            each["default"] for each in _limits_in(constraints) if each.get("per") == field and "default" in each
+        )
+        return plain_part(next(defaults, MISSING))
+    value = plain_part(inputs[name])
     for step in path:
         value = plain_part(value[step]) if isinstance(value, dict) and step in value else MISSING
     return value
