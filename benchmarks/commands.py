@@ -44,7 +44,7 @@ MAX_MB = 150
 COMPARED = ("top", f"tasks --where {SEARCH} --all --json")
 READING = (
     *("top --json", "tasks", "tasks --waiting", "tasks --failed", "tasks --name export", "tasks --where problem=3"),
-    *("tasks --all --json", "task {id}", "why {id}", "agents", "pools", "limit", "audit", "doctor"),
+    *("tasks --name export --all --json", "task {id}", "why {id}", "agents", "pools", "limit", "audit", "doctor"),
     *("cancel --name export --where tenant=acme", "retry --name charge_card", f"forget --where {SEARCH}"),
 )
 """Without --yes, an action only counts."""

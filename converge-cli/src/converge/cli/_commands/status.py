@@ -326,12 +326,9 @@ def _screen(view: StoreView, *, height: int, wrap: bool) -> str:
         sections["needs you" if is_stuck else view.status(first)].append((first, count))
     sections = {title: groups for title, groups in sections.items() if groups}
     functions, controls, causes = view.functions(), view.controls(), view.causes()
-    tables = len(sections) + bool(functions) + bool(controls) + bool(causes)
-
-    def room() -> int:
-        """Return the rows of the next table: an equal part of the lines that the earlier ones have left."""
-        used = sum(part.count("\n") + 2 for part in parts)
-        return max(1, (height - used) // (tables - len(parts) + 1) - 3)
+    cause_lines = sum(1 + len(each["messages"]) for each in causes)
+    wanted = [*filter(None, (len(functions), len(controls), cause_lines, *map(len, sections.values())))]
+    room = iter(_shared(height - 1 - 2 * len(wanted), wanted)).__next__  # each has a header and a blank line
 
     if functions:
         parts.append(function_table(functions, room=room(), wrap=wrap))
@@ -357,6 +354,16 @@ def _screen(view: StoreView, *, height: int, wrap: bool) -> str:
             rows.append((f"{left:,} more", "", ""))
         parts.append(table((title, "task", "why"), rows, wrap=wrap))
     return "\n\n".join(parts)
+
+
+def _shared(lines: int, wanted: list[int]) -> list[int]:
+    """Return the rows of each table: all that it wants, or an equal part of what the shorter ones leave."""
+    rows = [0] * len(wanted)
+    for done, place in enumerate(sorted(range(len(wanted)), key=wanted.__getitem__)):
+        part = lines // (len(wanted) - done)
+        rows[place] = wanted[place] if wanted[place] <= part else max(1, part - 1)  # one line says what is left out
+        lines -= min(wanted[place], part)
+    return rows
 
 
 def _counts(view: StoreView) -> dict[str, int]:
