@@ -106,7 +106,7 @@ class AgentFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         return TimeoutError(text) if entry["state"] == TimeoutError.__name__ else AnswerFailed(text)
 
     async def _ask(self, inputs: dict[str, Plain]) -> Plain:
-        context = (await self._client.require_agent()).context
+        context = (await self._client.located_agent()).context
         if self._here is not None and self._here.state is not AgentState.OFFLINE:
             answer = await context.network.request(Message(recipient=self._here.id, payload=inputs), self._timeout)
         else:

@@ -561,9 +561,13 @@ class Client:
         if not in_event_loop() and (AgentJob.current() is not None or _in_tool()):
             raise RuntimeError(f"a plain function cannot wait for {call}(…); write `async def`, and `await {call}(…)`")
 
-    async def require_agent(self) -> Agent:
-        """Return the agent that sends messages from this context and event loop. Raises `NotOpen` if there is none."""
+    async def located_agent(self) -> Agent:
+        """Like `require_agent`, after `locate`."""
         await self.locate()
+        return self.require_agent()
+
+    def require_agent(self) -> Agent:
+        """Return the agent that sends messages from this context and event loop. Raises `NotOpen` if there is none."""
         loop, job = running_loop(), self.job_agent()
         if job is not None and job.context.node.loop is loop:
             return job

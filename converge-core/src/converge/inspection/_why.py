@@ -481,7 +481,7 @@ def _ended(task: TaskRecord, facts: Facts) -> Reason:
     number = readable_attempt(task)
     attempt = f" on attempt {number}" if number > 1 else ""
     if not task.has_failed and task.stands_for is not None:
-        return Reason("completed", Level.ENDED, ("has the result of ", _task(task.stands_for), ", which did its work"))
+        return Reason("completed", Level.ENDED, ("completed with the result of ", _task(task.stands_for)))
     if not task.has_failed:
         began = task.claimed_at or task.ended_at
         if number < task.attempt:
