@@ -686,7 +686,8 @@ class StoreView:
         if self._is_partial and limit is not None and status in (None, "waiting"):
             found = [task for task in found if not task.is_pending] + self._latest_waiting(pool, limit)
         found = heapq.nlargest(len(found) if limit is None else limit, found, key=attrgetter("ended_at"))
-        self._prefetch(found)
+        is_overview = limit is None and self._open_limit is not None  # which explains only a few failed tasks
+        self._prefetch([task for task in found if task.is_pending] if is_overview else found)
         return found
 
     def _latest_waiting(self, pool: str | None, limit: int) -> list[TaskRecord]:

@@ -21,8 +21,9 @@ from converge.cli._output import counted, print_json, shell_quoted, table
 from converge.cli._upgrade import LEFTOVER, REPAIR, has_old_distribution
 from converge.core.errors import ConvergeError
 from converge.core.identity import Identity
+from converge.core.store import versioned
 from converge.core.text import readable_duration
-from converge.inspection import Level, StoreView, unreadable_records
+from converge.inspection import Level, Reason, StoreView, unreadable_records
 from converge.plugins import default_manager
 
 if TYPE_CHECKING:
@@ -33,6 +34,8 @@ if TYPE_CHECKING:
 __all__ = ["doctor"]
 
 _MIN_FREE_BYTES: Final = 100_000_000
+_MAX_CHECKED: Final = 100_000  # tasks; reading a million takes minutes
+_MAX_WAITING: Final = 20_000
 _PROBE_BYTES: Final = 1_000_000
 _PROBE_KEY: Final = "converge:probe"
 _MAKE_ROOM: Final = "free some space, for instance with `converge forget --older-than 1d`"
@@ -142,7 +145,7 @@ def _store(name: str | None, *, write: bool) -> Iterator[_Finding]:
             yield _Finding("warning", "store", text, 'set [store] use = "sqlite" and path = "converge.db"')
             return
         yield from _records(store)
-        view = StoreView(store, history=1)
+        view = StoreView(store, history=1, open_limit=_MAX_WAITING)
         found = [*_agents(view), *_pools(view), *_controls(view), *_tasks(view)]
     yield _Finding("ok", "store", f"{named.table['use']} can be read")
     if write:
@@ -186,6 +189,10 @@ def _controls(view: StoreView) -> Iterator[_Finding]:
 
 
 def _records(store: Store) -> Iterator[_Finding]:
+    tally = versioned(store).tally()
+    if tally.counts_arrivals and (total := sum(count for count, _ in tally.counts().values())) > _MAX_CHECKED:
+        yield _Finding("warning", "records", f"{total:,} tasks are too many to read here", "see `converge store check`")
+        return
     problems = unreadable_records(store)
     if (first := next(problems, None)) is not None:
         text = f"{counted(1 + sum(1 for _ in problems), 'record')} cannot be read: {first}"
@@ -220,20 +227,22 @@ def _pools(view: StoreView) -> Iterator[_Finding]:
 
 
 def _tasks(view: StoreView) -> Iterator[_Finding]:
-    reasons = {task.id: view.why(task) for task in view.tasks() if task.is_open}
+    groups = [(task, 1) for task in view.tasks()] if view.has_all_open else view.groups()
+    sizes = {task.id: count for task, count in groups if task.is_open}
+    reasons = {task.id: view.why(task) for task, _ in groups if task.is_open}
     asking = {task_id for task_id, each in reasons.items() if each.code == "approval"}
-    stuck = Counter(
-        each
-        for each in reasons.values()  # a subtask that is stuck is counted itself
-        if each.level is Level.STUCK and each.code not in ("approval", "subtask") and each.blocker not in asking
-    )
+    stuck = Counter[Reason]()
+    for task_id, each in reasons.items():  # a subtask that is stuck is counted itself
+        if each.level is Level.STUCK and each.code not in ("approval", "subtask") and each.blocker not in asking:
+            stuck[each] += sizes[task_id]
     for reason, count in stuck.most_common(_MAX_FINDINGS):
         example = shell_quoted(next(task_id for task_id, each in reasons.items() if each == reason))
         first = _FIRST_AID.get(reason.code, "release or cancel what is in the way")
         text = f"{counted(count, 'task')} stuck: {reason.text(view.now)}"
         yield _Finding("problem", "tasks", text, f"{first}; see `converge task {example}`")
     if not stuck:
-        yield _Finding("ok", "tasks", f"{len(reasons):,} open, none stuck")
+        checked = "none stuck" if view.has_all_open else "and a sample of each function and state is not stuck"
+        yield _Finding("ok", "tasks", f"{sum(sizes.values()):,} open, {checked}")
     if failed := view.counts()["failed"]:
         yield _Finding("warning", "tasks", f"{failed:,} failed", "see `converge tasks --failed`, then retry or forget")
     if waiting := view.approvals():
