@@ -91,6 +91,8 @@ class MovePlanner:
         if isinstance(result, Exception):
             is_answer = isinstance(move, ClaimMove) and isinstance(result, UnknownTask)
             is_answer |= isinstance(move, CancelMove) and isinstance(result, UnknownTask | InvalidTransition)
+            if is_answer:
+                result.__traceback__ = None  # its frames refer to it, and would keep all records of the commit
             return False if is_answer else result
         record = result.record
         if isinstance(move, ClaimMove):
