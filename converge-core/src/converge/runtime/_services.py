@@ -113,8 +113,9 @@ class TaskService:
             start_job(self._follow(self._pace), name="converge-follow-tasks"),
             start_job(self._renew(), name="converge-renew-claims"),
             start_job(self._sweep(), name="converge-retention"),
-            start_job(self._keep_figures(), name="converge-figures"),
         ]
+        if self._tasks.store.shared and not hasattr(self._loop, "simulate_thread"):  # a seed keeps its run
+            self._jobs.append(start_job(self._keep_figures(), name="converge-figures"))
 
     async def watch(self) -> None:
         """Save the retention times, and start to use the notices of the store. Store errors propagate."""
@@ -334,8 +335,6 @@ class TaskService:
     async def _keep_figures(self) -> None:
         """Store a reading for rates and charts in each minute, where the store counts what arrives."""
         await asyncio.sleep(_FIRST_READING_SEC)
-        if not self._tasks.store.shared:
-            return
         from converge.coordination._tasks.figures import Figures  # a short run does not need it
 
         figures = Figures(self._tasks.store)
