@@ -653,7 +653,7 @@ class StoreView:
     @cached_property
     def _failed_ids(self) -> set[str]:
         """The FAILED tasks that nobody has retried. Read after the tasks, to include those that just failed."""
-        if format_of(self.store) < FORMAT:
+        if not self._has_lanes:
             return {hint.removeprefix("dead:") for hint in self.store.list("dead:")}
         return {*self._tasks.dead_ids()}
 

@@ -144,8 +144,10 @@ def _store(name: str | None, *, write: bool) -> Iterator[_Finding]:
             text = "it lives in one process, so commands cannot see its tasks"
             yield _Finding("warning", "store", text, 'set [store] use = "sqlite" and path = "converge.db"')
             return
-        yield from _records(store)
-        view = StoreView(store, history=1, open_limit=_MAX_WAITING)
+        tally = versioned(store).tally()
+        total = sum(count for count, _ in tally.counts().values()) if tally.counts_arrivals else 0
+        yield from _records(store, total)
+        view = StoreView(store, history=1, open_limit=_MAX_WAITING if total > _MAX_WAITING else None)
         found = [*_agents(view), *_pools(view), *_controls(view), *_tasks(view)]
     yield _Finding("ok", "store", f"{named.table['use']} can be read")
     if write:
@@ -188,9 +190,8 @@ def _controls(view: StoreView) -> Iterator[_Finding]:
         yield _Finding("warning", "controls", text, f"if it is no longer needed, end it with `{command}`")
 
 
-def _records(store: Store) -> Iterator[_Finding]:
-    tally = versioned(store).tally()
-    if tally.counts_arrivals and (total := sum(count for count, _ in tally.counts().values())) > _MAX_CHECKED:
+def _records(store: Store, total: int) -> Iterator[_Finding]:
+    if total > _MAX_CHECKED:
         yield _Finding("warning", "records", f"{total:,} tasks are too many to read here", "see `converge store check`")
         return
     problems = unreadable_records(store)
