@@ -15,6 +15,7 @@ from converge.app._agents import AgentFunction, AppAgent, PluginAgent
 from converge.app._client import Client, in_event_loop
 from converge.app._durable.steps import Step
 from converge.app._finding import AgentsByName, FoundAgent, find_agents
+from converge.app._frameworks import plugin_for
 from converge.app._functions import TaskFunction
 from converge.app._hooks import TaskHooks
 from converge.app._member import Member
@@ -52,15 +53,11 @@ _Plugin = str | dict[str, Any]
 _STOP_TIMEOUT_SEC = 20.0
 
 
-_FRAMEWORKS = {"pydantic_ai": "pydantic-ai", "langgraph": "langgraph"}  # the plugin for each package
+class _NamedObject(Protocol):
+    """An agent of a framework. A class does not match, so a type checker still checks the arguments of one."""
 
-
-class _PydanticAIAgent(Protocol):
-    def run_sync(self, *args: Any, **kwargs: Any) -> object: ...
-
-
-class _Graph(Protocol):
-    def get_graph(self, *args: Any, **kwargs: Any) -> object: ...
+    __dict__: dict[str, Any]  # rules out classes for pyright
+    name: Any  # and this does for mypy
 
 
 class _TaskDecorator(Protocol):
@@ -287,17 +284,17 @@ class App(Program):
         self, name: str, kind: Callable[Concatenate[Identity, P], Agent], /, *args: P.args, **kwargs: P.kwargs
     ) -> AppAgent: ...
     @overload
-    def add(self, name: str, kind: _PydanticAIAgent | _Graph, /, **options: object) -> AppAgent: ...
+    def add(self, name: str, kind: _NamedObject, /, **options: object) -> AppAgent: ...
 
     def add(self, name: str, kind: Any, /, *args: Any, **kwargs: Any) -> AppAgent:
         """Add an agent. It gets the capability `name`, which routes tasks to it.
 
         A class, such as a `Worker`, is called with an identity and these arguments. The name of an agent plugin takes
         the keys of an `[[agents]]` entry: `app.add("support", "llm", provider="anthropic", tools=["search"])`. These
-        are checked when the workers start; `tools` may also hold tool objects. A Pydantic AI agent or a compiled
-        LangGraph graph is short for its plugin with `agent=`.
+        are checked when the workers start; `tools` may also hold tool objects. An agent of another framework, such
+        as a compiled LangGraph graph, is short for its plugin with `agent=`; `TypeError` if no plugin wraps it.
         """
-        if (plugin := _plugin_for(kind)) is not None:
+        if (plugin := plugin_for(name, kind)) is not None:
             kind, kwargs = plugin, {"agent": kind, **kwargs}
         if isinstance(kind, str):
             if args:
@@ -450,11 +447,6 @@ async def _ended(wanted: Awaitable[R]) -> tuple[R] | SystemExit | KeyboardInterr
 
 def _function_of(source: Registered) -> object:
     return source._function or source
-
-
-def _plugin_for(agent: object) -> str | None:
-    packages = (kind.__module__.partition(".")[0] for kind in type(agent).__mro__)
-    return next((_FRAMEWORKS[package] for package in packages if package in _FRAMEWORKS), None)
 
 
 def _given(**options: object) -> dict[str, object]:

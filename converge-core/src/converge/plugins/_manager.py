@@ -229,9 +229,11 @@ class PluginManager:
             reason = self._disabled.reason(plugin)
             if reason:
                 return PluginUnknown(kind, name, disabled=reason, distribution=plugin.distribution)
+        return PluginUnknown(kind, name, installed=sorted(self._names(kind)))
+
+    def _names(self, kind: Kind) -> set[str]:
         names = {plugin.name for plugin in self.list(kind) if plugin.disabled is None}
-        names.update(of_name for of_kind, of_name, _ in list(self._overrides.values()) if of_kind == kind)
-        return PluginUnknown(kind, name, installed=sorted(names))
+        return names | {name for of_kind, name, _ in list(self._overrides.values()) if of_kind == kind}
 
     def _names_of(self, obj: object, kind: Kind) -> Iterator[str]:
         """Yield the names under which `find` returns `obj` or its class now."""

@@ -1,0 +1,44 @@
+"""Finds the agent plugin for an object of another framework."""
+
+from __future__ import annotations
+
+import inspect
+from functools import partial
+
+from converge.application._registry import Registered
+from converge.plugins import PluginError, default_manager
+
+__all__ = ["plugin_for"]
+
+_FRAMEWORKS = {"pydantic_ai": "pydantic-ai", "langgraph": "langgraph"}
+"""The plugin for each package. If one of these is not installed, the run says how to install it."""
+
+
+def plugin_for(name: str, agent: object) -> str | None:
+    """Return the plugin whose `converge_wraps` names a class of `agent`, or None for what makes an agent itself.
+
+    Raises `TypeError` for an object that is neither.
+    """
+    classes = [f"{kind.__module__}.{kind.__qualname__}" for kind in type(agent).__mro__]
+    packages = [each.partition(".")[0] for each in classes]
+    if known := next((_FRAMEWORKS[package] for package in packages if package in _FRAMEWORKS), None):
+        return known
+    if isinstance(agent, str | type | partial | Registered) or inspect.isroutine(agent):
+        return None
+    plugins, broken = default_manager(), ""
+
+    def is_unlikely(plugin: str) -> bool:  # each plugin imports its framework, which takes seconds
+        return not any(package in plugin.replace("-", "_") for package in packages)
+
+    for plugin in sorted(sorted(plugins._names("agent")), key=is_unlikely):
+        try:
+            if getattr(plugins.find("agent", plugin), "converge_wraps", None) in classes:
+                return plugin
+        except PluginError as error:
+            broken += f"\n{error}"
+    if callable(agent):
+        return None
+    raise TypeError(
+        f"{name}: no installed agent plugin wraps an object of the class {classes[0]}; install the plugin for its "
+        f"framework, or give app.add a class of agent or the name of a plugin{broken}"
+    )
