@@ -29,7 +29,7 @@ from converge.app._limits import Limit
 from converge.app._member import Member
 from converge.app._model_answers import answer_validator
 from converge.app._pools import AppPool, BallotReport, BiddingReport, Sale
-from converge.app._spending import update_budget
+from converge.app._spending import attempt_state, update_budget
 from converge.app._streams import emit
 from converge.app._topics import AppTopic
 from converge.app._worker import Worker
@@ -59,6 +59,7 @@ __all__ = [
     "TaskFunction",
     "Worker",
     "answer_validator",
+    "attempt_state",
     "changed",
     "current_journal",
     "emit",

@@ -1,14 +1,14 @@
-"""`update_budget`, for libraries that enforce the budgets of tasks."""
+"""`update_budget` and `attempt_state`, for libraries that spend money for tasks."""
 
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from converge.core.errors import ForeignRecord
 from converge.runtime._budget_records import access
 from converge.runtime._tools.remote import RemoteJob
-from converge.runtime._work.job import current_job
+from converge.runtime._work.job import Job, current_job
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -16,7 +16,21 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.core.store import Store
 
-__all__ = ["update_budget"]
+__all__ = ["attempt_state", "update_budget"]
+
+
+def attempt_state() -> Literal["running", "ended", "lost"] | None:
+    """Return the state of the task attempt or tool call that the calling code belongs to; None outside of both.
+
+    A thread can outlive its task, and should then begin no further work. "lost" means that the task was cancelled,
+    timed out or went to another worker. Makes no request to the store.
+    """
+    job: Job | None = current_job.get() or Job.of_process
+    if job is None:
+        return None
+    while job.state == "running" and job.outer is not None:
+        job = job.outer
+    return job.state
 
 
 def update_budget(task_id: str, change: Callable[[Plain], Plain], *, store: Store | None = None) -> None:

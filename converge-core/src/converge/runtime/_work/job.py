@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from copy import deepcopy
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, cast
 
 from converge.core._budgets import budgets_of
 from converge.core._lineage import once_key_of
@@ -64,6 +65,11 @@ class Job:
         return job
 
     @property
+    def state(self) -> Literal["running", "ended", "lost"]:
+        """Whether it still runs, has ended, or was cancelled. Threads that it has started may outlive it."""
+        return "running"
+
+    @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
         """The event loop in which `writer` and `follow_wait` are called. None for a job that has no stream."""
         return None
@@ -94,6 +100,12 @@ class ToolJob(Job):
     def __init__(self, stream: StreamWriter) -> None:
         self.outer = current_job.get()
         self._stream = stream
+        self._state: Literal["running", "ended", "lost"] = "running"
+
+    @property
+    def state(self) -> Literal["running", "ended", "lost"]:
+        """See `Job`."""
+        return self._state
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
@@ -119,6 +131,7 @@ class ToolJob(Job):
             await self._stream.flush()
             raise
         finally:
+            self._state = "lost" if isinstance(sys.exception(), asyncio.CancelledError | TimeoutError) else "ended"
             current_job.reset(token)
         await self._stream.flush()
 
@@ -202,6 +215,13 @@ class Attempt(AgentJob):
         self._has_ended = True
         while self._followed:
             self._followed.popitem()[1].cancel()
+
+    @property
+    def state(self) -> Literal["running", "ended", "lost"]:
+        """See `Job`."""
+        if self.is_lost:
+            return "lost"
+        return "ended" if self._has_ended else "running"
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:

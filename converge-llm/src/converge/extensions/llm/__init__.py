@@ -11,6 +11,9 @@ from converge.extensions.llm._agent.prompt import task_message
 from converge.extensions.llm._agent.result import result_schema, result_validator
 from converge.extensions.llm._budgets.reservation import Reservation
 from converge.extensions.llm._budgets.share import OverBudget
+from converge.extensions.llm._guard.call import ModelCall
+from converge.extensions.llm._guard.guard import Guard
+from converge.extensions.llm._guard.http import guarded
 from converge.extensions.llm._providers.anthropic import AnthropicProvider
 from converge.extensions.llm._providers.base import as_chat_provider
 from converge.extensions.llm._providers.blocking import BlockingChat
@@ -55,12 +58,14 @@ __all__ = [
     "ContextFull",
     "DecisionRules",
     "FallbackProvider",
+    "Guard",
     "KeyMissing",
     "LLMAgent",
     "LLMAgentOptions",
     "LLMProvider",
     "MemoryWindow",
     "MistralProvider",
+    "ModelCall",
     "OpenAIProvider",
     "OverBudget",
     "Overloaded",
@@ -80,6 +85,7 @@ __all__ = [
     "ToolSpec",
     "Usage",
     "as_chat_provider",
+    "guarded",
     "provider_error",
     "result_schema",
     "result_validator",

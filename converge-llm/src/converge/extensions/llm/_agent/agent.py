@@ -166,7 +166,7 @@ class LLMAgent(Host):
         clock = SystemClock() if clock is None else clock
         if budget is None or budget is _DEFAULT_BUDGET:
             budget = Budget(requests_per_minute=(_DEFAULT_BUDGET.requests_per_minute or 1) * self.concurrency)
-        self._ledger = Ledger(budget, clock, str(getattr(self.provider, "model", "")))
+        self._ledger = Ledger(budget, clock, str(getattr(self.provider, "model", "")), self.provider)
         self._records = Records(self, self._ledger, MemoryWindow() if memory is None else memory, clock, timeout_sec)
         self._requests = Requests(self, self._words, max_prompt_bytes, native=native_calls and can_call)
         self._reader = ReplyReader(self, self._requests, corrections, budget.calls_in_a_row, max_output_tokens)

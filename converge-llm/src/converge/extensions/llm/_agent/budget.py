@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from attrs import Attribute, asdict, define, evolve, field, fields_dict, frozen, validators
 
 from converge.core.clock import Clock, SystemClock
-from converge.extensions.llm._budgets.prices import cost_of
+from converge.extensions.llm._budgets.prices import cost_of, url_of
 from converge.extensions.llm.chat import Usage
 
 if TYPE_CHECKING:
@@ -133,10 +133,11 @@ class Ledger:
     `spent` is what the store had when it was last read, from all replicas, plus what this one has not saved yet.
     """
 
-    def __init__(self, budget: Budget, clock: Clock | None = None, model: str = "") -> None:
-        if budget.money is not None and cost_of(Usage(), budget, model) is None:
+    def __init__(self, budget: Budget, clock: Clock | None = None, model: str = "", provider: object = None) -> None:
+        if budget.money is not None and cost_of(Usage(), budget, model, url=url_of(provider)) is None:
             raise ValueError(f"money is limited, but {model!r} has no known price; set input_price and output_price")
         self.budget, self._model = budget, model
+        self._provider = provider
         self._clock: Clock = SystemClock() if clock is None else clock
         self._calls: deque[float] = deque()
         self.spent = Spent(self._clock.time())
@@ -218,7 +219,7 @@ class Ledger:
 
     def cost(self, usage: Usage, model: str = "") -> float | None:
         """Return what a reply of `model` costs, or None if its price is not known."""
-        return cost_of(usage, self.budget, model, self._model)
+        return cost_of(usage, self.budget, model, self._model, url=url_of(self._provider, model))
 
     def begin(self, expected: Usage) -> None:
         """Count a starting call at its maximum cost, in case the process is killed before it ends."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import logging
 import sys
+from contextlib import AsyncExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from attrs import evolve
 
-from converge.app import answer_validator, update_budget
-from converge.core.clock import Clock, backoff
+from converge.app import GiveUp, answer_validator, update_budget
 from converge.core.decisions import (
     Decision,
     FailTask,
@@ -24,8 +24,11 @@ from converge.extensions.llm._agent.prompt import (
     printable,
     to_json,
 )
-from converge.extensions.llm._budgets.reservation import BUSY_PAUSE_SEC
-from converge.extensions.llm._budgets.share import BudgetBusy, OverBudget, Share
+from converge.extensions.llm._budgets.prices import url_of
+from converge.extensions.llm._budgets.reservation import BUSY_PAUSE_SEC, Account
+from converge.extensions.llm._budgets.share import BudgetBusy, OverBudget
+from converge.extensions.llm._guard.call import ModelCall, Target
+from converge.extensions.llm._guard.pauses import MAX_FAILURES, MAX_PAUSE_SEC, pause_after
 from converge.extensions.llm._providers.base import (
     DEFAULT_OUTPUT_TOKENS,
     Request,
@@ -36,6 +39,7 @@ from converge.extensions.llm.chat import ChatMessage, Reply, Usage
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from converge.core.clock import Clock
     from converge.core.task import Task
     from converge.extensions.llm._agent.host import Host
     from converge.extensions.llm._agent.records import Records
@@ -43,9 +47,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Model"]
 
-_MAX_FAILURES: Final = 5
-MAX_PAUSE_SEC: Final = 60.0
-_MAX_RETRY_AFTER_SEC: Final = 3_600.0
 _log = logging.getLogger(__name__)
 
 
@@ -136,34 +137,23 @@ class Model:
         )
         if not talk.budgets:
             return await self._call(talk, request, shorten)
-        context, replied_by = self._agent._context, ""
+        context, provider = self._agent._context, self._agent.provider
         if context is None or context.tasks is None:
             raise OverBudget("a task with a budget needs a runtime with a task manager")
-        update = partial(update_budget, store=context.tasks.store)
-        share = Share(update, talk.budgets, lambda usage: self._ledger.cost(usage, replied_by), self._clock)
-        estimated, limit = request.estimated_usage(), request.max_output_tokens or output_limit(self._agent.provider)
-        most = Usage(estimated.input_tokens, limit or DEFAULT_OUTPUT_TOKENS)
-        used: Usage | None = None
-        try:
+        account = Account(talk.budgets, partial(update_budget, store=context.tasks.store), self._clock, context.run)
+        model = str(getattr(provider, "model", ""))
+        target = Target(model, url_of(provider), prices=self._ledger.budget, account=account, timeout_sec=self._timeout)
+        limit = request.max_output_tokens or output_limit(provider) or DEFAULT_OUTPUT_TOKENS
+        async with AsyncExitStack() as attempt:
             try:
-                allowed = await context.run(share.reserve, most, self._timeout)
-            except (BudgetBusy, OverBudget):
+                guarded = await attempt.enter_async_context(ModelCall(target, evolve(request, max_output_tokens=limit)))
+            except (BudgetBusy, GiveUp):
                 raise
             except Exception as error:  # a store may raise anything
                 raise CallFailed("store", f"the task's budget could not be updated: {error}", spent=False) from error
-            used = estimated  # also if this is cancelled
-            reply = await self._call(talk, evolve(request, max_output_tokens=allowed), shorten)
-            used, replied_by = reply.usage, reply.model
-        except (BudgetBusy, CallFailed) as failed:
-            used = used if isinstance(failed, CallFailed) and failed.spent else None
-            raise
-        finally:
-            try:
-                await context.run(share.settle, used)
-            except Exception:  # noqa: BLE001  # the reply is paid for, so it is used
-                text = "%s: the cost of a call could not be stored; its reservation counts as spent"
-                _log.exception(text, self._agent.name)
-        return reply
+            reply = await self._call(talk, evolve(request, max_output_tokens=guarded.max_tokens), shorten)
+            guarded._take(reply, url_of(provider, reply.model))  # the model is told if its reply is not whole
+            return reply
 
     async def _call(self, talk: Talk, request: Request, shorten: Callable[[int], tuple[ChatMessage, ...]]) -> Reply:
         """Call the model, and charge the call to the budget of the agent."""
@@ -206,11 +196,10 @@ class Model:
             return not may_be_memory
         self._failures += self._not_before <= self._clock.monotonic()  # calls that fail together count once
         talk.failures += 1
-        pause = backoff(self._failures, MAX_PAUSE_SEC, first=1.0)
-        pause = max(pause, min(failed.retry_after or 0.0, _MAX_RETRY_AFTER_SEC))
+        pause = pause_after(self._failures, failed.retry_after)
         self._not_before = self._clock.monotonic() + pause
         _log.warning("%s: the model call failed, retrying in %.0f s: %s", self._agent.name, pause, failed)
-        return talk.failures >= _MAX_FAILURES and not (failed.is_transient and talk.task is None)
+        return talk.failures >= MAX_FAILURES and not (failed.is_transient and talk.task is None)
 
     def give_up(self, talk: Talk, why: str, *, for_now: bool = False, retry: bool = True) -> list[Decision]:
         """Fail or release the task of `talk`, or drop its message."""

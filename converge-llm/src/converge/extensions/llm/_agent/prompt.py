@@ -22,7 +22,7 @@ from attrs import frozen
 
 from converge.core.tools import as_plain
 from converge.extensions.llm._agent.decisions import DECISIONS, MAX_ID_CHARS
-from converge.extensions.llm._agent.result import any_of, object_of
+from converge.extensions.llm._providers.schema_parts import any_of, object_of
 from converge.extensions.llm.chat import Attachment, ChatMessage, ToolSpec
 
 if TYPE_CHECKING:
@@ -220,9 +220,15 @@ def task_text(task: Task, files: list[Attachment]) -> str:
     return text
 
 
-def task_message(task: Task) -> ChatMessage:
-    """Return `task` as `LLMAgent` shows it to a model: its objective, its inputs as data, and its images and PDFs."""
+def task_message(task: Task, *, hidden: Collection[str] = ()) -> ChatMessage:
+    """Return `task` as `LLMAgent` shows it to a model: its objective, its inputs as data, and its images and PDFs.
+
+    The inputs that `hidden` names are left out.
+    """
     files: list[Attachment] = []
+    if hidden:
+        task = copy.copy(task)
+        task.inputs = {name: value for name, value in task.inputs.items() if name not in hidden}
     return ChatMessage("user", task_text(task, files), attachments=tuple(files))
 
 

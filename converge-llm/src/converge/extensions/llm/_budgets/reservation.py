@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from attrs import field, frozen
 
 from converge.app import update_budget
-from converge.core.clock import SystemClock
+from converge.core.clock import Clock, SystemClock
+from converge.core.plain import Plain
 from converge.core.tools import current_call
 from converge.extensions.llm._budgets.prices import cost_of
 from converge.extensions.llm._budgets.share import BudgetBusy, Share
@@ -18,15 +23,26 @@ from converge.extensions.llm.errors import KeyMissing, Overloaded, RateLimited, 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from converge.core.plain import Plain
     from converge.extensions.llm._agent.budget import Budget
     from converge.extensions.llm.chat import Usage
 
-__all__ = ["BUSY_PAUSE_SEC", "Reservation", "charged", "open_budgets"]
+__all__ = ["BUSY_PAUSE_SEC", "UNBILLED", "Account", "Reservation", "charged", "is_charged", "open_budgets"]
 
 BUSY_PAUSE_SEC: Final = 0.25
+UNBILLED: Final = (KeyMissing, Overloaded, RateLimited, Rejected)
+"""The errors after which a vendor bills nothing, unless a part of the reply had arrived."""
 _is_charged = ContextVar("converge_llm_is_charged", default=False)
 _log = logging.getLogger(__name__)
+
+
+@frozen
+class Account:
+    """The `budgets` that a call is charged to. `update` changes their records, in a thread that `run` provides."""
+
+    budgets: Mapping[str, Plain]
+    update: Callable[..., None] = update_budget
+    clock: Clock = field(factory=SystemClock)
+    run: Callable[..., Awaitable[Any]] = asyncio.to_thread
 
 
 class Reservation:
@@ -37,14 +53,27 @@ class Reservation:
     `timeout_sec` after a crash. Providers called in the block charge nothing more. `prices` override the list prices.
     """
 
-    def __init__(self, model: str, most: Usage, *, timeout_sec: float = 120.0, prices: Budget | None = None) -> None:
+    def __init__(
+        self,
+        model: str,
+        most: Usage,
+        *,
+        timeout_sec: float = 120.0,
+        prices: Budget | None = None,
+        url: str | None = None,
+        vendor: str | None = None,
+    ) -> None:
         self.model = model
         """Set it to the model that has replied, if that is another."""
+        self.url = url
+        """The server that is called. With `vendor`, it selects the list prices."""
         self.used: Usage | None = most
         """What the call has used; None if it does not count."""
         self.max_output_tokens = most.output_tokens
         self._asked, self._most, self._timeout, self._prices = model, most, timeout_sec, prices
+        self._vendor = vendor
         self._share: Share | None = None
+        self._account: Account | None = None  # by default that of the current task
 
     @property
     def cost(self) -> float | None:
@@ -62,29 +91,60 @@ class Reservation:
         await self._settle(error)
 
     def _cost_of(self, usage: Usage) -> float | None:
-        return cost_of(usage, self._prices, self.model, self._asked)
+        return cost_of(usage, self._prices, self.model, self._asked, url=self.url, vendor=self._vendor)
+
+    def _new_share(self) -> Share | None:
+        account = self._account or Account(open_budgets())
+        if not account.budgets:
+            return None
+        return Share(account.update, account.budgets, self._cost_of, account.clock)
 
     async def _reserve(self) -> None:
-        while self._share is None and (budgets := open_budgets()):
-            share = Share(update_budget, budgets, self._cost_of, SystemClock())
+        run = asyncio.to_thread if self._account is None else self._account.run
+        while self._share is None and (share := self._new_share()) is not None:
             try:
-                self.max_output_tokens = await asyncio.to_thread(share.reserve, self._most, self._timeout)
+                self.max_output_tokens = await run(share.reserve, self._most, self._timeout)
                 self._share = share
             except BaseException as error:
-                await asyncio.to_thread(share.settle, None)
-                if not isinstance(error, BudgetBusy):
+                await run(_settle, share, None)
+                if not isinstance(error, BudgetBusy) or self._account is not None:  # an agent does its own waiting
                     raise
                 await asyncio.sleep(BUSY_PAUSE_SEC)
 
+    def _reserve_blocking(self) -> None:
+        while self._share is None and (share := self._new_share()) is not None:
+            try:
+                self.max_output_tokens = share.reserve(self._most, self._timeout)
+                self._share = share
+            except BaseException as error:
+                _settle(share, None)
+                if not isinstance(error, BudgetBusy):
+                    raise
+                time.sleep(BUSY_PAUSE_SEC)
+
     async def _settle(self, error: BaseException | None) -> None:
-        if self.used is self._most and isinstance(error, KeyMissing | Overloaded | RateLimited | Rejected):
+        if self.used is self._most and isinstance(error, UNBILLED):
             self.used = None
         share, self._share = self._share, None
-        try:
-            if share is not None:
-                await asyncio.to_thread(share.settle, self.used)
-        except Exception:  # noqa: BLE001  # the reply is paid for, so it is used
-            _log.exception("the cost of a call could not be stored; its reservation counts as spent")
+        if share is not None:
+            await (asyncio.to_thread if self._account is None else self._account.run)(_settle, share, self.used)
+
+    def _settle_blocking(self) -> None:
+        share, self._share = self._share, None
+        if share is not None:
+            _settle(share, self.used)
+
+
+def _settle(share: Share, used: Usage | None) -> None:
+    try:
+        share.settle(used)
+    except Exception:  # noqa: BLE001  # the reply is paid for, so it is used
+        _log.exception("the cost of a call could not be stored; its reservation counts as spent")
+
+
+def is_charged() -> bool:
+    """Return whether the calling code is part of a call that is charged already."""
+    return _is_charged.get()
 
 
 def open_budgets() -> dict[str, Plain]:

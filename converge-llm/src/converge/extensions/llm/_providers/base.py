@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 from attrs import evolve, frozen
 
+from converge.app import GiveUp, attempt_state
+from converge.extensions.llm._budgets.prices import url_of
 from converge.extensions.llm._budgets.reservation import Reservation, charged, open_budgets
 from converge.extensions.llm._providers.blocking import BlockingChat, close
 from converge.extensions.llm.chat import ChatMessage, Reply, ToolSpec, Usage
@@ -108,10 +110,11 @@ class Provider(BlockingChat, ABC):
         provider without `takes_schema` ignores it. In a task with a budget, the call is charged or raises `OverBudget`.
         """
         request = Request(tuple(messages), tuple(tools), max_output_tokens, temperature, schema)
+        check_attempt("lost")
         if not open_budgets():
             return await self._reply(request)
         async with self._reservation(request) as reservation:
-            return _noted(await self._reply(_within(request, reservation)), request, reservation)
+            return self._noted(await self._reply(_within(request, reservation)), request, reservation)
 
     def stream(
         self,
@@ -127,11 +130,19 @@ class Provider(BlockingChat, ABC):
         A truncated reply raises `BadReply` after the pieces that arrived.
         """
         request = Request(tuple(messages), tuple(tools), max_output_tokens, temperature, schema)
+        check_attempt("lost")
         return self._charged_stream(request) if open_budgets() else self._stream(request)
 
     def _reservation(self, request: Request) -> Reservation:
         limit = request.max_output_tokens or output_limit(self) or DEFAULT_OUTPUT_TOKENS
-        return Reservation(getattr(self, "model", ""), Usage(request.estimated_usage().input_tokens, limit))
+        most = Usage(request.estimated_usage().input_tokens, limit)
+        return Reservation(getattr(self, "model", ""), most, url=url_of(self))
+
+    def _noted(self, reply: Reply, request: Request, reservation: Reservation) -> Reply:
+        reservation.used = request.estimated_usage(reply.text) if reply.usage == Usage() else reply.usage
+        reservation.model = reply.model
+        reservation.url = url_of(self, reply.model)
+        return reply
 
     async def _charged_stream(self, request: Request) -> AsyncGenerator[str | Reply, None]:
         reservation = self._reservation(request)
@@ -144,7 +155,7 @@ class Provider(BlockingChat, ABC):
                     if piece is None:
                         return
                     if isinstance(piece, Reply):  # the reader need not come back
-                        _noted(piece, request, reservation)
+                        self._noted(piece, request, reservation)
                         await reservation._settle(None)
                     elif reservation.used is reservation._most:  # from now on, no error makes the call free
                         reservation.used = evolve(reservation._most)
@@ -175,10 +186,10 @@ def _within(request: Request, reservation: Reservation) -> Request:
     return evolve(request, max_output_tokens=reservation.max_output_tokens) if is_lowered else request
 
 
-def _noted(reply: Reply, request: Request, reservation: Reservation) -> Reply:
-    reservation.used = request.estimated_usage(reply.text) if reply.usage == Usage() else reply.usage
-    reservation.model = reply.model
-    return reply
+def check_attempt(*refused: str) -> None:
+    """Raise `GiveUp` if the attempt that the calling code belongs to is in one of the `refused` states."""
+    if attempt_state() in refused:
+        raise GiveUp("the model is not called, because the task has ended or was cancelled; await the call in the task")
 
 
 def as_chat_provider(provider: object) -> ChatProvider:

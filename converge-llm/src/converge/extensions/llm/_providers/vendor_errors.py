@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 __all__ = [
     "SCHEMA_ARGUMENTS",
     "error_in_reply",
+    "failure_behind",
+    "has_no_credit",
     "is_responses_api_refused",
     "is_unparsed_reply",
     "provider_error",
@@ -43,6 +45,8 @@ _UNREADABLE: Final = frozenset(
     | {"RecursionError", "UnicodeDecodeError"}
 )
 _UNREACHABLE: Final = frozenset({"APIConnectionError", "TransportError", "NoResponseError", "OSError"})
+_BROKEN_OFF: Final = frozenset({"RemoteProtocolError", "ReadError", "IncompleteRead"})
+_MAX_CAUSES: Final = 8
 _UNSENDABLE: Final = frozenset({"LocalProtocolError", "UnsupportedProtocol", "InvalidURL"})
 # What vendors call an error inside a stream, where there is no status.
 _LIMITED_TYPES: Final = frozenset({"rate_limit_error", "rate_limit_exceeded", "tokens", "requests"})
@@ -118,6 +122,31 @@ def provider_error(error: Exception, *, asked: str, key: str | None, begun: bool
     if "APIError" in names:  # an error inside a stream
         return error_in_reply(getattr(error, "body", None) or text, asked=asked, key=key)
     return ProviderError(f"{asked}: {type(error).__name__}: {text}")
+
+
+def failure_behind(error: BaseException, *, asked: str) -> ProviderError | None:
+    """Return the vendor's failure that a framework has raised as `error`, or None if it is any other error."""
+    if isinstance(error, BaseExceptionGroup):  # of a model with fallbacks, which is worth a retry if one of them is
+        failures = [failure_behind(each, asked=asked) for each in error.exceptions]
+        return next((each for each in failures if isinstance(each, RateLimited | BadReply | ContextFull)), None)
+    chain: list[Exception] = []
+    cause: BaseException | None = error
+    while isinstance(cause, Exception) and len(chain) < _MAX_CAUSES:
+        if isinstance(cause, ProviderError):
+            return cause
+        if _names(cause) & _BROKEN_OFF:
+            return BadReply(f"{asked}: the reply broke off: {_text(cause, None)}")
+        chain.append(cause)
+        cause = cause.__cause__
+    for each in reversed(chain):  # the library's own error has the headers
+        if _status(each) is not None or type(each).__name__ == "APIError":
+            return provider_error(each, asked=asked, key=None)
+    return None
+
+
+def has_no_credit(error: ProviderError) -> bool:
+    """Return whether `error` is about the account's bill, which waiting does not settle."""
+    return error.status == 402 or bool(_NO_CREDIT.search(str(error)) or "current quota" in str(error))
 
 
 def error_in_reply(error: object, *, asked: str, key: str | None) -> ProviderError:

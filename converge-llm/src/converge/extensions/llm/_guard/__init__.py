@@ -1,0 +1,1 @@
+"""The guard around a model call: budgets, whole replies, retries, spans and streamed text."""

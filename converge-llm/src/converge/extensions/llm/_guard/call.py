@@ -1,0 +1,293 @@
+"""`ModelCall`: one guarded call of a model, with all of its attempts."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from contextlib import ExitStack, nullcontext
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+
+from attrs import asdict, frozen
+
+from converge.extensions.llm._agent.budget import Budget
+from converge.extensions.llm._budgets.reservation import UNBILLED, Account, Reservation, charged, is_charged
+from converge.extensions.llm._budgets.share import BudgetBusy, OverBudget
+from converge.extensions.llm._guard.pauses import Pauses
+from converge.extensions.llm._providers.base import DEFAULT_OUTPUT_TOKENS, check_attempt
+from converge.extensions.llm._providers.vendor_errors import failure_behind
+from converge.extensions.llm._tracing import ChatSpan
+from converge.extensions.llm.chat import Reply, Usage
+from converge.extensions.llm.errors import BadReply, ContextFull
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from converge.extensions.llm._guard.stream import Replies, StreamedReply
+    from converge.extensions.llm._providers.base import Request
+
+__all__ = ["ModelCall", "Target", "shown"]
+
+_T = TypeVar("_T")
+_MAX_SHOWN_CHARS: Final = 4_000
+_CHECK_SEC: Final = 0.5  # how often a waiting thread looks whether its task has ended
+_log = logging.getLogger(__name__)
+
+
+class _Unfinished(BadReply):
+    """A limit or a filter has ended the reply, and would end the next one too."""
+
+
+@frozen
+class Target:
+    """The model that is called, and what sets its price. `account` replaces the budgets of the current task."""
+
+    model: str
+    url: str | None = None
+    vendor: str | None = None
+    prices: Budget | None = None
+    account: Account | None = None
+    timeout_sec: float = 120.0
+
+
+class ModelCall:
+    """One call of a model, from `Guard.call`. Make it with `run` or `run_blocking`.
+
+    No attempt begins past the task's budget (`OverBudget`) or after the task has ended (`GiveUp`). Each is charged and
+    has a span. For a single attempt without retries, use the call as a context manager, with `with` or `async with`.
+    A call that is made inside an attempt of another one is neither charged nor checked again.
+    """
+
+    def __init__(
+        self,
+        target: Target,
+        request: Request,
+        *,
+        waits: bool = True,
+        on_end: Callable[[Exception | None], None] = lambda _: None,
+    ) -> None:
+        self.max_tokens = request.max_output_tokens
+        """The limit to send: the agent's own, unless the budget has fewer tokens left. Read it in each attempt."""
+        self._target = target
+        self._request = request
+        self._pauses = Pauses(waits=waits)
+        self._on_end = on_end
+        self._is_nested = is_charged()
+        self._replies: Replies | None = None
+        self._turn = 0
+        # Of the latest attempt:
+        self._reservation = self._new_reservation()
+        self._reply: Reply | None = None
+        self._pieces: list[str] = []
+        self._streamed: StreamedReply | None = None
+        self._span: ChatSpan | None = None
+        self._entered = ExitStack()
+        self._exits_left = 0  # until the attempt ends
+
+    async def run(self, send: Callable[[], Awaitable[_T]], *, shorten: Callable[[], bool] | None = None) -> _T:
+        """Return the result of `send`, which makes one request and passes its reply to `finish`.
+
+        Rate limits are waited out, for up to an hour. A broken reply and an overloaded vendor get five attempts. If the
+        model's context is full, `shorten` is called, and says whether the next request is shorter. Other errors, and
+        the last one of these, are raised unchanged.
+        """
+        while True:
+            try:
+                async with self:
+                    with charged():
+                        return await send()
+            except Exception as error:
+                if (pause := self._pause_after(error, shorten)) is None:
+                    raise
+            await asyncio.sleep(pause)
+
+    def run_blocking(self, send: Callable[[], _T], *, shorten: Callable[[], bool] | None = None) -> _T:
+        """Like `run`, for code that is not async."""
+        while True:
+            try:
+                with self, charged():
+                    return send()
+            except Exception as error:
+                if (pause := self._pause_after(error, shorten)) is None:
+                    raise
+            while pause > 0:
+                check_attempt("ended", "lost")
+                time.sleep(min(pause, _CHECK_SEC))
+                pause -= _CHECK_SEC
+
+    def add_text(self, text: str) -> None:
+        """Pass on a piece of the reply as it arrives."""
+        if text:
+            self._pieces.append(text)
+            if self._replies is not None and self._streamed is not None:
+                self._replies.add_text(self._streamed, text)
+
+    def finish(self, reply: Reply) -> None:
+        """Take the reply of this attempt. An empty `reply.finish` means that the stream ended without a reason.
+
+        Raises `BadReply` unless the reply is whole or the agent's own `max_tokens` ended it, and `OverBudget` if the
+        budget's limit did. The reply is charged in any case.
+        """
+        self._take(reply)
+        name = self._target.model
+        if self._is_nested:
+            return
+        if reply.finish in ("", "invalid"):
+            raise BadReply(f"{name}: the reply broke off after {len(reply.text)} characters")
+        if reply.finish == "refused":
+            raise _Unfinished(f"{name}: the vendor's content filter ended the reply: {reply.text!r:.200}")
+        if reply.finish == "length" and self.max_tokens != self._request.max_output_tokens:
+            raise OverBudget(f"the task's budget of tokens is used up; it cut off the reply of {name}")
+        if reply.finish == "length" and self.max_tokens is None:
+            raise _Unfinished(
+                f"{name}: a limit of the model or its library cut off the reply after {len(reply.text)} characters; "
+                "set max_tokens to raise the limit, or to accept such replies"
+            )
+
+    def described(self) -> dict[str, Any]:
+        """Return the finished call as the fields of a step "model", which `converge task` and the dashboard show."""
+        messages, reply = self._request.messages, self._reply or Reply("")
+        start = max((at + 1 for at, message in enumerate(messages) if message.role == "assistant"), default=0)
+        return {
+            "sent": [{"role": message.role, "text": shown(message.content)} for message in messages[start:]],
+            "text": shown(reply.text),
+            "tool_calls": [
+                {"id": each.id, "name": each.name, "arguments": each.arguments} for each in reply.tool_calls
+            ],
+            "usage": asdict(self._reservation.used or Usage()),
+            "cost": self._reservation.cost,
+            "model": self._reservation.model,
+        }
+
+    # -- one attempt
+
+    async def __aenter__(self) -> Self:
+        self._prepare()
+        with self._noting_refusal():
+            await self._reservation._reserve()
+        try:
+            self._begin()
+        except BaseException:
+            self._reservation.used = None
+            await self._reservation._settle(None)
+            raise
+        return self
+
+    async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if self._end(error):
+            await self._reservation._settle(None)
+
+    def __enter__(self) -> Self:
+        self._prepare()
+        with self._noting_refusal():
+            self._reservation._reserve_blocking()
+        try:
+            self._begin()
+        except BaseException:
+            self._reservation.used = None
+            self._reservation._settle_blocking()
+            raise
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if self._end(error):
+            self._reservation._settle_blocking()
+
+    def _keep_open(self) -> None:
+        """Let the attempt outlast `run`, until one more exit. Its stream is still to be read."""
+        self._exits_left += 1
+
+    def _stream_to(self, replies: Replies, turn: int) -> None:
+        self._replies = replies
+        self._turn = turn
+
+    def _new_reservation(self) -> Reservation:
+        target, request = self._target, self._request
+        most = Usage(request.estimated_usage().input_tokens, request.max_output_tokens or DEFAULT_OUTPUT_TOKENS)
+        reservation = Reservation(
+            target.model,
+            most,
+            timeout_sec=target.timeout_sec,
+            prices=target.prices,
+            url=target.url,
+            vendor=target.vendor,
+        )
+        reservation._account = target.account
+        return reservation
+
+    def _prepare(self) -> None:
+        self._reservation = self._new_reservation()
+        self._reply = None
+        self._pieces = []
+        check_attempt("ended", "lost")
+
+    def _noting_refusal(self) -> ExitStack:
+        stack = ExitStack()
+        stack.push(lambda _kind, error, _traceback: self._note_end(error) if error else None)
+        return stack
+
+    def _note_end(self, error: BaseException | None) -> None:
+        if not self._is_nested:
+            self._on_end(error if isinstance(error, OverBudget | BadReply) else None)
+
+    def _begin(self) -> None:
+        check_attempt("ended", "lost")  # the reservation may have waited
+        reservation, target = self._reservation, self._target
+        is_lowered = reservation.max_output_tokens < reservation._most.output_tokens
+        self.max_tokens = reservation.max_output_tokens if is_lowered else self._request.max_output_tokens
+        has_span = self._is_nested or target.account is not None  # LLMAgent's own span covers its shortened requests
+        span = nullcontext() if has_span else ChatSpan(target.vendor or "", target.model, self.max_tokens)
+        self._span = self._entered.enter_context(span)
+        self._exits_left = 1
+        if self._replies is not None:
+            self._streamed = self._replies.begin(self._turn)
+
+    def _take(self, reply: Reply, url: str | None = None) -> None:
+        """Charge `reply`, which came from `url` if that is not the target's."""
+        if not self._pieces:
+            self.add_text(reply.text)
+        self._reply = reply
+        written = reply.text + "".join(f"{each.name}{each.raw or each.arguments}" for each in reply.tool_calls)
+        self._reservation.used = self._request.estimated_usage(written) if reply.usage == Usage() else reply.usage
+        self._reservation.model = reply.model or self._target.model
+        self._reservation.url = url or self._target.url
+        if self._span is not None:
+            self._span.add_reply(reply)
+
+    def _end(self, error: BaseException | None) -> bool:
+        """End the attempt, and return True; False if it is kept open or has ended before."""
+        self._exits_left -= 1
+        if self._exits_left:
+            return False
+        if self._reply is None:
+            is_free = not self._pieces and error is not None and self._is_unbilled(error)
+            self._reservation.used = None if is_free else self._request.estimated_usage("".join(self._pieces))
+        if self._replies is not None and self._streamed is not None:
+            self._replies.end(self._streamed)
+            self._streamed = None
+        self._note_end(error)
+        self._entered.__exit__(None if error is None else type(error), error, None)
+        return True
+
+    def _is_unbilled(self, error: BaseException) -> bool:
+        is_unsent = isinstance(error, BudgetBusy) or getattr(error, "spent", None) is False  # as in LLMAgent
+        return is_unsent or isinstance(failure_behind(error, asked=self._target.model), UNBILLED)
+
+    def _pause_after(self, error: Exception, shorten: Callable[[], bool] | None) -> float | None:
+        """Return the seconds to wait before the next attempt, or None if there is to be none."""
+        if self._is_nested or isinstance(error, _Unfinished):
+            return None
+        failure = failure_behind(error, asked=self._target.model)
+        if isinstance(failure, ContextFull) and shorten is not None and shorten():
+            _log.warning("%s: the context is full, so the oldest messages are left out", self._target.model)
+            return 0.0
+        pause = None if failure is None else self._pauses.after(failure)
+        if pause is not None:
+            _log.warning("the model call failed, retrying in %.0f s: %s", pause, failure)
+        return pause
+
+
+def shown(text: str) -> str:
+    """Return `text` as a step keeps it for views."""
+    text = text.encode(errors="replace").decode()
+    return text if len(text) <= _MAX_SHOWN_CHARS else f"{text[:_MAX_SHOWN_CHARS]}… ({len(text):,} characters)"

@@ -1,0 +1,86 @@
+"""`Guard`: what the model calls of one run share."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from contextvars import ContextVar
+from itertools import count
+from typing import TYPE_CHECKING, Self
+
+from converge.extensions.llm._guard.call import ModelCall, Target
+from converge.extensions.llm._guard.stream import Replies
+from converge.extensions.llm._providers.base import Request
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from converge.core.plain import Plain
+    from converge.extensions.llm._agent.budget import Budget
+    from converge.extensions.llm.chat import ChatMessage, ToolSpec
+
+__all__ = ["Guard"]
+
+_current: ContextVar[Guard | None] = ContextVar("converge_llm_guard", default=None)
+
+
+class Guard:
+    """Guards the model calls of one run of an agent; for authors of adapters. Any thread may use it.
+
+    `prices` override the list prices. If it `emits`, replies go to the stream of the current task, numbered from
+    `turns` + 1; create it on that task's event loop. Inside `with guard:`, `Guard.current()` returns it.
+    """
+
+    def __init__(self, *, prices: Budget | None = None, emits: bool = False, turns: int = 0) -> None:
+        self.refusal: Exception | None = None
+        """The `OverBudget` or `BadReply` that ended the latest call, for frameworks that swallow errors."""
+        self._prices = prices
+        self._replies = Replies() if emits else None
+        self._turns = count(turns + 1)
+
+    @staticmethod
+    def current() -> Guard | None:
+        """Return the guard of the run that the calling code belongs to, such as an agent inside a tool."""
+        return _current.get()
+
+    def __enter__(self) -> Self:
+        self._token = _current.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with suppress(ValueError):  # an async generator is closed in another context
+            _current.reset(self._token)
+        if self._replies is not None:
+            self._replies.flush()
+
+    def emit(self, item: Plain) -> None:
+        """Add `item` to the task's stream, if this guard emits. Never blocks."""
+        if self._replies is not None:
+            self._replies.emit(item)
+
+    def call(  # all but two are optional keywords
+        self,
+        model: str,
+        messages: Sequence[ChatMessage],
+        *,
+        tools: Sequence[ToolSpec] = (),
+        url: str | None = None,
+        vendor: str | None = None,
+        max_tokens: int | None = None,
+        emits: bool = True,
+        turn: int | None = None,
+        waits: bool = True,
+    ) -> ModelCall:
+        """Return a call of `model`, which has not begun.
+
+        `messages` and `tools` serve to estimate its size, and for views. `url` or `vendor` select the list prices.
+        `max_tokens` is the agent's own limit, if it has one. Unless it `emits`, the reply stays out of the stream;
+        `turn` is its number there. Unless it `waits`, a rate limit is raised at once, so that a fallback takes over.
+        """
+        request = Request(tuple(messages), tuple(tools), max_tokens)
+        call = ModelCall(Target(model, url, vendor, self._prices), request, waits=waits, on_end=self._note_end)
+        if emits and self._replies is not None and not call._is_nested:
+            call._stream_to(self._replies, next(self._turns) if turn is None else turn)
+        return call
+
+    def _note_end(self, refusal: Exception | None) -> None:
+        self.refusal = refusal

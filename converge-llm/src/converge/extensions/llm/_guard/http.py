@@ -1,0 +1,255 @@
+"""`guarded`: the guard inside an HTTP client, for the calls that a task makes with a vendor's own library."""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from converge.app import GiveUp, attempt_state
+from converge.extensions.llm._budgets.reservation import is_charged
+from converge.extensions.llm._guard.guard import Guard
+from converge.extensions.llm._guard.wire import EventReader, WireRequest
+from converge.extensions.llm.errors import BadReply, ProviderError
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+    from types import ModuleType
+
+    from httpx2 import Request, Response
+
+    from converge.extensions.llm._agent.budget import Budget
+
+__all__ = ["guarded"]
+
+_Client = TypeVar("_Client")
+_LIBRARIES: Final = ("httpx", "httpx2")
+_BODY_HEADERS: Final = frozenset({"content-length", "content-encoding", "transfer-encoding"})
+
+
+def guarded(client: _Client, *, prices: Budget | None = None) -> _Client:
+    """Return `client`, a sync or async client of httpx or httpx2, with the guard around its model calls.
+
+    Give it to a vendor's library: `OpenAI(http_client=guarded(httpx2.Client()))`. It knows OpenAI's Chat Completions
+    and Responses, Anthropic's Messages and Gemini's `generateContent`. Other requests, and all requests outside a task,
+    pass unchanged. `prices` override the list prices.
+
+    A call that the guard refuses gets the status 402, and a reply that is not whole 502. A stream that breaks off
+    raises `BadReply` while it is read. Raises `TypeError` for another kind of client.
+    """
+    packages = [kind.__module__.partition(".")[0] for kind in type(client).__mro__]
+    name = next((package for package in packages if package in _LIBRARIES), None)
+    send = getattr(client, "send", None)
+    if name is None or send is None:
+        raise TypeError(f"guarded() takes a Client or AsyncClient of httpx or httpx2, not {type(client).__name__}")
+    guard = _send_async if inspect.iscoroutinefunction(send) else _send_blocking
+    vars(client)["send"] = partial(guard, importlib.import_module(name), prices, send)
+    return client
+
+
+class _Failed(Exception):  # never seen by a user
+    """A response with an error status, in the form that the guard knows from the vendors' libraries."""
+
+    def __init__(self, response: Response) -> None:
+        super().__init__(response.text)
+        self.response = response
+
+
+class _Exchange:
+    """One request that calls a model, and its response. It does no I/O."""
+
+    def __init__(self, httpx: ModuleType, prices: Budget | None, request: Request, wire: WireRequest) -> None:
+        self._httpx = httpx
+        self._request = request
+        self._wire = wire
+        self._asks_for_usage = wire.hides_usage
+        self._reader: EventReader | None = None  # while a stream has not ended
+        guard = Guard(prices=prices) if prices is not None else Guard.current() or Guard()
+        url = str(request.url.copy_with(query=None))  # a query may hold the key
+        self.call = guard.call(wire.model, wire.messages, url=url, max_tokens=wire.max_tokens, emits=False)
+
+    @staticmethod
+    def may_apply(request: Request) -> bool:
+        """Return whether `request` may be a model call that a task has yet to be charged for."""
+        is_model_call = request.method == "POST" and WireRequest.is_model_path(request.url.path)
+        return is_model_call and attempt_state() is not None and not is_charged()
+
+    def request(self) -> Request:
+        """Return the request of this attempt."""
+        given = self._request
+        content = self._wire.changed(self.call.max_tokens, asks_for_usage=self._asks_for_usage)
+        if content is None:
+            return given
+        headers = _without_body_headers(given)
+        made: Request = self._httpx.Request("POST", given.url, headers=headers, content=content)
+        made.extensions = given.extensions
+        return made
+
+    def is_stream(self, response: Response) -> bool:
+        """Return whether `response` is a stream of events, which is passed on as it arrives."""
+        return response.is_success and "event-stream" in response.headers.get("content-type", "")
+
+    def take(self, response: Response) -> bool:
+        """Charge and check a response that has been read. Return False to ask for another request at once."""
+        if self._asks_for_usage and response.status_code in (400, 422) and "stream_options" in response.text:
+            self._asks_for_usage = False
+            return False
+        if not response.is_success:
+            raise _Failed(response)
+        if self.is_stream(response):  # which the caller reads in one piece
+            reader = EventReader(self._wire, drops_usage=False)
+            reader.feed(response.content + b"\n\n")
+            self.call.finish(reader.reply())
+        else:
+            self.call.finish(self._wire.reply(response.content))
+        return True
+
+    def streamed(self, response: Response, stream: object) -> Response:
+        """Return `response` with the body `stream`, which calls `pass_on`."""
+        self._reader = EventReader(self._wire, drops_usage=self._asks_for_usage)
+        headers = _without_body_headers(response)
+        made: Response = self._httpx.Response(response.status_code, headers=headers, stream=stream)
+        made.request = self._request
+        made.extensions = response.extensions
+        return made
+
+    def pass_on(self, data: bytes | None) -> Iterator[bytes]:
+        """Yield the events that `data` completes; None is the end. A library stops reading at the last event."""
+        if (reader := self._reader) is None:
+            return
+        for event, text in reader.feed(b"\n\n" if data is None else data):
+            if text is None:
+                self._finish()
+            else:
+                self.call.add_text(text)
+            yield event
+        if data is None:
+            self._finish()
+
+    def _finish(self) -> None:
+        reader, self._reader = self._reader, None
+        if reader is not None:
+            self.call.finish(reader.reply())
+
+    def refused(self, error: Exception) -> Response:
+        """Return `error` as a response. A library would retry an exception, and report a connection error."""
+        if isinstance(error, _Failed):
+            return error.response
+        status = 402 if isinstance(error, GiveUp) else getattr(error, "status", None) or 502
+        body = {"error": {"type": type(error).__name__, "message": str(error)}}
+        made: Response = self._httpx.Response(status, json=body, headers={"x-should-retry": "false"})
+        made.request = self._request
+        return made
+
+
+def _without_body_headers(message: Request | Response) -> list[tuple[str, str]]:
+    return [(name, value) for name, value in message.headers.multi_items() if name.lower() not in _BODY_HEADERS]
+
+
+async def _send_async(
+    httpx: ModuleType, prices: Budget | None, send: Callable[..., Awaitable[Response]], request: Request, **options: Any
+) -> Response:
+    wire = WireRequest.parse(request.url.path, await request.aread()) if _Exchange.may_apply(request) else None
+    if wire is None:
+        return await send(request, **options)
+    exchange = _Exchange(httpx, prices, request, wire)
+
+    async def attempt() -> Response:
+        while True:
+            response = await send(exchange.request(), **options)
+            if options.get("stream") and exchange.is_stream(response):
+                exchange.call._keep_open()
+                return exchange.streamed(response, _streams(httpx)[0](exchange, response))
+            try:
+                await response.aread()
+            finally:
+                await response.aclose()
+            if exchange.take(response):
+                return response
+
+    try:
+        return await exchange.call.run(attempt)
+    except (_Failed, GiveUp, ProviderError) as error:
+        return exchange.refused(error)
+
+
+def _send_blocking(
+    httpx: ModuleType, prices: Budget | None, send: Callable[..., Response], request: Request, **options: Any
+) -> Response:
+    wire = WireRequest.parse(request.url.path, request.read()) if _Exchange.may_apply(request) else None
+    if wire is None:
+        return send(request, **options)
+    exchange = _Exchange(httpx, prices, request, wire)
+
+    def attempt() -> Response:
+        while True:
+            response = send(exchange.request(), **options)
+            if options.get("stream") and exchange.is_stream(response):
+                exchange.call._keep_open()
+                return exchange.streamed(response, _streams(httpx)[1](exchange, response))
+            try:
+                response.read()
+            finally:
+                response.close()
+            if exchange.take(response):
+                return response
+
+    try:
+        return exchange.call.run_blocking(attempt)
+    except (_Failed, GiveUp, ProviderError) as error:
+        return exchange.refused(error)
+
+
+@cache
+def _streams(httpx: Any) -> tuple[type[Any], type[Any]]:  # noqa: ANN401  # one of two modules
+    """Return the classes of an async and a sync body, which end the attempt when they are closed."""
+
+    class Body:
+        def __init__(self, exchange: _Exchange, response: Response) -> None:
+            self._exchange = exchange
+            self._response = response
+            self._error: BaseException | None = None
+
+        def _broken(self, error: Exception) -> Exception:
+            is_cut = isinstance(error, httpx.TransportError) and not isinstance(error, httpx.TimeoutException)
+            self._error = BadReply(f"the reply broke off: {error}") if is_cut else error
+            return self._error
+
+    class AsyncBody(Body, httpx.AsyncByteStream):  # type: ignore[misc]  # the base is that of the caller's library
+        async def __aiter__(self) -> AsyncIterator[bytes]:
+            try:
+                async for data in self._response.aiter_bytes():
+                    for event in self._exchange.pass_on(data):
+                        yield event
+                for event in self._exchange.pass_on(None):
+                    yield event
+            except Exception as error:  # noqa: BLE001  # raised again
+                broken = self._broken(error)
+                await self.aclose()
+                raise broken from None
+
+        async def aclose(self) -> None:
+            try:
+                await self._exchange.call.__aexit__(None, self._error, None)
+            finally:
+                await self._response.aclose()
+
+    class SyncBody(Body, httpx.SyncByteStream):  # type: ignore[misc]  # as above
+        def __iter__(self) -> Iterator[bytes]:
+            try:
+                for data in self._response.iter_bytes():
+                    yield from self._exchange.pass_on(data)
+                yield from self._exchange.pass_on(None)
+            except Exception as error:  # noqa: BLE001  # raised again
+                broken = self._broken(error)
+                self.close()
+                raise broken from None
+
+        def close(self) -> None:
+            try:
+                self._exchange.call.__exit__(None, self._error, None)
+            finally:
+                self._response.close()
+
+    return AsyncBody, SyncBody

@@ -1,0 +1,85 @@
+"""Writing the replies of a run to its task's stream, from any thread."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import deque
+from contextlib import suppress
+from contextvars import Context, copy_context
+from typing import Final
+
+from attrs import Factory, define
+
+from converge.app import emit
+from converge.core.plain import Plain
+
+__all__ = ["Replies", "StreamedReply"]
+
+_PIECE_CHARS: Final = 16_384
+
+
+@define(eq=False)
+class StreamedReply:
+    """What one attempt has yet to emit."""
+
+    items: deque[Plain] = Factory(deque)
+    has_ended: bool = False
+
+
+class Replies:
+    """Emits one reply after the other, so that parallel ones do not mix. Create it on the task's event loop."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._loop_thread = threading.current_thread()
+        self._lock = threading.RLock()
+        self._open: deque[StreamedReply] = deque()  # only the first one emits
+        self._due: deque[tuple[Context, Plain]] = deque()  # the context tells a step from a body that is replayed
+
+    def begin(self, turn: int) -> StreamedReply:
+        """Start a reply. A repeated `turn` tells readers to drop the text that it had."""
+        reply = StreamedReply(deque([{"type": "turn", "turn": turn}]))
+        with self._lock:
+            self._open.append(reply)
+            self._advance()
+        return reply
+
+    def add_text(self, reply: StreamedReply, text: str) -> None:
+        """Add a piece of `reply`."""
+        text = text.encode(errors="replace").decode()  # half of a surrogate pair cannot be stored
+        with self._lock:
+            for start in range(0, len(text), _PIECE_CHARS):
+                reply.items.append({"type": "text", "text": text[start : start + _PIECE_CHARS]})
+            self._advance()
+
+    def end(self, reply: StreamedReply) -> None:
+        """End `reply`, so that the next one is emitted."""
+        with self._lock:
+            reply.has_ended = True
+            self._advance()
+
+    def emit(self, item: Plain) -> None:
+        """Add `item` without waiting for the event loop, which the caller may be blocking."""
+        self._due.append((copy_context(), item))
+        if threading.current_thread() is self._loop_thread:
+            self.flush()
+        else:
+            with suppress(RuntimeError):  # the event loop has ended, and the task with it
+                self._loop.call_soon_threadsafe(self.flush)
+
+    def flush(self) -> None:
+        """Pass on what other threads have added. Call it on the event loop."""
+        while self._due:
+            context, item = self._due.popleft()
+            with suppress(ValueError):  # the stream is full, which fails the attempt at its end
+                context.run(emit, item)
+
+    def _advance(self) -> None:
+        while self._open:
+            first = self._open[0]
+            while first.items:
+                self.emit(first.items.popleft())
+            if not first.has_ended:
+                return
+            self._open.popleft()

@@ -1,0 +1,211 @@
+"""The vendors' HTTP APIs as the guard reads them: which requests call a model, and what their replies used."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from attrs import evolve, frozen
+
+from converge.extensions.llm._providers.anthropic import _MessageStream, _reply_of
+from converge.extensions.llm._providers.completions import CompletionStream, completion_reply, dicts_in
+from converge.extensions.llm._providers.responses import ResponseStream, response_reply
+from converge.extensions.llm._providers.vendor_errors import error_in_reply
+from converge.extensions.llm.chat import Attachment, ChatMessage, Reply, Usage
+from converge.extensions.llm.errors import BadReply
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from converge.extensions.llm._providers.vendor import StreamParser
+
+__all__ = ["EventReader", "WireRequest"]
+
+_PATH: Final = re.compile(
+    r"/(?:(?P<chat>chat/completions)|(?P<responses>responses)|(?P<messages>messages)"
+    r"|models/(?P<gemini>[^/:]+):(?:generateContent|streamGenerateContent))$"
+)
+_LIMITS: Final = {
+    "chat": ("max_completion_tokens", "max_tokens"),
+    "responses": ("max_output_tokens",),
+    "messages": ("max_tokens",),
+    "gemini": ("maxOutputTokens",),
+}
+_BASE64: Final = re.compile(r"[A-Za-z0-9+/_-]{4000,}")  # a file, which costs far fewer tokens than its text would
+_EVENT_END: Final = re.compile(rb"\r?\n\r?\n")
+_LAST_EVENTS: Final = frozenset({"message_stop", "response.completed", "response.incomplete", "response.failed"})
+_FILTERED: Final = re.compile(rb'"(?:finish_|stop_)?reason":\s*"(?:content_filter|refusal)"')
+_GEMINI_FINISH: Final = {"STOP": "stop", "MAX_TOKENS": "length", "MALFORMED_FUNCTION_CALL": "invalid", "": ""}
+
+
+@frozen
+class WireRequest:
+    """A request that calls `model` through `api`: "chat", "responses", "messages" or "gemini"."""
+
+    api: str
+    model: str
+    body: dict[str, Any]
+    is_stream: bool
+
+    @classmethod
+    def is_model_path(cls, path: str) -> bool:
+        """Return whether a POST to `path` may call a model."""
+        return _PATH.search(path) is not None
+
+    @classmethod
+    def parse(cls, path: str, content: bytes) -> Self | None:
+        """Return the model call that a POST makes, or None for any other request."""
+        found = _PATH.search(path)
+        try:
+            body = json.loads(content)
+        except ValueError:
+            return None
+        if found is None or found.lastgroup is None or not isinstance(body, dict):
+            return None
+        model = found["gemini"] or body.get("model")
+        if not isinstance(model, str):
+            return None
+        return cls(found.lastgroup, model, body, bool(body.get("stream")) or path.endswith("streamGenerateContent"))
+
+    @property
+    def messages(self) -> list[ChatMessage]:
+        """The whole request as one message, for an estimate of its size."""
+        text, files = _BASE64.subn("", json.dumps(self.body, ensure_ascii=False))
+        return [ChatMessage("user", text, attachments=(Attachment(b"", "image/png"),) * files)]
+
+    @property
+    def max_tokens(self) -> int | None:
+        """The caller's own limit."""
+        limits = (self._settings.get(name) for name in _LIMITS[self.api])
+        return next((limit for limit in limits if type(limit) is int), None)
+
+    @property
+    def hides_usage(self) -> bool:
+        """Whether its stream would not say what it used."""
+        return self.api == "chat" and self.is_stream and "stream_options" not in self.body
+
+    def changed(self, max_tokens: int | None, *, asks_for_usage: bool) -> bytes | None:
+        """Return the body with this limit, or None if it stays as it is."""
+        body = dict(self.body)
+        if asks_for_usage:
+            body["stream_options"] = {"include_usage": True}
+        if max_tokens != self.max_tokens:
+            names = _LIMITS[self.api]
+            limit = {next((name for name in names if self._settings.get(name)), names[0]): max_tokens}
+            body |= {"generationConfig": self._settings | limit} if self.api == "gemini" else limit
+        return None if body == self.body else json.dumps(body).encode()
+
+    def reply(self, content: bytes) -> Reply:
+        """Parse a response that is not a stream of events. Raises `ProviderError`."""
+        try:
+            body = json.loads(content)
+        except ValueError:
+            raise BadReply(f"{self.model}: the reply is not JSON: {content!r:.100}") from None
+        if self.api == "gemini":
+            parser = _GeminiStream()
+            for chunk in dicts_in(body if isinstance(body, list) else [body]):
+                parser.add(chunk)
+            return parser.reply()
+        if not isinstance(body, dict):
+            raise BadReply(f"{self.model}: the reply does not follow the API: {content!r:.100}")
+        if body.get("error"):
+            raise error_in_reply(body["error"], asked=self.model, key=None)
+        if self.api == "chat":
+            return _as_written(completion_reply(body, asked=self.model), content)
+        if self.api == "responses" and self.body.get("background"):  # its result is fetched by another request
+            return Reply("")
+        if self.api == "responses":
+            return _as_written(response_reply(body, asked=self.model, key=None), content)
+        blocks = dicts_in(body.get("content"))
+        return _as_written(
+            _reply_of(blocks, body.get("stop_reason"), body.get("usage"), body.get("model", "")), content
+        )
+
+    def stream_parser(self) -> StreamParser:
+        """Return a parser for the events of its response."""
+        if self.api == "chat":
+            return CompletionStream(asked=self.model)
+        if self.api == "responses":
+            return ResponseStream(asked=self.model, key=None)
+        return _MessageStream(asked=self.model) if self.api == "messages" else _GeminiStream()
+
+    @property
+    def _settings(self) -> dict[str, Any]:
+        return (self.body.get("generationConfig") or {}) if self.api == "gemini" else self.body
+
+
+class EventReader:
+    """Reads the server-sent events of a reply. If it `drops_usage`, the caller has not asked for the last chunk."""
+
+    def __init__(self, request: WireRequest, *, drops_usage: bool) -> None:
+        self._model = request.model
+        self._parser = request.stream_parser()
+        self._drops_usage = drops_usage
+        self._unread = b""
+        self._filtered = b""  # the event in which a content filter ended the reply
+
+    def feed(self, data: bytes) -> list[tuple[bytes, str | None]]:
+        """Return each event that `data` completes, with its text; None marks the end. Raises `ProviderError`."""
+        *events, self._unread = _EVENT_END.split(self._unread + data)
+        return [read for event in events if (read := self._read(event)) is not None]
+
+    def reply(self) -> Reply:
+        """Return the reply. Raises `BadReply` if the stream ended early."""
+        return _as_written(self._parser.reply(), self._filtered)
+
+    def _read(self, event: bytes) -> tuple[bytes, str | None] | None:
+        if not event.strip():
+            return None
+        data = b"\n".join(line[5:].strip() for line in event.splitlines() if line.startswith(b"data:"))
+        if data == b"[DONE]":
+            return event + b"\n\n", None
+        try:
+            chunk = json.loads(data) if data else {}
+        except ValueError:
+            raise BadReply(f"{self._model}: the reply broke off in an event: {data!r:.100}") from None
+        if not isinstance(chunk, dict):
+            return event + b"\n\n", ""
+        if chunk.get("error"):
+            raise error_in_reply(chunk["error"], asked=self._model, key=None)
+        text = self._parser.add(chunk)
+        if _FILTERED.search(data):
+            self._filtered = data
+        if self._drops_usage and chunk.get("usage") and not chunk.get("choices"):
+            return None
+        return event + b"\n\n", None if chunk.get("type") in _LAST_EVENTS else text
+
+
+def _as_written(reply: Reply, content: bytes) -> Reply:
+    """Return `reply` as whole if only a provider could not use it: a model's own refusal, or a hosted tool's turn."""
+    is_whole = reply.finish == "invalid" or (reply.finish == "refused" and not _FILTERED.search(content))
+    return evolve(reply, finish="stop") if is_whole else reply
+
+
+class _GeminiStream:
+    """Builds a reply from the chunks of Gemini's `generateContent`, as far as the guard needs it."""
+
+    def __init__(self) -> None:
+        self._pieces: list[str] = []
+        self._reason = ""
+        self._model = ""
+        self._usage: dict[str, int] = {}
+
+    def add(self, event: Mapping[str, Any]) -> str:
+        self._usage = event.get("usageMetadata") or self._usage
+        self._model = event.get("modelVersion") or self._model
+        (candidate, *_) = dicts_in(event.get("candidates")) or [{}]
+        blocked = (event.get("promptFeedback") or {}).get("blockReason")
+        self._reason = candidate.get("finishReason") or blocked or self._reason
+        parts = dicts_in((candidate.get("content") or {}).get("parts"))
+        self._pieces.append("".join(part.get("text", "") for part in parts if not part.get("thought")))
+        return self._pieces[-1]
+
+    def reply(self) -> Reply:
+        count = self._usage.get
+        usage = Usage(
+            count("promptTokenCount", 0) + count("toolUsePromptTokenCount", 0),
+            count("candidatesTokenCount", 0) + count("thoughtsTokenCount", 0),
+            cached_tokens=count("cachedContentTokenCount", 0),
+        )
+        return Reply("".join(self._pieces), (), usage, self._model, _GEMINI_FINISH.get(self._reason, "refused"))
