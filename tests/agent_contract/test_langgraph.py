@@ -1,0 +1,18 @@
+"""A LangChain agent, which is a LangGraph graph, keeps the contract of agents."""
+
+from langchain.agents import create_agent
+from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain_openai import ChatOpenAI
+
+from converge.extensions.llm.testing import AgentContract
+
+
+class TestLangGraph(AgentContract):
+    def build(self, url, instructions, tools, needs_approval):
+        model = ChatOpenAI(model="gpt-4o-mini", base_url=url, api_key="key")
+        asks = {name: {"allowed_decisions": ["approve", "reject"]} for name in needs_approval}
+        middleware = [HumanInTheLoopMiddleware(asks)] if asks else []
+        return create_agent(model, tools, system_prompt=instructions, middleware=middleware)
+
+    async def run_alone(self, agent, prompt):
+        return (await agent.ainvoke({"messages": [("user", prompt)]}))["messages"][-1].text

@@ -1,0 +1,42 @@
+"""`LLMAgent` keeps the contract of agents."""
+
+import inspect
+import json
+
+from converge.core.tools import tool
+from converge.extensions.llm import ChatMessage, LLMAgent, OpenAIProvider, ToolSpec
+from converge.extensions.llm.testing import AgentContract
+
+
+class TestLLMAgent(AgentContract):
+    def build(self, url, instructions, tools, needs_approval):
+        return OpenAIProvider("key", "gpt-4o-mini", base_url=url), instructions, tools, needs_approval
+
+    def add(self, app, name, agent, **options):
+        provider, instructions, tools, names = agent
+
+        class Clerk(LLMAgent):
+            needs_approval = tuple(f"InvokeTool:{each}" for each in names)
+
+        return app.add(name, Clerk, provider, instructions, tools=[*map(tool, tools)], **options)
+
+    async def run_alone(self, agent, prompt):
+        """An `LLMAgent` runs only as a worker, so this is a plain loop around its provider."""
+        provider, instructions, tools, _ = agent
+        functions = {each.__name__: each for each in tools}
+        specs = [ToolSpec(each.name, each.description, each.parameters) for each in map(tool, tools)]
+        specs.sort(key=lambda spec: spec.name)
+        messages = [ChatMessage("system", instructions), ChatMessage("user", prompt)]
+        while (reply := await provider.complete(messages, tools=specs, max_output_tokens=4096)).tool_calls:
+            messages.append(reply.to_message())
+            for call in reply.tool_calls:
+                result = functions[call.name](**call.arguments)
+                result = await result if inspect.isawaitable(result) else result
+                messages.append(ChatMessage("tool", json.dumps(result), tool_call_id=call.id))
+        return reply.text
+
+    def comparable(self, request):
+        """`LLMAgent` tells the model how to say that it cannot do a task."""
+        system, *others = request["messages"]
+        instructions = system["content"].partition("\n\nIf you cannot do the task")[0]
+        return super().comparable(request) | {"messages": [system | {"content": instructions}, *others]}

@@ -1,0 +1,17 @@
+"""A Pydantic AI agent keeps the contract of agents."""
+
+from pydantic_ai import Agent, Tool
+from pydantic_ai.models.openai import OpenAIChatModel
+from pydantic_ai.providers.openai import OpenAIProvider
+
+from converge.extensions.llm.testing import AgentContract
+
+
+class TestPydanticAI(AgentContract):
+    def build(self, url, instructions, tools, needs_approval):
+        model = OpenAIChatModel("gpt-4o-mini", provider=OpenAIProvider(base_url=url, api_key="key"))
+        tools = [Tool(each, requires_approval=each.__name__ in needs_approval) for each in tools]
+        return Agent(model, instructions=instructions, tools=tools)
+
+    async def run_alone(self, agent, prompt):
+        return (await agent.run(prompt)).output
