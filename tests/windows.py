@@ -100,6 +100,7 @@ NEEDS = {
         core/test_public_names.py::test_all_is_*[converge.acp]
         core/test_public_names.py::test_all_is_*[converge.langgraph]
         core/test_public_names.py::test_all_is_*[converge.extensions.otel]
+        core/test_public_names.py::test_all_is_*[converge.openai_agents]
         core/test_public_names.py::test_all_is_*[converge.pydantic_ai]
     """,
     "fcntl or Unix sockets, which the examples in the docs use": """

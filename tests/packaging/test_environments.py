@@ -21,7 +21,8 @@ CORE, CLI, FILE, SQLITE = "converge-core", "converge-cli", "converge-storage-fil
 WEBSOCKET, OTEL, LLM, MCP = "converge-websocket", "converge-otel", "converge-llm", "converge-mcp"
 DASHBOARD = "converge-dashboard"
 A2A, LANGGRAPH, PYDANTIC_AI = "converge-a2a", "converge-langgraph", "converge-pydantic-ai"
-ADAPTERS = {A2A, LANGGRAPH, PYDANTIC_AI}
+OPENAI_AGENTS = "converge-openai-agents"
+ADAPTERS = {A2A, LANGGRAPH, OPENAI_AGENTS, PYDANTIC_AI}
 WHEEL: Mode = "wheel"
 EDITABLE: Mode = "editable"
 WAYS: dict[str, dict[str, Mode]] = {
@@ -35,6 +36,7 @@ WAYS: dict[str, dict[str, Mode]] = {
     "core and llm, wheels": {CORE: WHEEL, LLM: WHEEL},
     "core and a2a, wheels": {CORE: WHEEL, A2A: WHEEL},
     "core, llm and langgraph, wheels": {CORE: WHEEL, LLM: WHEEL, LANGGRAPH: WHEEL},
+    "core, llm and openai-agents, wheels": {CORE: WHEEL, LLM: WHEEL, OPENAI_AGENTS: WHEEL},
     "core, llm and pydantic-ai, wheels": {CORE: WHEEL, LLM: WHEEL, PYDANTIC_AI: WHEEL},
     "no adapters, only core a wheel": {name: EDITABLE for name in NAMES if name not in ADAPTERS} | {CORE: WHEEL},
     "all, wheels": dict.fromkeys(NAMES, WHEEL),
@@ -94,6 +96,7 @@ DOCUMENTED: dict[str, dict[str, str]] = {
     "converge-acp": {"converge.acp": "ACPAgent"},
     A2A: {"converge.a2a": "A2AAgent"},
     LANGGRAPH: {"converge.langgraph": "LangGraphAgent StoreCheckpointer"},
+    OPENAI_AGENTS: {"converge.openai_agents": "OpenAIAgent"},
     PYDANTIC_AI: {"converge.pydantic_ai": "PydanticAIAgent PydanticAIProvider"},
     DASHBOARD: {"converge.dashboard": ""},
     OTEL: {"converge.extensions.otel": "OpenTelemetry OpenTelemetryOptions"},

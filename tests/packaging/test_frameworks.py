@@ -14,6 +14,7 @@ FRAMEWORKS = {
     "a2a-sdk": "a2a",
     "langchain-core": "langchain_core",
     "langgraph": "langgraph",
+    "openai-agents": "agents",
     "pydantic-ai-slim": "pydantic_ai",
 }
 
@@ -59,7 +60,7 @@ from converge.cli.main import cli
 from converge.plugins import default_manager
 for arguments in (["--help"], ["plugins", "list"], ["a2a", "--help"]):
     cli(arguments, standalone_mode=False)
-for name in ("a2a", "langgraph", "pydantic-ai"):
+for name in ("a2a", "langgraph", "openai-agents", "pydantic-ai"):
     default_manager().find("agent", name)
 default_manager().find("llm_provider", "pydantic-ai")
 print("imported:", *sorted(sys.modules.keys() & sys.argv[1:]))

@@ -39,6 +39,7 @@ FORBIDDEN = [
     ("converge-mcp", "converge.extensions.mcp._tools", "converge.extensions.storage.memory"),
     ("converge-pydantic-ai", "converge.pydantic_ai._provider", "converge.langgraph._agent"),
     ("converge-langgraph", "converge.langgraph._agent", "converge.a2a._agent"),
+    ("converge-openai-agents", "converge.openai_agents._agent", "converge.pydantic_ai._agent"),
     ("converge-a2a", "converge.a2a._agent", "converge.mcp_server._http"),
 ]
 """Distribution, module, and what that module must not import."""

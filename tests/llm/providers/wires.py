@@ -5,6 +5,10 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
+from attrs import evolve
+
+from converge.extensions.llm.testing._completions import Completion, error_body, events, pieces
+
 if TYPE_CHECKING:
     from converge.testing.llm import Answer
 
@@ -19,7 +23,7 @@ class Wire:
         self.vendor = vendor
 
     def whole(self, answer: Answer) -> dict[str, Any]:
-        return _message(answer) if self.vendor == "anthropic" else _completion(answer, self.vendor)
+        return _message(answer) if self.vendor == "anthropic" else _completion(answer, self.vendor).whole()
 
     def events(self, answer: Answer) -> list[bytes]:
         if self.vendor == "ollama":
@@ -28,90 +32,35 @@ class Wire:
             return [
                 f"event: {event['type']}\ndata: {json.dumps(event)}\n\n".encode() for event in _message_events(answer)
             ]
-        chunks = [f"data: {json.dumps(chunk)}\n\n".encode() for chunk in _chunks(answer, self.vendor)]
-        return [*chunks, b"data: [DONE]\n\n"]
+        return events(_chunks(answer, self.vendor))
 
     def error(self, status: int, text: str) -> dict[str, Any]:
-        kind = {400: "invalid_request_error", 401: "authentication_error", 429: "rate_limit_error"}.get(
-            status, "api_error"
-        )
+        body = error_body(status, text)
+        kind = body["error"]["type"]
         if self.vendor == "anthropic":
             return {"type": "error", "error": {"type": kind, "message": text}}
         if self.vendor == "mistral":
             return {"object": "error", "message": text, "type": kind, "param": None, "code": str(status)}
-        return {"error": {"message": text, "type": kind, "param": None, "code": None}}
+        return body
 
 
-def pieces(text: str) -> list[str]:
-    """`text` in three parts, of which none is empty."""
-    third = max(1, -(-len(text) // 3))
-    return [text[start : start + third] for start in range(0, len(text), third)]
-
-
-def _id(vendor: str, place: int) -> str:
-    return f"abcdefg{place:02}" if vendor == "mistral" else f"call_{place}"
-
-
-def _calls(answer: Answer, vendor: str) -> list[dict[str, Any]]:
-    return [
-        {
-            "id": _id(vendor, place),
-            "type": "function",
-            "index": place,
-            "function": {"name": call.name, "arguments": json.dumps(call.arguments)},
-        }
+def _completion(answer: Answer, vendor: str) -> Completion:
+    calls = tuple(
+        (f"abcdefg{place:02}" if vendor == "mistral" else f"call_{place}", call.name, call.arguments)
         for place, call in enumerate(answer.calls)
-    ]
-
-
-def _usage(answer: Answer) -> dict[str, int]:
-    return {
-        "prompt_tokens": answer.input_tokens,
-        "completion_tokens": answer.output_tokens,
-        "total_tokens": answer.input_tokens + answer.output_tokens,
-    }
-
-
-def _completion(answer: Answer, vendor: str) -> dict[str, Any]:
-    message: dict[str, Any] = {"role": "assistant", "content": answer.text}
-    if answer.calls:
-        message["tool_calls"] = _calls(answer, vendor)
-    return {
-        "id": "chatcmpl-1",
-        "object": "chat.completion",
-        "created": 1_760_000_000,
-        "model": f"{vendor}-model-2026",
-        "choices": [{"index": 0, "message": message, "finish_reason": _finish(answer, vendor), "logprobs": None}],
-        "usage": _usage(answer),
-    }
-
-
-def _finish(answer: Answer, vendor: str) -> str:
-    return _OPENAI_FINISH[answer.finish]
+    )
+    finish = _OPENAI_FINISH[answer.finish]
+    return Completion(f"{vendor}-model-2026", answer.text, calls, finish, answer.input_tokens, answer.output_tokens)
 
 
 def _chunks(answer: Answer, vendor: str) -> list[dict[str, Any]]:
-    deltas: list[dict[str, Any]] = [{"role": "assistant", "content": ""}]
-    deltas += [{"content": piece} for piece in pieces(answer.text)]
-    for call in _calls(answer, vendor):
-        arguments = call["function"]["arguments"]
-        if vendor == "mistral":  # which sends calls whole
-            deltas.append({"content": "", "tool_calls": [call]})
-            continue
-        begun = {**call, "function": {"name": call["function"]["name"], "arguments": ""}}
-        deltas.append({"tool_calls": [begun]})
-        deltas += [
-            {"tool_calls": [{"index": call["index"], "function": {"arguments": part}}]} for part in pieces(arguments)
-        ]
-    frame = {"id": "chatcmpl-1", "object": "chat.completion.chunk", "created": 1_760_000_000}
-    frame["model"] = f"{vendor}-model-2026"
-    chunks: list[dict[str, Any]] = [
-        {**frame, "choices": [{"index": 0, "delta": delta, "finish_reason": None}]} for delta in deltas
-    ]
-    last = {**frame, "choices": [{"index": 0, "delta": {"content": ""}, "finish_reason": _finish(answer, vendor)}]}
-    if vendor == "mistral":  # which has the usage in the last chunk
-        return [*chunks, {**last, "usage": _usage(answer)}]
-    return [*chunks, last, {**frame, "choices": [], "usage": _usage(answer)}]
+    reply = _completion(answer, vendor)
+    if vendor != "mistral":
+        return reply.chunks()
+    # Mistral sends calls whole, and has the usage in the last chunk.
+    *text, last, _ = evolve(reply, calls=()).chunks()
+    calls = [reply.chunk({"content": "", "tool_calls": [call]}) for call in reply.tool_calls()]
+    return [*text, *calls, {**last, "usage": reply.usage()}]
 
 
 def _message(answer: Answer) -> dict[str, Any]:

@@ -8,7 +8,7 @@ import logging
 from contextlib import suppress
 from functools import partial
 from numbers import Real
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack, cast, overload
 from weakref import WeakValueDictionary
 
 from converge.app._durable.defaults import earlier_forms
@@ -16,13 +16,13 @@ from converge.app._durable.identity import Request
 from converge.app._durable.journal import current_journal
 from converge.app._endings import details_of, reason_of
 from converge.app._handle import AnswerFailed, Handle, LookedUp
-from converge.app._options import CallOptions, checked, with_options
+from converge.app._options import AgentOptions, CallOptions, attempt_constraints, checked, with_options
 from converge.app._replaying import current_replay
 from converge.app._replicas import TAKES_TICKETS, Replicas, take_ticket
 from converge.app._typed_function import AppFunction
 from converge.app._worker import BackgroundAgent, Worker
 from converge.application._registry import Registered
-from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC
+from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC, TASK_DEFAULTS
 from converge.core._exact_form import plain_inputs, plain_part
 from converge.core._task_text import call_text
 from converge.core._tool_schema import with_integers
@@ -178,18 +178,23 @@ class AppAgent(Registered):
 
     def __init__(self, client: Client, name: str, make: Callable[[Identity], Agent]) -> None:
         self.name, self._client, self._make = name, client, make
+        self.hidden: tuple[str, ...] = ()
+        """The inputs that it keeps from its model, as `App.add` was told."""
         self._options: CallOptions = {}
+        self._constraints: dict[str, Plain] = {}
         self._session: str | None = None
         self._has_sessions = True
         self._capability = name  # that its tasks require
 
-    def options(self, *, session: str | None = None, **options: Unpack[CallOptions]) -> Self:
+    def options(self, *, session: str | None = None, **options: Unpack[AgentOptions]) -> Self:
         """Return this agent with options for the tasks that it is given, as `TaskFunction.options` does.
 
         The tasks of one `session` run one after the other, across processes, and a model remembers the earlier ones.
+        `retries`, `timeout` and `budget` are those of `App.task`, and replace what `App.add` was given.
         """
         changed = copy.copy(self)
-        changed._options = self._options | checked(self.name, options)
+        changed._options = self._options | checked(self.name, options, AgentOptions)
+        changed._constraints = self._constraints | attempt_constraints(self.name, options)
         if session is not None:
             check_text(session, f"{self.name}: the session")
             if not self._has_sessions:
@@ -197,8 +202,26 @@ class AppAgent(Registered):
             changed._session = session
         return changed
 
-    def returning(self, kind: type[_T], /) -> TypedAgent[_T]:
-        """Return this agent with results of the type `kind`, whose JSON schema its tasks get as `outputs`."""
+    def _declare(self, defaults: Mapping[str, object], hidden: object) -> None:
+        """Take the defaults of its tasks and its hidden inputs, and publish them for those who submit by name."""
+        self._constraints = attempt_constraints(self.name, defaults)
+        if isinstance(hidden, list | tuple | set | frozenset):  # a class may mean something else by that word
+            self.hidden = tuple(sorted(name for name in hidden if isinstance(name, str)))
+        published = {TASK_DEFAULTS: self._constraints, "hidden_inputs": [*self.hidden]}
+        self._published = {key: value for key, value in published.items() if value}
+
+    @overload
+    def returning(self, kind: type[_T], /) -> TypedAgent[_T]: ...
+    @overload
+    def returning(self, kind: dict[str, Plain], /) -> TypedAgent[Any]: ...
+
+    def returning(self, kind: type[_T] | dict[str, Plain], /) -> TypedAgent[Any]:
+        """Return this agent with results of the type `kind`, whose JSON schema its tasks get as `outputs`.
+
+        If `kind` is a JSON schema itself, the results stay plain data.
+        """
+        if isinstance(kind, dict):
+            return TypedAgent(self, kind, plain_part)
         return TypedAgent(self, value_schema(kind), partial(self._typed_result, kind, ValueType(kind)))
 
     def _typed_result(self, kind: type[_T], value_type: ValueType, result: Plain) -> _T:
@@ -237,8 +260,8 @@ class AppAgent(Registered):
     def agent(self, identity: Identity) -> Agent:
         """Create the agent with this identity, and its name as a capability."""
         agent = self._make(identity)
-        if self.name not in agent.capabilities:
-            agent.capabilities.add(self.name)
+        if self._published or self.name not in agent.capabilities:
+            self._publish(agent)
         if isinstance(agent, Worker) and agent.durable:
             self._client.declare_steps(agent)
         return agent
@@ -256,8 +279,10 @@ class TypedAgent(Generic[R_co]):
 
     def __init__(self, agent: AppAgent, schema: dict[str, Plain] | None, convert: Callable[[Plain], R_co]) -> None:
         self._agent, self._schema, self._convert = agent, schema, convert
+        self.name = agent.name
+        self.hidden = agent.hidden
 
-    def options(self, *, session: str | None = None, **options: Unpack[CallOptions]) -> TypedAgent[R_co]:
+    def options(self, *, session: str | None = None, **options: Unpack[AgentOptions]) -> TypedAgent[R_co]:
         """Return this agent with options for its tasks."""
         return TypedAgent(self._agent.options(session=session, **options), self._schema, self._convert)
 
@@ -272,7 +297,7 @@ class TypedAgent(Generic[R_co]):
             objective=as_plain(objective, "the objective"),
             inputs={name: as_plain(value, f"the input {name!r}") for name, value in inputs.items()},
             outputs=self._schema,
-            constraints={"claim_ttl_sec": APP_CLAIM_TTL_SEC},
+            constraints={"claim_ttl_sec": APP_CLAIM_TTL_SEC, **agent._constraints},
             required_capabilities=[agent._capability],
             pool_id=agent._pool_id,
         )

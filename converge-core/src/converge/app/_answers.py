@@ -6,12 +6,12 @@ import asyncio
 import logging
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from converge.app._endings import details_of, reason_of
 from converge.app._writes import outlast_outage
 from converge.coordination._calls import ABSTAINED, FAILED, VOTE, Call, Calls
-from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC
+from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC, TASK_DEFAULTS
 from converge.coordination.approvals import Approvals, ApprovalState
 from converge.coordination.errors import TaskConflict
 from converge.core._budgets import inherit_budgets
@@ -76,6 +76,8 @@ class Answer:
         """Return the result of a task for the agent's name. After a takeover, the new holder finds the same task."""
         tasks, task = self._context.tasks, _task_for(self._call, capability)
         assert tasks is not None  # a worker has them
+        for offer in self._agent.capabilities:
+            task.constraints |= cast("dict[str, Plain]", offer.constraints.get(TASK_DEFAULTS, {}))
         with suppress(TaskConflict):  # another version of the agent has submitted it
             await self._on_store(partial(tasks.submit, task))
         (ended,) = await outlast_outage(task.id, partial(self._context.wait_for_tasks, [task.id]))

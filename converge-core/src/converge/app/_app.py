@@ -20,6 +20,7 @@ from converge.app._functions import TaskFunction
 from converge.app._hooks import TaskHooks
 from converge.app._member import Member
 from converge.app._opening import Opening
+from converge.app._options import ATTEMPT_OPTIONS
 from converge.app._pools import AppPool
 from converge.app._redefinition import is_interactive, is_redefinition
 from converge.app._schedule import Schedule
@@ -54,10 +55,12 @@ _STOP_TIMEOUT_SEC = 20.0
 
 
 class _NamedObject(Protocol):
-    """An agent of a framework. A class does not match, so a type checker still checks the arguments of one."""
+    """An agent of a framework. No class has all of this, so a type checker still checks the arguments of one."""
 
-    __dict__: dict[str, Any]  # rules out classes for pyright
-    name: Any  # and this does for mypy
+    __dict__: dict[str, Any]
+    name: Any
+
+    def __sizeof__(self) -> int: ...
 
 
 class _TaskDecorator(Protocol):
@@ -293,8 +296,11 @@ class App(Program):
         the keys of an `[[agents]]` entry: `app.add("support", "llm", provider="anthropic", tools=["search"])`. These
         are checked when the workers start; `tools` may also hold tool objects. An agent of another framework, such
         as a compiled LangGraph graph, is short for its plugin with `agent=`; `TypeError` if no plugin wraps it.
+        For such an agent, `retries`, `timeout` and `budget` are the defaults of its tasks, as in `task`.
         """
+        defaults: dict[str, object] = {}
         if (plugin := plugin_for(name, kind)) is not None:
+            defaults = {option: kwargs.pop(option) for option in ATTEMPT_OPTIONS if option in kwargs}
             kind, kwargs = plugin, {"agent": kind, **kwargs}
         if isinstance(kind, str):
             if args:
@@ -305,6 +311,7 @@ class App(Program):
             made._only_works = getattr(getattr(kind, "func", kind), "decide", None) is Worker.decide
             made._was_copied = not (isinstance(kind, type) and issubclass(kind, Member))
             made._has_sessions = not isinstance(kind, type) or issubclass(kind, Worker)
+        made._declare(defaults, kwargs.get("hidden"))
         caller, kind_name = sys._getframe(1), getattr(kind, "__qualname__", kind)
         is_again = self._kinds.get(name) == kind_name and is_interactive(caller.f_globals, caller.f_code)
         self._add(made, is_again=is_again)

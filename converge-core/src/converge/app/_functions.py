@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import os
 from datetime import timedelta
 from functools import cache, partial
@@ -20,7 +19,6 @@ from typing import (
     TypedDict,
     TypeVar,
     Unpack,
-    cast,
     overload,
 )
 
@@ -30,21 +28,19 @@ from converge.app._endings import GiveUp
 from converge.app._handle import Batch, Handle, LookedUp
 from converge.app._hooks import TaskHooks
 from converge.app._limits import Limit, defaults_of, index_constraints, limit_constraints
-from converge.app._options import CallOptions, checked, with_options
+from converge.app._options import CallOptions, attempt_constraints, check_number, checked, with_options
 from converge.app._processes import NotBegun, NotImportable, ProcessBatch, begin_in, call_in_process, reference_of
 from converge.app._replaying import current_replay
 from converge.app._schedule import Timetable
 from converge.app._typed_function import AppFunction, TypedFunction
 from converge.app._worker import Worker
 from converge.application._registry import Registered
-from converge.coordination._tasks.rules import DEFAULT_MAX_ATTEMPTS
 from converge.coordination._tasks.terms import APP_CLAIM_TTL_SEC
-from converge.core._budgets import check_budget
 from converge.core._digits import DIGITS
 from converge.core._shapes import PARAMETERS
 from converge.core._user_code import call_in_thread, call_user_code
 from converge.core.capability import Capability
-from converge.core.plain import MAX_INT, check, check_text
+from converge.core.plain import check, check_text
 from converge.core.task import Task
 from converge.core.tools import calling, current_call
 from converge.observability.tracing import get_current_traceparent, is_tracing
@@ -145,22 +141,15 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         self._options: CallOptions = {}
         self._client, self._concurrency, self._hooks = client, concurrency, TaskHooks()
         self._constraints: dict[str, Plain] = {"claim_ttl_sec": APP_CLAIM_TTL_SEC}
-        self._check("retries", retries, 0, int)
-        self._check("backoff", backoff, 0)
-        if retries:  # only failures use up retries; attempts lost with their worker, as in a deploy, do not
-            attempts = min(retries + DEFAULT_MAX_ATTEMPTS, MAX_INT)
-            self._constraints |= {"max_retries": retries, "max_attempts": attempts, "retry_backoff_sec": backoff}
-        elif backoff != 1.0:  # for a task that is submitted with retries of its own
-            self._constraints["retry_backoff_sec"] = backoff
-        if timeout is not None:
-            seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
-            self._check("timeout", seconds, 0.1)
-            self._constraints["timeout_sec"] = seconds
+        given = attempt_constraints(self.name, {"retries": retries, "timeout": timeout, "budget": budget})
+        check_number(self.name, "backoff", backoff, 0)
+        if not retries:
+            del given["max_retries"], given["max_attempts"], given["retry_backoff_sec"]
+        if retries or backoff != 1.0:  # a task may be submitted with retries of its own
+            given["retry_backoff_sec"] = backoff
+        self._constraints |= {name: value for name, value in given.items() if value is not None}
         if concurrency is not None:
-            self._check("concurrency", concurrency, 1, int)
-        if budget is not None:
-            check_budget(budget)
-            self._constraints["budget"] = {**budget}
+            check_number(self.name, "concurrency", concurrency, 1, int)
         if schedule is not None and concurrency == 1:
             limits = [*limits, Limit(running=1)]
         self._constraints |= limit_constraints(self.name, self.typed, limits) | index_constraints(
@@ -278,13 +267,6 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
             worker.durable = True
             self._client.declare_steps(worker)
         return worker
-
-    def _check(self, option: str, value: object, least: float, *kinds: type) -> None:
-        """Validate an option early, rather than when a task is submitted or run."""
-        is_number = isinstance(value, kinds or (int, float)) and not isinstance(value, bool)
-        if not is_number or not least <= cast("float", value) < math.inf:
-            what = "an int" if kinds else "a finite number of seconds"
-            raise ValueError(f"{self.name}: {option} must be {what} of at least {least}, not {value!r}")
 
     def _task(self, inputs: dict[str, Plain], key: str | None = None) -> Task:
         return Task(

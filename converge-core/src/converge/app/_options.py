@@ -2,21 +2,38 @@
 
 from __future__ import annotations
 
+import math
 import sys
+from copy import copy
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 from attrs import evolve
 
+from converge.coordination._tasks.rules import DEFAULT_MAX_ATTEMPTS
+from converge.core._budgets import check_budget
 from converge.core._exact_form import plain_inputs
-from converge.core.plain import MAX_INT, Plain, check_text
+from converge.core.plain import MAX_INT, Plain, check, check_text
 from converge.core.text import did_you_mean
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from converge.core.task import Task
 
-__all__ = ["CallOptions", "checked", "request_of", "seconds_of", "with_options"]
+__all__ = [
+    "ATTEMPT_OPTIONS",
+    "AgentOptions",
+    "CallOptions",
+    "attempt_constraints",
+    "check_number",
+    "checked",
+    "request_of",
+    "seconds_of",
+    "with_options",
+]
 
+ATTEMPT_OPTIONS = ("retries", "timeout", "budget")
 _LONGEST_DEADLINE_SEC = 1e9  # 31 years: a larger number is a Unix time
 
 
@@ -35,9 +52,46 @@ class CallOptions(TypedDict, total=False):
     """Whether the task goes on when its parent, or the wait for it, is cancelled."""
 
 
-def checked(name: str, options: CallOptions) -> CallOptions:
-    """Return `options`. Raises `TypeError` or `ValueError` for one that is unknown or invalid."""
-    known = CallOptions.__annotations__
+class AgentOptions(CallOptions, total=False):
+    """The options of `AppAgent.options`. Those that a call does not have mean what they do in `App.task`."""
+
+    retries: int
+    timeout: float | timedelta | None
+    budget: dict[str, float] | None
+
+
+def attempt_constraints(name: str, options: Mapping[str, object]) -> dict[str, Plain]:
+    """Return the constraints for those of `ATTEMPT_OPTIONS` that `options` has. Raises `ValueError` for a bad one."""
+    constraints: dict[str, Any] = {}
+    if "retries" in options:
+        check_number(name, "retries", retries := options["retries"], 0, int)
+        # Only failures use up retries; attempts lost with their worker, as in a deploy, do not.
+        attempts = min(cast("int", retries) + DEFAULT_MAX_ATTEMPTS, MAX_INT)
+        constraints |= {"max_retries": retries, "max_attempts": attempts, "retry_backoff_sec": 1.0}
+    if "timeout" in options:
+        timeout = options["timeout"]
+        constraints["timeout_sec"] = seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+        if seconds is not None:
+            check_number(name, "timeout", seconds, 0.1)
+    if "budget" in options:
+        if (budget := options["budget"]) is not None:
+            check_budget(budget)
+        constraints["budget"] = copy(budget)
+    check(constraints, name)
+    return constraints
+
+
+def check_number(name: str, option: str, value: object, least: float, *kinds: type) -> None:
+    """Validate an option early, rather than when a task is submitted or run."""
+    is_number = isinstance(value, kinds or (int, float)) and not isinstance(value, bool)
+    if not is_number or not least <= cast("float", value) < math.inf:
+        what = "an int" if kinds else "a finite number of seconds"
+        raise ValueError(f"{name}: {option} must be {what} of at least {least}, not {value!r}")
+
+
+def checked(name: str, options: CallOptions, form: type = CallOptions) -> CallOptions:
+    """Return `options`. Raises `TypeError` or `ValueError` for one that `form` does not have, or that is invalid."""
+    known = form.__annotations__
     for option in options.keys() - known.keys():
         hint = did_you_mean(option, known) or f" There are {', '.join(known)}."
         raise TypeError(f"{name}.options() has no option {option!r}.{hint}")

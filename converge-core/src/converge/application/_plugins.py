@@ -193,6 +193,8 @@ class ConfiguredPlugins:
         for name in config.capabilities:
             if name not in agent.capabilities:  # else it would lose its constraints
                 agent.capabilities.add(Capability(name))
+        if isinstance(config, ProgramAgent) and config.source._published:
+            config.source._publish(agent)
         if isinstance(config, ProgramAgent) and config.source._tools:
             agent.tools = (*agent.tools, *config.source._tools)
         return agent

@@ -5,7 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from attrs import evolve
+
 from converge.application._project import find_config, module_of
+from converge.core.capability import Capability
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -30,6 +33,8 @@ class Registered:
     _entry: Mapping[str, Any] = {}
     """Keys of its `[[agents]]` entry. With `use`, that plugin makes the agent."""
     _tools: Sequence[Tool] = ()
+    _published: Mapping[str, Any] = {}
+    """The constraints of the capability that has its name, if a plugin or a class makes the agent."""
     _only_works = False
     """Whether it does nothing but tasks, so that more copies of it add capacity and nothing else."""
     _was_copied = False
@@ -55,6 +60,11 @@ class Registered:
     def agent(self, identity: Identity) -> Agent:
         """Create the agent with this identity."""
         raise NotImplementedError
+
+    def _publish(self, agent: Agent) -> None:
+        """Give `agent` the capability of this name, with `_published` among its constraints."""
+        own = next((each for each in agent.capabilities if each.name == self.name), Capability(self.name))
+        agent.capabilities.add(evolve(own, constraints={**own.constraints, **self._published}))
 
 
 class Program:

@@ -5,12 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
-from attrs import field, frozen, validators
+from attrs import asdict, field, frozen, validators
 
 from converge.app import Worker
 from converge.application import import_object
 from converge.core.decisions import Decision, SubmitBid, Vote
+from converge.core.store import versioned
 from converge.extensions.llm import Budget
+from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -30,13 +32,17 @@ class _Options:
     concurrency: int = field(default=1, validator=validators.ge(1))
     input_price: float = 0.0
     output_price: float = 0.0
+    hidden: list[str] = field(factory=list)
+    config: dict[str, Any] | None = None
+    context: Any = None
 
 
 class LangGraphAgent(Worker):
     """Runs the compiled graph `agent` for each task, and resumes it from its last finished node.
 
     It works on `concurrency` tasks at a time. `input_price` and `output_price`, per million tokens, replace the list
-    prices of its models. Raises `ConfigError` for a graph with static breakpoints or a persistent checkpointer.
+    prices of its models. `config` and `context` are those of `invoke`. The inputs that `hidden` names go into no
+    message. Raises `ConfigError` for a graph with static breakpoints or a persistent checkpointer.
     """
 
     converge_options: ClassVar[type[_Options]] = _Options
@@ -47,13 +53,8 @@ class LangGraphAgent(Worker):
     @classmethod
     def from_options(cls, options: _Options, *, identity: Identity, config_folder: Path = Path()) -> Self:
         """The agent of a config file, in which `agent` is `module:name`."""
-        return cls(
-            identity,
-            import_object(options.agent, config_folder) if isinstance(options.agent, str) else options.agent,
-            concurrency=options.concurrency,
-            input_price=options.input_price,
-            output_price=options.output_price,
-        )
+        agent = import_object(options.agent, config_folder) if isinstance(options.agent, str) else options.agent
+        return cls(identity, **asdict(options, recurse=False) | {"agent": agent})
 
     def __init__(
         self,
@@ -63,19 +64,43 @@ class LangGraphAgent(Worker):
         concurrency: int = 1,
         input_price: float = 0.0,
         output_price: float = 0.0,
+        hidden: Collection[str] = (),
+        config: dict[str, Any] | None = None,
+        context: object = None,
     ) -> None:
         from converge.langgraph._job import checked_graph
+        from converge.langgraph._models import install
         from converge.langgraph._values import can_answer
 
         super().__init__(identity)
         self.concurrency = concurrency
-        self._graph = checked_graph(agent)
+        self._graph = checked_graph(agent) if config is None else checked_graph(agent).with_config(**config)
+        if isinstance(hidden, str) or "messages" in hidden:
+            raise ConfigError("hidden", f"{hidden!r} must be a list of the names of inputs, without 'messages'")
+        if "thread_id" in (config or {}) | (config or {}).get("configurable", {}):
+            raise ConfigError("config", "a thread_id cannot be set; each task or session has a thread of its own")
+        self._hidden = hidden
+        self._run_context = context
+        self._unmetered: set[object] = set()
         self._prices = Budget(input_price=input_price, output_price=output_price)
         kinds = {Vote: "vote", SubmitBid: "bid"}
         self.answers_by_task = [each for each in self.answers_by_task if can_answer(self._graph, kinds[each])]
+        install()
 
     async def work(self, task: Task) -> Plain:
         """Run the graph on `task`, and return its result."""
         from converge.langgraph._job import run_task
+        from converge.langgraph._store import LongTermStore
 
-        return await run_task(self._graph, task, self._prices, lambda: self.context.is_draining)
+        graph, store = self._graph, self.context.store
+        if graph.store is None and store is not None:
+            graph = graph.copy({"store": LongTermStore(versioned(store))})
+        return await run_task(
+            graph,
+            task,
+            self._hidden,
+            self._run_context,
+            self._prices,
+            self._unmetered,
+            lambda: self.context.is_draining,
+        )

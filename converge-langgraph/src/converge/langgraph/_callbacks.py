@@ -8,29 +8,24 @@ import json
 import re
 import threading
 from collections import defaultdict
-from concurrent.futures import ThreadPoolExecutor
-from contextvars import copy_context
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from attrs import evolve
 from langchain_core.callbacks import BaseCallbackHandler
-from langchain_core.messages import HumanMessage
 from langchain_core.runnables import ensure_config
 from langgraph.constants import START
 from langgraph.errors import GraphBubbleUp
 
+from converge.langgraph._request import run_tags
 from converge.langgraph._values import shown_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator
     from uuid import UUID
 
-    from langchain_core.messages import BaseMessage
-    from langchain_core.outputs import LLMResult
-
     from converge.core.tools import ToolCall
-    from converge.langgraph._models import ModelCalls
+    from converge.langgraph._request import GraphGuard
 
 __all__ = ["AsyncCallbacks", "Callbacks"]
 
@@ -51,7 +46,7 @@ class _Scope(NamedTuple):
 
 
 class Callbacks(BaseCallbackHandler):
-    """Gives each node and tool its `current_call`, awaits `enter` before a node, and passes model calls to `models`.
+    """Gives each node and tool its `current_call`, awaits `enter` before a node, and shows tools in the stream.
 
     Where sync code blocks in this handler, async code awaits `AsyncCallbacks`. LangChain calls both: async code calls
     that one first, and sync code calls it last and ignores its errors. Whichever comes first does the work.
@@ -62,29 +57,23 @@ class Callbacks(BaseCallbackHandler):
     def __init__(
         self,
         call: ToolCall,
-        models: ModelCalls,
+        guard: GraphGuard,
         enter: Callable[[UUID, str], Coroutine[Any, Any, None]],
         leave: Callable[[UUID], None],
     ) -> None:
-        self.models, self._enter, self._leave = models, enter, leave
+        self._guard, self._enter, self._leave = guard, enter, leave
         self._loop, self._loop_thread = asyncio.get_running_loop(), threading.current_thread()
         self._root = _Scope(call, None, defaultdict(count))
         self._scopes: dict[UUID | None, _Scope] = {}  # by run
-        self._begun: set[UUID] = set()  # by one of the two handlers
 
     def current_call(self) -> ToolCall:
         """Return the call of the innermost node or tool."""
         run_id = getattr(ensure_config().get("callbacks"), "parent_run_id", None)
         return self._scopes.get(run_id, self._root).call
 
-    def is_first(self, run_id: UUID) -> bool:
-        """Return True to the first of the two handlers that is told of the start of a run."""
-        self._begun.symmetric_difference_update([run_id])
-        return run_id in self._begun
-
     def begin_chain(self, run_id: UUID, details: dict[str, Any]) -> Coroutine[Any, Any, None] | None:
         """Note the start of a runnable. For a node, return what it has to wait for."""
-        if not self.is_first(run_id):
+        if run_id in self._scopes:  # the other handler came first
             return None
         outer = self._scopes[run_id] = self._scopes.get(details.get("parent_run_id"), self._root)
         metadata = details.get("metadata") or {}
@@ -103,12 +92,16 @@ class Callbacks(BaseCallbackHandler):
         else:
             asyncio.run_coroutine_threadsafe(entering, self._loop).result()
 
-    def on_chain_end(self, outputs: object, *, run_id: UUID, **_: Any) -> None:
-        self._scopes.pop(run_id, None)
+    def on_chain_end(self, outputs: object, *, run_id: UUID, **details: Any) -> None:
+        """Fail a node that has swallowed a refusal, as `ModelRetryMiddleware` does. Its update must not be stored."""
+        scope, outer = self._scopes.pop(run_id, None), self._scopes.get(details.get("parent_run_id"), self._root)
         self._leave(run_id)
+        if scope is not None and scope is not outer and (refusal := self._guard.refusals.pop(scope.namespace, None)):
+            raise refusal
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
-        self.on_chain_end(None, run_id=run_id)
+        self._scopes.pop(run_id, None)
+        self._leave(run_id)
 
     def on_retriever_start(self, serialized: object, query: str, *, run_id: UUID, **details: Any) -> None:
         self._scopes[run_id] = self._scopes.get(details.get("parent_run_id"), self._root)
@@ -121,69 +114,31 @@ class Callbacks(BaseCallbackHandler):
         arguments = {"input": input_str} if details.get("inputs") is None else details["inputs"]
         text = json.dumps(arguments, sort_keys=True, default=lambda value: re.sub(r" at 0x\w+", "", repr(value)))
         self._scopes[run_id] = outer.inner(name, f"{text}:{next(outer.made[name + text])}", outer.namespace)
-        self.models.emit({"type": "tool_call", "name": name, "arguments": shown_arguments(arguments)})
+        self._guard.emit({"type": "tool_call", "name": name, "arguments": shown_arguments(arguments)})
 
     def on_tool_end(self, output: object, *, run_id: UUID, **_: Any) -> None:
         status = "failed" if getattr(output, "status", None) == "error" else "done"
-        self.models.emit({"type": "tool_result", "name": self._scopes.pop(run_id).call.tool, "status": status})
+        self._guard.emit({"type": "tool_result", "name": self._scopes.pop(run_id).call.tool, "status": status})
 
     def on_tool_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
         name = self._scopes.pop(run_id).call.tool
         if isinstance(error, Exception) and not isinstance(error, GraphBubbleUp):
-            self.models.emit({"type": "tool_result", "name": name, "status": "failed"})
+            self._guard.emit({"type": "tool_result", "name": name, "status": "failed"})
 
-    def on_chat_model_start(
-        self, serialized: object, messages: list[list[BaseMessage]], *, run_id: UUID, **details: Any
-    ) -> None:
-        if self.is_first(run_id):
-            _block_on(self.models.begin(run_id, messages[0], details))
+    def on_llm_start(self, serialized: object, prompts: object, **details: Any) -> None:
+        run_tags.set(details.get("tags") or ())
 
-    def on_llm_start(self, serialized: object, prompts: list[str], *, run_id: UUID, **details: Any) -> None:
-        self.on_chat_model_start(serialized, [[HumanMessage(prompts[0])]], run_id=run_id, **details)
-
-    def on_llm_new_token(self, token: object, *, run_id: UUID, **details: Any) -> None:
-        self.models.add_text(run_id, getattr(details.get("chunk"), "text", token))
-
-    def on_llm_end(self, response: LLMResult, *, run_id: UUID, **_: Any) -> None:
-        if self.models.is_open(run_id):
-            _block_on(self.models.end(run_id, response))
-
-    def on_llm_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
-        if self.models.is_open(run_id):
-            _block_on(self.models.end(run_id, error))
+    on_chat_model_start = on_llm_start  # type: ignore[assignment]  # only the name of a parameter differs
 
 
 class AsyncCallbacks(BaseCallbackHandler):
-    """The events of `callbacks` that wait, for async code."""
+    """The event of `callbacks` that waits, for async code."""
 
     raise_error = run_inline = True
 
     def __init__(self, callbacks: Callbacks) -> None:
-        self._callbacks, self._models = callbacks, callbacks.models
+        self._callbacks = callbacks
 
     async def on_chain_start(self, serialized: object, inputs: object, *, run_id: UUID, **details: Any) -> None:
         if (entering := self._callbacks.begin_chain(run_id, details)) is not None:
             await entering
-
-    async def on_chat_model_start(
-        self, serialized: object, messages: list[list[BaseMessage]], *, run_id: UUID, **details: Any
-    ) -> None:
-        if self._callbacks.is_first(run_id):
-            await self._models.begin(run_id, messages[0], details)
-
-    async def on_llm_start(self, serialized: object, prompts: list[str], *, run_id: UUID, **details: Any) -> None:
-        await self.on_chat_model_start(serialized, [[HumanMessage(prompts[0])]], run_id=run_id, **details)
-
-    async def on_llm_end(self, response: LLMResult, *, run_id: UUID, **_: Any) -> None:
-        if self._models.is_open(run_id):
-            await self._models.end(run_id, response)
-
-    async def on_llm_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
-        if self._models.is_open(run_id):
-            await self._models.end(run_id, error)
-
-
-def _block_on(coroutine: Coroutine[Any, Any, None]) -> None:
-    """Run `coroutine` on a loop of its own: the caller may be blocking that of the worker."""
-    with ThreadPoolExecutor(1) as thread:
-        thread.submit(copy_context().run, asyncio.run, coroutine).result()

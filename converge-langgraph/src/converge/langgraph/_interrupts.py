@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from converge.app import TaskFailed, current_journal, emit, receive
 from converge.core.decisions import InvokeTool
-from converge.langgraph._values import mismatch
+from converge.extensions.llm import result_validator
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -38,10 +38,18 @@ async def answers_to(interrupts: list[dict[str, Any]], key: str) -> dict[str, ob
 async def _event_for(interrupt: dict[str, Any]) -> object:
     while True:
         value = await receive(interrupt["node"])
-        if (problem := mismatch(value, interrupt["schema"] or {})) is None:
+        if (problem := _problem(value, interrupt["schema"])) is None:
             return value
         _log.warning("an event %r is skipped; send it again: %s", interrupt["node"], problem)
         await emit({"type": "interrupt", "event": interrupt["node"], "value": interrupt["value"], "error": problem})
+
+
+def _problem(value: Any, schema: dict[str, Any] | None) -> str | None:  # noqa: ANN401  # plain data
+    try:
+        result_validator(schema or {})(value)
+    except ValueError as error:
+        return str(error)
+    return None
 
 
 def _as_approval(interrupt: dict[str, Any], key: str) -> Coroutine[Any, Any, object] | None:
@@ -51,7 +59,7 @@ def _as_approval(interrupt: dict[str, Any], key: str) -> Coroutine[Any, Any, obj
             if all({"approve", "reject"} <= {*review["allowed_decisions"]} for review in reviews):
                 return _decisions(actions, key)
         case {"type": "tool_approval", "name": str(), "args": dict()} as action:  # the same, in its mode "per_call"
-            if not any(mismatch({"type": kind}, schema) for kind in ("approve", "reject")):
+            if not any(_problem({"type": kind}, schema) for kind in ("approve", "reject")):
                 return _decision(action, key)
     return _is_approved(interrupt["node"], interrupt["value"], key) if schema.get("type") == "boolean" else None
 

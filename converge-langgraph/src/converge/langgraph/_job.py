@@ -17,13 +17,14 @@ from langgraph.types import Command
 from converge.app import GiveUp, current_journal
 from converge.core.tools import current_call
 from converge.langgraph._interrupts import answers_to
+from converge.langgraph._request import GraphGuard
 from converge.langgraph._run import Run, serde_of
 from converge.langgraph._thread import Record, Thread
-from converge.langgraph._values import Graph, input_of
+from converge.langgraph._values import Graph, input_of, settings_of
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
     from converge.core.plain import Plain
     from converge.core.task import Task
@@ -51,10 +52,18 @@ def checked_graph(graph: object) -> Graph:
     return graph
 
 
-async def run_task(graph: Graph, task: Task, prices: Budget, is_draining: Callable[[], bool]) -> Plain:
+async def run_task(
+    graph: Graph,
+    task: Task,
+    hidden: Collection[str],
+    context: object,
+    prices: Budget,
+    unmetered: set[object],
+    is_draining: Callable[[], bool],
+) -> Plain:
     """Run `graph` to its end, through all of its interrupts, and return the result of `task`."""
     journal, own_call = current_journal(), current_call()
-    first_input, context = input_of(graph, task)
+    first_input, settings = input_of(graph, task, hidden), settings_of(graph, task, hidden, context)
     records: list[Record] = await _session_records(task)
     seeded, turns = len(records), 0
     answers: dict[str, object] = {}
@@ -65,8 +74,9 @@ async def run_task(graph: Graph, task: Task, prices: Budget, is_draining: Callab
         if run is None:
             resume: object = Command(resume=answers) if answers else None
             _check_next_nodes(graph, thread := Thread(records))
-            run = Run(graph, thread, prices, turns, name, is_draining)
-            run.start(task, own_call, resume if len(records) > seeded else first_input, context)
+            guard = GraphGuard(prices, turns, unmetered, has_session="session" in task.constraints)
+            run = Run(graph, thread, guard, name, is_draining)
+            run.start(task, own_call, resume if len(records) > seeded else first_input, *settings)
         return await run.advance()
 
     name = "input"

@@ -10,14 +10,13 @@ import threading
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
-from langgraph.checkpoint.base import BaseCheckpointSaver
+from langgraph.checkpoint.base import BaseCheckpointSaver, get_checkpoint_id
 
 from converge.app import GiveUp
 from converge.core.tools import ToolCall, calling
 from converge.langgraph._callbacks import AsyncCallbacks, Callbacks
-from converge.langgraph._models import ModelCalls
 from converge.langgraph._thread import Record, Thread, config_at, writes_record
-from converge.langgraph._values import plain, result_of
+from converge.langgraph._values import plain, result_of, shown
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -29,7 +28,7 @@ if TYPE_CHECKING:
 
     from converge.core.plain import Plain
     from converge.core.task import Task
-    from converge.extensions.llm import Budget
+    from converge.langgraph._request import GraphGuard
     from converge.langgraph._values import Graph
 
 __all__ = ["Run", "serde_of"]
@@ -37,6 +36,7 @@ __all__ = ["Run", "serde_of"]
 _CLEANUP_SEC: Final = 3.0
 _TICKS: Final = 5  # of the event loop, in which the background tasks of LangGraph reach the checkpointer
 _MAX_NAME_LENGTH: Final = 120
+_MAX_ITEM_CHARS: Final = 60_000  # at four bytes each, they fit into an item of a stream
 
 
 def serde_of(graph: Graph) -> SerializerProtocol:
@@ -45,29 +45,29 @@ def serde_of(graph: Graph) -> SerializerProtocol:
 
 
 class Run:
-    """Runs `graph` on `thread`, after `turns` model calls. Use it on the event loop, from the step `name` on."""
+    """Runs `graph` on `thread`. Use it on the event loop, from the step `name` on."""
 
     def __init__(
-        self, graph: Graph, thread: Thread, prices: Budget, turns: int, name: str, is_draining: Callable[[], bool]
+        self, graph: Graph, thread: Thread, guard: GraphGuard, name: str, is_draining: Callable[[], bool]
     ) -> None:
         self._loop, self._changed, self._is_draining = asyncio.get_running_loop(), asyncio.Event(), is_draining
         self._saver = _Saver(thread, serde_of(graph), self._wake)
         self._graph = graph.copy({"checkpointer": self._saver})
-        self._models = ModelCalls(prices, turns)
+        self._guard = guard
         self._running: dict[UUID, str] = {}  # the names of nodes
         self._waiting: list[tuple[str, asyncio.Future[None]]] = []  # nodes for which a step has yet to be stored
         self._admitted: list[tuple[str, asyncio.Future[None]]] = []  # nodes that start with the next step
         self._name, self._is_in_step = name, False
 
-    def start(self, task: Task, call: ToolCall, given: object, context: object) -> None:
+    def start(self, task: Task, call: ToolCall, given: object, configurable: dict[str, Any], context: object) -> None:
         """Invoke the graph with the input `given`. The keys of its nodes are derived from `call`, that of `task`."""
-        callbacks = Callbacks(call, self._models, self._enter, self._leave)
+        callbacks = Callbacks(call, self._guard, self._enter, self._leave)
         thread_id = task.constraints.get("session") or task.constraints.get("resumes") or task.id
         config: RunnableConfig = {
-            "configurable": {"thread_id": thread_id},
+            "configurable": configurable | {"thread_id": thread_id},
             "callbacks": [AsyncCallbacks(callbacks), callbacks],
         }
-        with calling(call, innermost=callbacks.current_call):
+        with calling(call, innermost=callbacks.current_call), self._guard:
             self._job = asyncio.create_task(self._invoke(given, config, context, task))
         self._job.add_done_callback(lambda _: self._changed.set())
 
@@ -82,7 +82,8 @@ class Run:
             await self._changed.wait()
         self._is_in_step = False
         has_ended = self._job.done() and self._job.exception() is None
-        step: dict[str, Any] = {"records": self._saver.take(has_ended=has_ended), "calls": self._models.take()}
+        calls = [self._guard.ended.popleft() for _ in range(len(self._guard.ended))]
+        step: dict[str, Any] = {"records": self._saver.take(has_ended=has_ended), "calls": calls}
         if has_ended or (self._job.done() and not any(step.values())):  # an error waits until the rest is stored
             return self._job.result() | step
         self._admitted, self._waiting = self._waiting, []
@@ -96,7 +97,6 @@ class Run:
             await asyncio.wait([self._job], timeout=_CLEANUP_SEC)
         for _, gate in (*self._waiting, *self._admitted):
             gate.cancel()
-        await self._models.close()
         if self._job.done() and not self._job.cancelled():
             self._job.exception()  # or asyncio reports it as lost
 
@@ -127,7 +127,7 @@ class Run:
             given,
             config,
             context=context,
-            stream_mode=["values", "messages"],  # the second makes models stream
+            stream_mode=["values", "custom"],
             output_keys=graph.output_channels,
             subgraphs=True,
             durability="async",  # `_enter` waits for the store; "sync" crashes a subgraph with checkpointer=False
@@ -136,6 +136,8 @@ class Run:
             async for namespace, mode, value in parts:
                 if mode == "values" and not namespace:
                     output = value
+                elif mode == "custom":
+                    self._guard.emit({"type": "custom", "value": shown(value, _MAX_ITEM_CHARS)})
         state = await graph.aget_state({"configurable": config["configurable"]})
         interrupts = [
             {"id": each.id, "node": node.name, "value": plain(each.value), "schema": plain(each.response_schema)}
@@ -191,8 +193,9 @@ class _Saver(BaseCheckpointSaver[int]):
     def put(
         self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata, _: ChannelVersions
     ) -> RunnableConfig:
+        place = config_at(config, get_checkpoint_id(config))  # without the inputs, which may be secret
         with self._lock:
-            self._thread.add(record := self._thread.checkpoint_record(self.serde, config, checkpoint, metadata))
+            self._thread.add(record := self._thread.checkpoint_record(self.serde, place, checkpoint, metadata))
             self._new.append(record)
         return config_at(config, checkpoint["id"])
 

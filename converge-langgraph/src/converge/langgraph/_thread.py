@@ -148,7 +148,7 @@ def writes_record(
     return place | {"task": task_id, "path": task_path, "writes": stored}
 
 
-def config_at(config: RunnableConfig, checkpoint_id: str) -> RunnableConfig:
+def config_at(config: RunnableConfig, checkpoint_id: str | None) -> RunnableConfig:
     """Return the config of a checkpoint in the thread and namespace of `config`."""
     place = {"thread_id": config["configurable"]["thread_id"], "checkpoint_ns": _namespace(config)}
     return {"configurable": place | {"checkpoint_id": checkpoint_id}}

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import is_dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, get_args, get_origin, get_type_hints
 
@@ -13,20 +15,23 @@ from langgraph.pregel import Pregel
 from pydantic_core import to_jsonable_python
 
 from converge.app import GiveUp, answer_validator
-from converge.core.plain import check, fit_numbers, parse_json
+from converge.core.plain import check, parse_json
+from converge.extensions.llm import result_validator
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Collection, Iterator
 
     from converge.core.plain import Plain
     from converge.core.task import Task
 
-__all__ = ["Graph", "can_answer", "input_of", "mismatch", "plain", "result_of", "shown", "shown_arguments"]
+__all__ = ["Graph", "can_answer", "input_of", "plain", "result_of", "settings_of", "shown", "shown_arguments"]
 
 Graph: TypeAlias = Pregel[Any, Any, Any, Any]
 _MAX_SHOWN_CHARS: Final = 4_000
 _DEPTH_IN_JOURNAL: Final = 8
 _ASKED_IN: Final = {"vote": "question", "bid": "item"}
+_RESERVED: Final = re.compile(r"thread_id|checkpoint_(id|ns|map)|__.*")  # keys of `configurable` that LangGraph reads
+_MODEL_SETTINGS: Final = ("model", "model_provider", "base_url", "api_key")  # those that `init_chat_model` reads
 _NO_ANSWERS: Final = frozenset({"objective", "question", "options", "item", "messages", "vote", "bid"})
 
 
@@ -37,13 +42,35 @@ def can_answer(graph: Graph, kind: str) -> bool:
     return "messages" in fields or (_ASKED_IN[kind] in fields and _answer_field(graph, kind) is not None)
 
 
-def input_of(graph: Graph, task: Task) -> tuple[object, object]:
-    """Return the input and the context for `graph`. Raises `GiveUp` rather than drop a part of `task`."""
+class _Context(dict[str, Any]):
+    def __bool__(self) -> bool:
+        return True  # LangGraph replaces an empty context with None
+
+
+def settings_of(graph: Graph, task: Task, hidden: Collection[str], context: Any) -> tuple[dict[str, Any], object]:  # noqa: ANN401
+    """Return the `configurable` and the context of a run: `context` or the default, with the inputs of `task`.
+
+    An input that the graph has not declared may be meant for its prompt, so it replaces no setting.
+    """
+    schema: Any = graph.context_schema
+    given = {name: task.inputs[name] for name in _context_fields(graph) if name in task.inputs}
+    taken = {*(_input_fields(graph) or ()), *(graph.config or {}).get("configurable", ()), *_MODEL_SETTINGS}
+    names = [name for name in task.inputs if name in given or name in hidden or name not in taken]
+    configurable = {name: task.inputs[name] for name in names if not _RESERVED.fullmatch(name)}
+    if given:
+        context = replace(context, **given) if is_dataclass(context) else dict(context or {}) | given  # type: ignore[type-var]  # an instance
+    elif context is None and schema is not None:
+        with suppress(TypeError, ValueError):  # a field has no default
+            context = schema()
+    return configurable, _Context() if context == {} else context
+
+
+def input_of(graph: Graph, task: Task, hidden: Collection[str]) -> object:
+    """Return the input for `graph`. Raises `GiveUp` rather than drop a part of `task`."""
+    objective, fields, settings = task.objective, _input_fields(graph), {*hidden, *_context_fields(graph)}
     if answer_validator(task) is not None:
-        return _question_for(graph, task), None
-    objective, inputs, fields = task.objective, {**task.inputs}, _input_fields(graph)
-    in_context = get_type_hints(graph.context_schema) if graph.context_schema else {}
-    context = {name: inputs.pop(name) for name in in_context if name in inputs and name not in (fields or ())} or None
+        return _question_for(graph, objective, {name: each for name, each in task.inputs.items() if name not in hidden})
+    inputs = {name: value for name, value in task.inputs.items() if name not in settings or name in (fields or ())}
     is_name = objective in [*task.required_capabilities]  # as from `converge submit`; it only routes the task
     is_empty = objective in (None, "", {}) or (is_name and ("messages" not in (fields or ()) or "messages" in inputs))
     if isinstance(objective, dict) and (fields is None or objective.keys() <= fields.keys()):
@@ -53,7 +80,7 @@ def input_of(graph: Graph, task: Task) -> tuple[object, object]:
     if fields is None:  # an @entrypoint, which takes one value
         if inputs and not is_empty:
             raise GiveUp("this graph takes one value; give it as the objective, without inputs")
-        return inputs if is_empty else objective, context
+        return inputs if is_empty else objective
     state: dict[str, Any] = {name: inputs.pop(name) for name in fields if name in inputs}
     if "messages" in fields:
         parts = [_text(objective)] * (not is_empty) + ([_text(inputs)] if inputs else [])
@@ -62,7 +89,7 @@ def input_of(graph: Graph, task: Task) -> tuple[object, object]:
         earlier = state.get("messages") or []
         state["messages"] = earlier if isinstance(earlier, list) else [earlier]
         state["messages"] = [*state["messages"], *([HumanMessage("\n\n".join(parts))] if parts else [])]
-        return state, context
+        return state
     known = f"its state has {', '.join(fields)}"
     if inputs:
         raise GiveUp(f"the graph has no input {next(iter(inputs))!r}; {known}")
@@ -74,7 +101,7 @@ def input_of(graph: Graph, task: Task) -> tuple[object, object]:
                 f"make the objective a dict of fields, or leave it empty and give them as inputs: {known}"
             )
         state[name] = objective
-    return state, context
+    return state
 
 
 def result_of(graph: Graph, task: Task, output: object) -> Plain:
@@ -85,10 +112,12 @@ def result_of(graph: Graph, task: Task, output: object) -> Plain:
         except ValueError as error:
             raise GiveUp(f"the graph gave no {task.evaluator}: {error}") from None
     problems = []
-    for form in _forms(output, task.outputs or {}, is_chat="messages" in (_input_fields(graph) or ())):
-        if (problem := mismatch(result := plain(form), task.outputs or {})) is None:
-            return result
-        problems.append(problem)
+    validate = result_validator(task.outputs) if task.outputs else plain
+    for form in _forms(output, is_chat="messages" in (_input_fields(graph) or ())):
+        try:
+            return validate(plain(form))
+        except ValueError as problem:
+            problems.append(str(problem))
     raise GiveUp(f"the output of the graph does not fit the schema of the task: {'; '.join(problems)}")
 
 
@@ -102,37 +131,26 @@ def plain(value: object) -> Plain:
     return converted
 
 
-def mismatch(value: Any, schema: Mapping[str, Any]) -> str | None:  # noqa: ANN401  # plain data
-    """Return why `value` does not fit a JSON schema, or None if it does."""
-    if not schema:
-        return None
-    import jsonschema  # takes a tenth of a second, and most tasks need none
-    import referencing
-
-    kind = jsonschema.validators.validator_for(schema, jsonschema.Draft202012Validator)
-    errors = kind(schema, registry=referencing.Registry()).iter_errors(value)  # the default registry fetches URLs
-    error = jsonschema.exceptions.best_match(errors)
-    return None if error is None else f"{error.message:.300} - at `{error.json_path}`"
+def shown(value: object, max_chars: int = _MAX_SHOWN_CHARS) -> Plain:
+    """Return `value` for views and streams. One that is long or not plain data becomes the start of a text."""
+    with suppress(GiveUp):
+        if len(repr(value)) <= max_chars:
+            return plain(value)
+    text = str(value).encode(errors="replace").decode()
+    return text if len(text) <= max_chars else f"{text[:max_chars]}… ({len(text):,} characters)"
 
 
-def shown(text: str) -> str:
-    """Return the start of a text, for views."""
-    if len(text) > _MAX_SHOWN_CHARS:
-        text = f"{text[:_MAX_SHOWN_CHARS]}… ({len(text):,} characters)"
-    return text.encode(errors="replace").decode()
+def shown_arguments(arguments: Mapping[str, object]) -> dict[str, Any]:
+    """Return the arguments of a tool, for views."""
+    return {name: shown(value) for name, value in arguments.items()}
 
 
-def shown_arguments(arguments: Mapping[str, object]) -> Plain:
-    """Return the arguments of a tool, for views. Those that are long or not plain data become a short text."""
-    return {name: _shown_value(value) for name, value in arguments.items()}
-
-
-def _question_for(graph: Graph, task: Task) -> dict[str, Any]:
+def _question_for(graph: Graph, objective: Plain, inputs: dict[str, Plain]) -> dict[str, Any]:
     """Return the input for a vote or a bid. The objective is only an instruction, which a graph may do without."""
     if (fields := _input_fields(graph)) is None:
-        return {**task.inputs}
-    message = HumanMessage(f"{_text(task.objective)}\n\n{_text(task.inputs)}") if "messages" in fields else None
-    given = {"objective": task.objective, "messages": [message], **task.inputs}
+        return inputs
+    message = HumanMessage(f"{_text(objective)}\n\n{_text(inputs)}") if "messages" in fields else None
+    given = {"objective": objective, "messages": [message], **inputs}
     return {name: value for name, value in given.items() if name in fields}
 
 
@@ -158,13 +176,6 @@ def _answer_field(graph: Graph, kind: str) -> str | None:
     return next(named, others[0] if len(others) == 1 else None)
 
 
-def _shown_value(value: object) -> Plain:
-    with suppress(GiveUp):
-        if len(repr(value)) <= _MAX_SHOWN_CHARS:
-            return plain(value)
-    return shown(str(value))
-
-
 def _converted(value: Any) -> Any:  # noqa: ANN401  # any value of a state
     if value is None or type(value) in (str, bytes, int, float, bool):
         return value
@@ -175,7 +186,7 @@ def _converted(value: Any) -> Any:  # noqa: ANN401  # any value of a state
     return to_jsonable_python(value)
 
 
-def _forms(output: Any, schema: Any, *, is_chat: bool) -> Iterator[object]:  # noqa: ANN401  # any output
+def _forms(output: Any, *, is_chat: bool) -> Iterator[object]:  # noqa: ANN401  # any output
     if not isinstance(output, Mapping):
         yield output
         return
@@ -185,7 +196,7 @@ def _forms(output: Any, schema: Any, *, is_chat: bool) -> Iterator[object]:  # n
         yield str(reply.text)
         with suppress(ValueError):
             text = reply.text.strip().removeprefix("```json").strip("`")
-            yield fit_numbers(json.loads(text, parse_float=partial(parse_json, exact=True)), schema)
+            yield json.loads(text, parse_float=partial(parse_json, exact=True))
     yield output
     yield {name: value for name, value in output.items() if name != "messages"}
     if len(output) == 1:
@@ -206,6 +217,10 @@ def _input_fields(graph: Graph) -> dict[str, Any] | None:
     channels = builder.schemas[builder.input_schema]
     fields = {name: each.ValueType for name, each in channels.items() if hasattr(each, "ValueType")}
     return None if "__root__" in fields else fields
+
+
+def _context_fields(graph: Graph) -> Collection[str]:
+    return get_type_hints(graph.context_schema) if graph.context_schema else ()
 
 
 def _accepts(kind: Any, value: Plain) -> bool:  # noqa: ANN401  # a type hint

@@ -26,11 +26,15 @@ BUILD_VARIABLE: Final = "CONVERGE_BUILD"
 
 FUNCTION_CONSTRAINTS: Final = ("max_retries", "max_attempts", "retry_backoff_sec", "timeout_sec", "claim_ttl_sec")
 _ADOPTED = (*FUNCTION_CONSTRAINTS, "budget", LIMITS, INDEX)
+TASK_DEFAULTS: Final = "task_defaults"
+"""In the constraints of a capability that is no function: the constraints that its tasks get."""
 
 
 def function_constraints(published: dict[str, Any]) -> dict[str, Any]:
-    """Return those of a capability's constraints that are meant for its tasks. Only a function's are known to be."""
-    return {name: published[name] for name in _ADOPTED if name in published} if PARAMETERS in published else {}
+    """Return those of a capability's constraints that are known to be meant for its tasks."""
+    if PARAMETERS in published:
+        return {name: published[name] for name in _ADOPTED if name in published}
+    return {**published.get(TASK_DEFAULTS, {})}
 
 
 class Terms:

@@ -15,13 +15,12 @@ from converge.core.plain import fit_numbers
 from converge.core.tools import value_schema, value_validator
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
     from converge.core.plain import Plain
 
-__all__ = ["ResultType", "any_of", "object_of", "result_schema", "result_validator"]
+__all__ = ["ResultType", "result_schema", "result_validator"]
 
-_DEFINITIONS = frozenset({"$defs", "definitions"})  # the second is the name up to draft 7
 _FORMATS = {"date": date, "decimal": Decimal, "duration": timedelta, "uuid": UUID}  # in the schemas of these types
 
 
@@ -83,30 +82,6 @@ def result_schema(kind: Any) -> dict[str, Any]:  # noqa: ANN401  # a type hint n
 def result_validator(schema: Mapping[str, Any]) -> Callable[[Plain], Plain]:
     """Return the check of results against `Task.outputs`. It raises `ValueError` saying what is invalid, and where."""
     return ResultType(schema).checked
-
-
-def object_of(**properties: Any) -> dict[str, Any]:  # JSON schemas
-    """Return the schema of an object with exactly these properties."""
-    parts, definitions = _without_definitions(properties.values())
-    closed = {"type": "object", "properties": dict(zip(properties, parts, strict=True))}
-    return closed | {"required": [*properties], "additionalProperties": False} | definitions
-
-
-def any_of(*schemas: dict[str, Any]) -> dict[str, Any]:
-    """Return a schema that matches any of `schemas`."""
-    parts, definitions = _without_definitions(schemas)
-    return {"anyOf": parts} | definitions
-
-
-def _without_definitions(schemas: Iterable[dict[str, Any]]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-    """Split the definitions from `schemas`. They belong in the enclosing schema, as references start at the root."""
-    parts: list[dict[str, Any]] = []
-    definitions: dict[str, Any] = {}
-    for schema in schemas:
-        for key in schema.keys() & _DEFINITIONS:
-            definitions[key] = definitions.get(key, {}) | schema[key]
-        parts.append({key: value for key, value in schema.items() if key not in _DEFINITIONS})
-    return parts, definitions
 
 
 def _closed(schema: Any) -> Any:  # noqa: ANN401  # JSON

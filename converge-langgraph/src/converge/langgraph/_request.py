@@ -1,0 +1,241 @@
+"""One call of a LangChain model as the guard sees it."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import traceback
+from collections import deque
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final
+
+from langchain_core.language_models import BaseChatModel, GenericFakeChatModel
+from langchain_core.language_models.chat_models import generate_from_stream
+from langchain_core.messages import AIMessageChunk
+from langchain_core.outputs import ChatGenerationChunk, Generation
+from langchain_core.runnables import ensure_config
+from langgraph.constants import TAG_NOSTREAM
+from langgraph.runtime import get_runtime
+
+from converge.extensions.llm import BadReply, ChatMessage, Guard, OverBudget, Reply, ToolCall, ToolSpec, Usage
+from converge.langgraph._values import shown_arguments
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Collection, Iterator
+
+    from langchain_core.messages import BaseMessage
+
+    from converge.core.plain import Plain
+    from converge.extensions.llm import Budget
+
+__all__ = ["HAS_FALLBACK", "GraphGuard", "Request", "is_sending", "run_tags"]
+
+HAS_FALLBACK: Final = "converge:has_fallback"
+is_sending = ContextVar("converge_langgraph_is_sending", default=False)  # the methods of a model call each other
+run_tags: ContextVar[Collection[str]] = ContextVar("converge_langgraph_tags", default=())  # only callbacks get them
+_MAX_CUTS: Final = 2  # after which a call is no longer turned into a stream: some servers give no finish reason
+_ROLES: Final[dict[str, Any]] = {"ai": "assistant", "system": "system", "tool": "tool"}
+_REASONS: Final = ("normalized_finish_reason", "finish_reason", "stop_reason", "done_reason", "finish_state")
+_FINISH: Final = {"length": "length", "max_tokens": "length", "content_filter": "refused", "error": "invalid"}
+
+
+class GraphGuard(Guard):
+    """The guard of one run. The runs of an agent share `unmetered`, the models whose streams report no usage."""
+
+    def __init__(self, prices: Budget, turns: int, unmetered: set[object], *, has_session: bool) -> None:
+        super().__init__(prices=prices, emits=True, turns=turns)
+        self.unmetered = unmetered
+        self.has_session = has_session
+        self.ended: deque[Plain] = deque()  # the calls that no step has stored yet
+        self.refusals: dict[str | None, Exception] = {}  # of the latest call of a node, by its namespace
+
+
+class Request:
+    """A call of the method `name` of a chat or text model. A stream is read to its end, so that it can be repeated."""
+
+    def __init__(self, name: str, model: Any, messages: list[Any], /, *args: Any, **kwargs: Any) -> None:  # noqa: ANN401
+        guard: Any = Guard.current()
+        params, tags = model._get_ls_params(**kwargs), run_tags.get()
+        url = getattr(model, "openai_api_base", None) or getattr(model, "base_url", None)
+        self._guard = guard if isinstance(guard, GraphGuard) else None  # or the model is in a tool of another framework
+        self._name = name
+        self._model = model
+        self._messages = messages
+        self._args = args
+        self._kwargs = kwargs
+        self._identity = type(model), url, params.get("ls_model_name")
+        self._unmetered = set() if self._guard is None else self._guard.unmetered
+        self._emits = self._guard is not None and TAG_NOSTREAM not in tags
+        self._has_fallback = HAS_FALLBACK in tags or _is_in_fallback_middleware()
+        self._cuts = 0
+        self._call = guard.call(
+            params.get("ls_model_name") or "",
+            [_chat_message(each) for each in ([messages] if isinstance(messages, str) else messages)],
+            tools=[ToolSpec("", str(each), {}) for each in kwargs.get("tools") or ()],
+            url=url and str(url),
+            vendor=params.get("ls_provider"),
+            max_tokens=params.get("ls_max_tokens"),
+            emits=self._emits,
+            waits=not self._has_fallback,
+        )
+
+    def run_blocking(self) -> Any:  # noqa: ANN401  # what the method returns
+        """Return the result, or the chunks of a stream."""
+        with self._recorded():
+            return self._call.run_blocking(self._send_blocking, shorten=self._shorten)
+
+    async def run(self) -> Any:  # noqa: ANN401  # what the method returns
+        """Like `run_blocking`."""
+        with self._recorded():
+            return await self._call.run(self._send, shorten=self._shorten)
+
+    async def chunks(self) -> AsyncIterator[object]:
+        """Yield the chunks of a stream."""
+        for chunk in await self.run():
+            yield chunk
+
+    def _send_blocking(self) -> object:
+        while True:
+            with self._attempt("_stream") as (model, is_stream):
+                if is_stream:
+                    chunks = model._stream(self._messages, *self._args, **self._stream_options())
+                    return self._streamed([self._add(chunk) for chunk in chunks])
+                return self._whole(model._generate(self._messages, *self._args, **self._kwargs))
+
+    async def _send(self) -> object:
+        while True:
+            with self._attempt("_astream") as (model, is_stream):
+                if is_stream:
+                    chunks = model._astream(self._messages, *self._args, **self._stream_options())
+                    return self._streamed([self._add(chunk) async for chunk in chunks])
+                return self._whole(await model._agenerate(self._messages, *self._args, **self._kwargs))
+
+    @contextmanager
+    def _recorded(self) -> Iterator[None]:
+        node = ensure_config()["metadata"].get("langgraph_checkpoint_ns")
+        refusals = {} if self._guard is None else self._guard.refusals
+        refusals.pop(node, None)
+        try:
+            yield
+        except (OverBudget, BadReply) as refusal:
+            refusals[node] = refusal
+            raise
+        if self._guard is not None:
+            self._guard.ended.append(self._call.described())
+
+    @contextmanager
+    def _attempt(self, method: str) -> Iterator[tuple[Any, bool]]:
+        """Yield the model to call, and whether to stream. Suppresses a server's rejection of what this has changed."""
+        model, is_metered = self._model, self._identity not in self._unmetered
+        is_turned = is_metered and "stream" not in self._name and self._can_stream(method)
+        is_stream = is_turned or "stream" in self._name
+        asks_for_usage = is_stream and is_metered and not getattr(model, "stream_usage", True) and not _is_off(model)
+        token = is_sending.set(True)
+        try:
+            yield model.model_copy(update={"stream_usage": True}) if asks_for_usage else model, is_stream
+        except Exception as error:
+            is_rejected = getattr(error, "status_code", None) in (400, 422) and re.search(r"\bstream", str(error))
+            if not (is_rejected and (is_turned or asks_for_usage)):
+                raise
+            self._unmetered.add(self._identity)
+        finally:
+            is_sending.reset(token)
+
+    def _can_stream(self, method: str) -> bool:
+        """Return whether a stream would give the same reply. That of LangChain's fake model has no tool calls."""
+        model = self._model
+        if not isinstance(model, BaseChatModel) or isinstance(model, GenericFakeChatModel) or _is_off(model):
+            return False
+        is_useful = (
+            self._emits and self._cuts < _MAX_CUTS and self._kwargs.get("n", getattr(model, "n", 1)) in (1, None)
+        )
+        return is_useful and model._should_stream(async_api=method == "_astream", **{"stream": True} | self._kwargs)
+
+    def _stream_options(self) -> dict[str, Any]:
+        return {name: value for name, value in self._kwargs.items() if name != "run_manager" or "stream" in self._name}
+
+    def _add(self, chunk: ChatGenerationChunk) -> ChatGenerationChunk:
+        self._call.add_text(chunk.text)
+        return chunk
+
+    def _whole(self, result: Any) -> object:  # noqa: ANN401  # of a chat or text model
+        first = next(iter(result.generations), None)
+        self._call.finish(_reply(first[0] if isinstance(first, list) else first, result.llm_output or {}, "stop"))
+        return result
+
+    def _streamed(self, chunks: list[Any]) -> object:
+        model, merged = self._model, chunks[0] + chunks[1:] if chunks and hasattr(chunks[0], "message") else None
+        if chunks and merged is None:
+            merged = Generation(text="".join(chunk.text for chunk in chunks))
+        is_vendor = hasattr(model, "stream_usage") or "model_provider" in _metadata(merged)
+        has_reasons = getattr(model, "require_finish_signal", False)  # fake and custom models give no reason
+        reply = _reply(merged, {}, "" if has_reasons or (has_reasons is None and is_vendor) else "stop")
+        self._cuts += not reply.finish
+        self._call.finish(reply)
+        if reply.usage == Usage():
+            self._unmetered.add(self._identity)
+        if "stream" in self._name:
+            return chunks
+        last = [
+            ChatGenerationChunk(message=AIMessageChunk(each.message.content[:0], chunk_position="last"))
+            for each in chunks[-1:]
+        ]
+        return generate_from_stream(iter(chunks + last))
+
+    def _shorten(self) -> bool:
+        """Leave the older half of a session's earlier turns out of the request. Instructions stay."""
+        starts = [at for at, each in enumerate(self._messages) if getattr(each, "type", None) == "human"]
+        if self._guard is None or not self._guard.has_session or self._has_fallback or len(starts) < 2:
+            return False
+        start = starts[len(starts) // 2]
+        self._messages = [each for at, each in enumerate(self._messages) if at >= start or each.type == "system"]
+        return True
+
+
+def _is_off(model: BaseChatModel) -> bool:
+    """Return whether the graph's author has said that the streams of `model` are not to ask for usage."""
+    return "stream_usage" in model.model_fields_set and getattr(model, "stream_usage", None) is False
+
+
+def _is_in_fallback_middleware() -> bool:
+    """Return whether a `ModelFallbackMiddleware` of this node has another model to try.
+
+    A compiled agent holds its bound methods, which cannot be wrapped any more. Each async one is a task of its own.
+    """
+    frames: list[Any] = [frame for frame, _ in traceback.walk_stack(None)]
+    with suppress(RuntimeError):  # this thread has no event loop
+        frames += [getattr(task.get_coro(), "cr_frame", None) for task in asyncio.all_tasks()]
+    methods = ("ModelFallbackMiddleware.wrap_model_call", "ModelFallbackMiddleware.awrap_model_call")
+    return any(
+        names["request"].runtime is get_runtime() and names.get("fallback_model") is not names["self"].models[-1]
+        for names in (frame.f_locals for frame in frames if frame and frame.f_code.co_qualname in methods)
+    )
+
+
+def _chat_message(message: BaseMessage | str) -> ChatMessage:
+    if isinstance(message, str):
+        return ChatMessage("user", message)
+    return ChatMessage(_ROLES.get(message.type, "user"), str(message.text))
+
+
+def _metadata(generation: Generation | None) -> dict[str, Any]:
+    message = getattr(generation, "message", None)
+    return (getattr(generation, "generation_info", None) or {}) | getattr(message, "response_metadata", {})
+
+
+def _reply(generation: Generation | None, output: dict[str, Any], default_finish: str) -> Reply:
+    metadata, message = output | _metadata(generation), getattr(generation, "message", None)
+    reason = next((str(metadata[name]).lower() for name in _REASONS if metadata.get(name)), None)
+    counts: Any = getattr(message, "usage_metadata", None) or {}
+    details = counts.get("input_token_details", {})  # a service tier is a prefix of their names
+    usage = Usage(
+        counts.get("input_tokens", 0),
+        counts.get("output_tokens", 0),
+        cached_tokens=sum(count or 0 for name, count in details.items() if name.endswith("cache_read")),
+        cache_write_tokens=sum(count or 0 for name, count in details.items() if name.endswith("cache_creation")),
+    )
+    asked = getattr(message, "tool_calls", ())
+    calls = tuple(ToolCall(each["id"] or "", each["name"], shown_arguments(each["args"])) for each in asked)
+    finish = default_finish if reason is None else _FINISH.get(reason, "stop")
+    return Reply(str(getattr(generation, "text", "")), calls, usage, metadata.get("model_name") or "", finish)

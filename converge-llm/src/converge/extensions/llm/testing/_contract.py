@@ -1,0 +1,431 @@
+"""The contract of agents that work with a model. The names of the tests serve as documentation."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+import sys
+from functools import wraps
+from random import Random
+from typing import TYPE_CHECKING, Any, ClassVar, Final, ParamSpec
+
+import pytest
+
+from converge.app import TaskFailed
+from converge.core.task import Task, TaskState
+from converge.extensions.llm.testing._generated import Case, Outcome
+from converge.extensions.llm.testing._model import BILLED_TOKENS, Call, Fault, Model, Script
+from converge.extensions.llm.testing._scene import INSTRUCTIONS, NAME, Scene
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Sequence
+    from pathlib import Path
+
+    from converge.app import App
+
+__all__ = ["AgentContract"]
+
+_P = ParamSpec("_P")
+_LOOK_UP: Final = ("look_up", "tea")
+_PAY: Final = ("pay", "tea")
+_LOOK_UPS: Final = [("look_up", f"item-{number}") for number in range(8)]
+_WHOLE: Final = [(0, "whole"), (1, "whole"), (2, "whole")]
+_FOR_THREE_REQUESTS: Final = pytest.mark.parametrize(
+    "budget", [{"requests": 3}, {"tokens": 5 * BILLED_TOKENS // 2}], ids=["requests", "tokens"]
+)
+
+
+def _scenario(test: Callable[_P, Coroutine[Any, Any, None]]) -> Callable[_P, None]:
+    """Run a test in an event loop of its own, so that the contract needs no pytest plugin."""
+
+    @wraps(test)
+    def run(*args: _P.args, **kwargs: _P.kwargs) -> None:
+        contract: Any = args[0]
+        asyncio.run(asyncio.wait_for(test(*args, **kwargs), contract.patience))
+
+    return run
+
+
+class AgentContract:
+    """Tests a kind of agent as a worker, against a model on loopback. Override `build` and `run_alone`.
+
+    Each test counts the model's requests and the tools' effects. One loads the subclass in another process, so define
+    it at the top level of a module, and use no fixture in its methods.
+    """
+
+    patience: ClassVar[float] = 60.0
+    """Seconds after which a test fails with `TimeoutError`."""
+    seed: ClassVar[int] = 0
+    """The seed of the generated combinations of faults."""
+    combinations: ClassVar[int] = 12
+    """How many combinations are generated."""
+
+    def build(
+        self, url: str, instructions: str, tools: Sequence[Callable[..., Any]], needs_approval: Collection[str]
+    ) -> object:
+        """Return an agent, written as it would be without Converge.
+
+        `url` is the base URL of a Chat Completions API that takes any key and model name. `tools` are plain and
+        coroutine functions with type hints and docstrings. A person must approve those that `needs_approval` names.
+        """
+        raise NotImplementedError("override `build`: return an agent with this model, instructions and tools")
+
+    def add(self, app: App, name: str, agent: Any, **options: Any) -> object:  # noqa: ANN401  # from `build`
+        """Add `agent` to `app`, and return what `App.add` does. The options are `concurrency` and `hidden`."""
+        return app.add(name, agent, **options)
+
+    async def run_alone(self, agent: Any, prompt: str) -> str:  # noqa: ANN401  # from `build`
+        """Run `agent` without Converge, and return its answer. A tool also calls this, to run an inner agent."""
+        raise NotImplementedError("override `run_alone`: run the agent as its framework does, and return its answer")
+
+    def comparable(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Return the part of a request's body that must be the same alone and as a worker: all but streaming flags.
+
+        Override it only for a difference that the documentation of your agent states.
+        """
+        return {key: value for key, value in request.items() if key not in ("stream", "stream_options")}
+
+    @pytest.fixture
+    def model(self) -> Iterator[Model]:
+        """The scripted model."""
+        with Model() as model:
+            yield model
+        assert not model.invalid, "a vendor would refuse these requests"
+
+    @pytest.fixture
+    def scene(self, model: Model, tmp_path: Path) -> Scene:
+        """An app in memory, and the tools."""
+        return Scene(self, model.url, tmp_path)
+
+    async def _requests_alone(self, model: Model, folder: Path, like: Script) -> list[dict[str, Any]]:
+        script = model.script(like.name, *like.calls)
+        (folder / "alone").mkdir()
+        scene = Scene(self, model.url, folder / "alone")
+        assert await self.run_alone(scene.build(), script.prompt) == script.answer
+        assert scene.effects == [*script.calls]
+        return self._requests(script)
+
+    def _requests(self, script: Script) -> list[dict[str, Any]]:
+        return [self.comparable(request.body) for request in script.requests if request.outcome == "whole"]
+
+    # -- joining changes nothing
+
+    @pytest.mark.parametrize("budget", [None, {"requests": 100, "tokens": 1_000_000}], ids=["plain", "large_budget"])
+    @_scenario
+    async def test_a_worker_sends_the_same_requests_as_the_agent_alone(
+        self, scene: Scene, model: Model, tmp_path: Path, budget: dict[str, int] | None
+    ) -> None:
+        agent, script = scene.add(), model.script("order", _LOOK_UP, _PAY)
+        async with scene.app:
+            assert await (agent.options(budget=budget) if budget else agent).ask(script.prompt) == script.answer
+        assert (script.log, scene.effects) == (_WHOLE, [_LOOK_UP, _PAY])
+        assert all(INSTRUCTIONS in request.text for request in script.requests)
+        assert self._requests(script) == await self._requests_alone(model, tmp_path, script)
+
+    @_scenario
+    async def test_it_votes(self, scene: Scene, model: Model) -> None:
+        pool = scene.app.pool("board", governance="democratic")
+        pool.add(scene.add())
+        async with scene.app.workers():
+            for choice in ("no", "yes"):
+                script = model.script(f"ballot-{len(choice)}", answer=choice)
+                assert await pool.vote(script.prompt, ["yes", "no"]) == choice
+                assert script.log == [(0, "whole")]
+
+    # -- a reply is whole, or it is an error
+
+    @_scenario
+    async def test_a_cut_stream_is_requested_again(self, scene: Scene, model: Model) -> None:
+        agent = scene.add(concurrency=4)
+
+        async def check(fault: Fault, turn: int) -> None:
+            name = f"{fault}-in-{'text' if turn else 'call'}"
+            script = model.script(name, ("pay", name), faults={turn: [fault]})
+            handle = agent.submit(script.prompt)
+            assert await handle == script.answer
+            assert script.log == [*_WHOLE[:turn], (turn, fault), *_WHOLE[turn:2]]
+            assert scene.effects.count(("pay", name)) == 1
+            assert _streamed_text([item async for _, item in handle.stream()]) == script.answer
+
+        async with scene.app:
+            await _all(check("cut", 0), check("cut", 1), check("broken", 0), check("broken", 1))
+        assert len(scene.effects) == 4
+
+    @_scenario
+    async def test_a_reply_that_the_server_limits_is_no_result_and_calls_no_tool(
+        self, scene: Scene, model: Model
+    ) -> None:
+        agent = scene.add(concurrency=2)
+        always: dict[int, list[Fault]] = {0: ["length"] * 20}
+        scripts = [model.script("text", faults=always), model.script("call", _PAY, faults=always)]
+        async with scene.app:
+            for handle in [agent.submit(script.prompt) for script in scripts]:
+                await scene.failure(handle)
+        assert scene.effects == []
+        assert all(1 <= len(script.log) <= 5 for script in scripts)
+
+    @_scenario
+    async def test_a_rate_limit_is_waited_out_and_costs_nothing(self, scene: Scene, model: Model) -> None:
+        refusals: list[Fault] = ["429"] * 4  # more than a vendor's SDK retries
+        agent, script = scene.add(), model.script("order", _PAY, faults={1: refusals})
+        async with scene.app:
+            handle = agent.options(budget={"requests": 2}).submit(script.prompt)
+            assert await handle == script.answer
+            assert scene.spent(handle.id) == (2, 2 * BILLED_TOKENS)
+        assert script.log == [(0, "whole"), *[(1, "429")] * 4, (1, "whole")]
+        assert scene.effects == [_PAY]
+
+    # -- sessions and inputs
+
+    @_scenario
+    async def test_a_session_remembers_its_tool_calls(self, scene: Scene, model: Model) -> None:
+        agent = scene.add().options(session="ann")
+        first, second = model.script("find", _LOOK_UP), model.script("book")
+        async with scene.app:
+            assert [await agent.ask(script.prompt) for script in (first, second)] == [first.answer, second.answer]
+        [request] = second.requests
+        for text in (INSTRUCTIONS, first.prompt, "offer-for-tea", first.answer):
+            assert request.text.count(text) == 1, text
+        assert scene.effects == [_LOOK_UP]
+
+    @_scenario
+    async def test_a_long_session_goes_on_when_the_context_is_full(self, scene: Scene, model: Model) -> None:
+        model.context_tokens = 16_000  # room for four of the questions
+        agent = scene.add().options(session="ann")
+        scripts = [model.script(f"long-{number}", call) for number, call in enumerate(_LOOK_UPS[:6])]
+        async with scene.app:
+            for script in scripts:
+                assert await agent.ask(script.prompt + " word" * 2800) == script.answer
+        assert scene.effects == _LOOK_UPS[:6]
+        for script in scripts:
+            assert [each for each in script.log if each[1] != "full"] == _WHOLE[:2]
+            assert len(script.log) <= 6
+            assert INSTRUCTIONS in script.requests[-1].text
+        assert scripts[-2].answer in scripts[-1].requests[-1].text, "drop the oldest exchanges, not all of them"
+
+    @_scenario
+    async def test_the_sessions_and_inputs_of_two_users_never_mix(self, scene: Scene, model: Model) -> None:
+        agent = scene.add(concurrency=2)
+        users = {"annika": "bertil", "bertil": "annika"}
+        async with scene.app:
+            for visit in range(2):
+                scripts, handles = {}, {}
+                for user in users:
+                    scripts[user] = script = model.script(f"{user}-{visit}", ("look_up", user), faults={0: ["hold"]})
+                    handles[user] = agent.options(session=user).submit(script.prompt, note=f"note-{visit}-of-{user}")
+                for user in users:
+                    await scene.until(scripts[user].is_held, handles[user].id)
+                model.release()
+                for user, other in users.items():
+                    assert await handles[user] == scripts[user].answer
+                    assert scripts[user].log == [(0, "hold"), (1, "whole")]
+                    assert other not in repr([item async for _, item in handles[user].stream()])
+                    for request in scripts[user].requests:
+                        assert other not in request.text
+                        assert all(f"note-{each}-of-{user}" in request.text for each in range(visit + 1))
+        assert sorted(scene.effects) == [("look_up", user) for user in users for _ in range(2)]
+
+    @_scenario
+    async def test_a_hidden_input_never_reaches_the_model(self, scene: Scene, model: Model) -> None:
+        agent = scene.add(hidden=["token"]).options(session="ann")
+        scripts = [model.script("first", _LOOK_UP), model.script("second")]
+        async with scene.app:
+            for script in scripts:
+                assert await agent.ask(script.prompt, token="top-secret", city="Uppsala") == script.answer  # noqa: S106  # made up
+        texts = [request.text for script in scripts for request in script.requests]
+        assert [("Uppsala" in text, "top-secret" in text) for text in texts] == [(True, False)] * 3
+
+    # -- budgets
+
+    @_FOR_THREE_REQUESTS
+    @_scenario
+    async def test_no_request_begins_past_the_budget(self, scene: Scene, model: Model, budget: dict[str, int]) -> None:
+        agent, script = scene.add(), model.script("loop", *_LOOK_UPS)
+        async with scene.app:
+            handle = agent.options(budget=budget, retries=2).submit(script.prompt)
+            assert "budget" in (await scene.failure(handle)).reason
+            assert scene.spent(handle.id) == (3, 3 * BILLED_TOKENS)
+        assert (script.log, scene.effects) == (_WHOLE, _LOOK_UPS[:3])
+
+    @pytest.mark.parametrize("tool", ["consult", "consult_blocking"])
+    @_scenario
+    async def test_an_inner_agent_is_charged_once_and_as_billed(self, scene: Scene, model: Model, tool: str) -> None:
+        agent, inner = scene.add(), model.script("inner", _LOOK_UP)
+        outer = model.script("outer", (tool, inner.prompt))
+        async with scene.app:
+            handle = agent.options(budget={"requests": 4}).submit(outer.prompt)
+            assert await handle == outer.answer
+            assert scene.spent(handle.id) == (4, 4 * BILLED_TOKENS)
+            assert _streamed_text([item async for _, item in handle.stream()]) == outer.answer
+        assert (outer.log, inner.log, scene.effects) == (_WHOLE[:2], _WHOLE[:2], [_LOOK_UP])
+        assert inner.answer in outer.requests[-1].text
+
+    @_FOR_THREE_REQUESTS
+    @_scenario
+    async def test_an_inner_agent_stops_at_the_budget(self, scene: Scene, model: Model, budget: dict[str, int]) -> None:
+        agent, inner = scene.add(), model.script("inner", *_LOOK_UPS)
+        outer = model.script("outer", ("consult", inner.prompt))
+        async with scene.app:
+            handle = agent.options(budget=budget).submit(outer.prompt)
+            assert "budget" in (await scene.failure(handle)).reason
+            assert (outer.log, inner.log) == (_WHOLE[:1], _WHOLE[:2])
+            assert scene.spent(handle.id) == (3, 3 * BILLED_TOKENS)
+
+    # -- approvals
+
+    @_scenario
+    async def test_an_approved_tool_runs_once_and_the_wait_changes_no_request(
+        self, scene: Scene, model: Model, tmp_path: Path
+    ) -> None:
+        agent, script = scene.add(["pay"]), model.script("order", _LOOK_UP, _PAY)
+        async with scene.app:
+            handle = agent.submit(script.prompt)
+            await scene.until(scene.approvals.waiting, handle.id)
+            other = model.script("other")
+            assert await agent.ask(other.prompt) == other.answer, "a task that waits for a person holds no slot"
+            assert (script.log, scene.effects) == (_WHOLE[:2], [_LOOK_UP])
+            [asked] = scene.approvals.waiting()
+            assert "tea" in repr(asked.readable), "show the person the arguments"
+            scene.approvals.approve(asked.id, by="ann")
+            assert await handle == script.answer
+            assert len(scene.approvals.all()) == 1
+        assert (script.log, scene.effects) == (_WHOLE, [_LOOK_UP, _PAY])
+        assert self._requests(script) == await self._requests_alone(model, tmp_path, script)
+
+    @_scenario
+    async def test_a_denied_tool_does_not_run_and_the_model_is_told_why(self, scene: Scene, model: Model) -> None:
+        agent, script = scene.add(["pay"]), model.script("order", _LOOK_UP, _PAY)
+        async with scene.app:
+            handle = agent.submit(script.prompt)
+            await scene.until(scene.approvals.waiting, handle.id)
+            scene.approvals.deny(scene.approvals.waiting()[0].id, by="ann", reason="too expensive")
+            assert await handle == script.answer
+        assert (script.log, scene.effects) == (_WHOLE, [_LOOK_UP])
+        assert "too expensive" in script.requests[-1].text
+
+    # -- ending and resuming
+
+    @pytest.mark.parametrize("tool", [None, "consult", "consult_blocking"])
+    @_scenario
+    async def test_nothing_is_requested_after_a_cancel(self, scene: Scene, model: Model, tool: str | None) -> None:
+        agent, other = scene.add(concurrency=1), model.script("other")
+        held = model.script("held", *_LOOK_UPS, faults={1: ["hold"]})
+        outer = held if tool is None else model.script("outer", (tool, held.prompt))
+        async with scene.app:
+            try:
+                handle = agent.submit(outer.prompt)
+                await scene.until(held.is_held, handle.id)
+                handle.cancel()
+                assert (await scene.failure(handle)).state is TaskState.CANCELLED
+                assert await agent.ask(other.prompt) == other.answer  # the slot is free, so the worker has noticed
+            finally:
+                model.release()
+            for _ in range(2):  # work that goes on has time for its next request
+                assert await agent.ask(other.prompt) == other.answer
+        assert held.log == [(0, "whole"), (1, "hold")]
+        if tool is None:
+            assert scene.effects == _LOOK_UPS[:1]
+        else:
+            assert outer.log == _WHOLE[:1]
+
+    @_scenario
+    async def test_the_option_timeout_ends_a_task_whose_model_hangs(self, scene: Scene, model: Model) -> None:
+        agent, script = scene.add(), model.script("order", _PAY, faults={0: ["hold"]})
+        async with scene.app:
+            assert (await scene.failure(agent.options(timeout=0.3).ask(script.prompt))).raised(TimeoutError)
+        assert script.log in ([], [(0, "hold")])  # a busy machine may not get as far as the request
+        assert scene.effects == []
+
+    @_scenario
+    async def test_the_option_retries_resumes_at_the_failed_request(self, scene: Scene, model: Model) -> None:
+        agent = scene.add()
+        once = model.script("once", _LOOK_UP, faults={1: ["400"]})
+        twice = model.script("twice", _PAY, faults={1: ["400"]})
+        async with scene.app:
+            assert "rejected" in (await scene.failure(agent.options(retries=0).ask(once.prompt))).reason
+            assert await agent.options(retries=1).ask(twice.prompt) == twice.answer
+        assert once.log == [(0, "whole"), (1, "400")]
+        assert twice.log == [(0, "whole"), (1, "400"), (1, "whole")]
+        assert scene.effects == [_LOOK_UP, _PAY]
+
+    @_scenario
+    async def test_after_kill_9_only_the_request_in_flight_is_repeated(self, model: Model, tmp_path: Path) -> None:
+        store = f"sqlite:{tmp_path / 'contract.db'}"
+        scene = Scene(self, model.url, tmp_path, store)
+        agent, script = scene.add(), model.script("order", _LOOK_UP, _PAY, faults={2: ["hold"]})
+        task = Task(objective=script.prompt, required_capabilities=[NAME], constraints={"claim_ttl_sec": 1})
+        scene.app.tasks.submit(task)
+        kind = type(self)
+        worker = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", f"{__package__}._worker", inspect.getfile(kind), kind.__module__),
+            *(kind.__qualname__, model.url, tmp_path, store),
+            stdin=asyncio.subprocess.PIPE,
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
+        )
+        try:
+            await scene.until(lambda: script.is_held() or worker.returncode is not None, task.id)
+        finally:
+            if worker.returncode is None:
+                worker.kill()
+            await worker.communicate(b"")
+        assert script.is_held(), "the worker process has failed; see the captured stderr"
+        async with scene.app.workers():
+            assert await agent.handle(task.id) == script.answer
+        assert script.log == [*_WHOLE[:2], (2, "hold"), (2, "whole")]
+        assert scene.effects == [_LOOK_UP, _PAY]
+        assert self._requests(script) == await self._requests_alone(model, tmp_path, script)
+
+    # -- all at once
+
+    @_scenario
+    async def test_combinations_of_faults_approvals_and_budgets(self, scene: Scene, model: Model) -> None:
+        random = Random(self.seed)  # noqa: S311  # no secret
+        cases = [Case.generate(f"case-{number}", random) for number in range(self.combinations)]
+        agent = scene.add(["pay"], concurrency=len(cases))
+
+        async def check(case: Case) -> None:
+            script = model.script(case.name, *case.calls, faults=case.faults)
+            handle = await agent.options(budget={"requests": case.budget}).submit(script.prompt).stored()
+            try:
+                ending = await handle
+            except TaskFailed as failed:
+                ending = failed.reason
+            effects = [call for call in scene.effects if call[1].startswith(f"{case.name}/")]
+            approvals = sum(f"{case.name}/" in repr(each.readable) for each in scene.approvals.all())
+            outcome = Outcome(script.log, effects, approvals, is_completed=ending == script.answer)
+            assert outcome == case.expected(), f"seed {self.seed}: {case} ended with {ending!r}"
+            assert outcome.is_completed or "budget" in ending
+
+        async with scene.app:
+            checks = asyncio.create_task(_all(*map(check, cases)))
+            while not checks.done():
+                _answer(scene, [call for case in cases for call in case.denied])
+                await asyncio.wait([checks], timeout=0.02)
+        await checks
+
+
+async def _all(*checks: Awaitable[object]) -> None:
+    """Run `checks` at once, so that their pauses overlap. Raise the first error when all have ended."""
+    for ending in await asyncio.gather(*checks, return_exceptions=True):
+        if isinstance(ending, BaseException):
+            raise ending
+
+
+def _answer(scene: Scene, denied: Sequence[Call]) -> None:
+    for asked in scene.approvals.waiting():
+        is_denied = any(text in repr(asked.readable) for _, text in denied)
+        (scene.approvals.deny if is_denied else scene.approvals.approve)(asked.id, by="ann")
+
+
+def _streamed_text(items: Sequence[Any]) -> str:
+    """Return the text that a reader of the stream keeps: a turn that repeats replaces its earlier text."""
+    texts: dict[object, str] = {}
+    turn = None
+    for item in items:
+        if item["type"] == "turn":
+            turn = item["turn"]
+            texts[turn] = ""
+        elif item["type"] == "text":
+            texts[turn] = texts.get(turn, "") + item["text"]
+    return "".join(texts.values())

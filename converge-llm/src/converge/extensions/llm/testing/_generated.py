@@ -1,0 +1,62 @@
+"""Random combinations of faults, and what each must lead to."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from attrs import frozen
+
+from converge.extensions.llm.testing._model import Call, Fault
+
+if TYPE_CHECKING:
+    from random import Random
+
+__all__ = ["Case", "Outcome"]
+
+
+@frozen
+class Outcome:
+    """What a task has caused."""
+
+    requests: list[tuple[int, str]]
+    effects: list[Call]
+    approvals: int
+    is_completed: bool
+
+
+@frozen
+class Case:
+    """A task whose model makes `calls`. A person approves each payment unless it is `denied`."""
+
+    name: str
+    calls: list[Call]
+    faults: dict[int, list[Fault]]
+    denied: list[Call]
+    budget: int
+
+    @classmethod
+    def generate(cls, name: str, random: Random) -> Case:
+        """Return a case with up to three calls. Any turn may have faults, and the budget may end at any request."""
+        calls = [(random.choice(["look_up", "pay"]), f"{name}/{turn}") for turn in range(random.randint(0, 3))]
+        kinds: list[Fault] = ["429", "429", "cut", "broken"]
+        faults = {turn: random.choices(kinds, k=random.choice([0, 0, 1, 2])) for turn in range(len(calls) + 1)}
+        denied = [call for call in calls if call[0] == "pay" and random.random() < 0.3]
+        needed = sum(1 + len(each) - each.count("429") for each in faults.values())
+        return cls(name, calls, faults, denied, random.choice([random.randint(1, needed), needed]))
+
+    def expected(self) -> Outcome:
+        """Return the outcome: a 429 is free, a cut reply costs a request, and only a whole reply has an effect."""
+        requests: list[tuple[int, str]] = []
+        effects: list[Call] = []
+        approvals, left = 0, self.budget
+        for turn, faults in self.faults.items():
+            for outcome in (*faults, "whole"):
+                if not left:
+                    return Outcome(requests, effects, approvals, is_completed=False)
+                requests.append((turn, outcome))
+                left -= outcome != "429"
+            for call in self.calls[turn : turn + 1]:
+                approvals += call[0] == "pay"
+                if call not in self.denied:
+                    effects.append(call)
+        return Outcome(requests, effects, approvals, is_completed=True)

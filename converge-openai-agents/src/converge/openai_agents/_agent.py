@@ -1,0 +1,100 @@
+"""The agent plugin `openai-agents`. The SDK is imported on first use, as that takes seconds."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar, Self
+
+from attrs import asdict, evolve, field, frozen, validators
+
+from converge.app import Worker
+from converge.application import import_object
+from converge.core.decisions import Decision, SubmitBid, Vote
+from converge.extensions.llm import MemoryWindow
+from converge.runtime.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from converge.core.identity import Identity
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+
+__all__ = ["OpenAIAgent", "OpenAIAgentOptions"]
+
+_OBJECTS = ("agent", "context", "run_config", "hooks")
+
+
+@frozen(kw_only=True)
+class OpenAIAgentOptions:
+    """An `agent` of the OpenAI Agents SDK. It, `context`, `run_config` and `hooks` are objects, or `module:name`.
+
+    Those and `max_turns` are passed to `Runner.run`; `context` may also be a function that makes it from the task.
+    The model is not shown the inputs that `hidden` names. The agent works on `concurrency` tasks at once. `memory`
+    limits the history of a session. Turn off `stream` for a server without it.
+    """
+
+    agent: Any
+    context: Any = None
+    run_config: Any = None
+    hooks: Any = None
+    max_turns: int | None = field(default=None, validator=validators.optional(validators.ge(1)))
+    hidden: list[str] = field(factory=list, validator=validators.instance_of((list, tuple)))
+    concurrency: int = field(default=1, validator=validators.ge(1))
+    memory: MemoryWindow = field(factory=MemoryWindow)
+    stream: bool = True
+
+
+class OpenAIAgent(Worker):
+    """Does each task with a durable run of an `agents.Agent`. The keywords are those of `OpenAIAgentOptions`.
+
+    Raises `ConfigError` for an agent that it cannot run.
+    """
+
+    converge_options: ClassVar[type[OpenAIAgentOptions]] = OpenAIAgentOptions
+    converge_wraps: ClassVar[str] = "agents.agent.Agent"
+    durable = True
+    answers_by_task: Collection[type[Decision]] = (Vote, SubmitBid)
+
+    @classmethod
+    def from_options(cls, options: OpenAIAgentOptions, *, identity: Identity, config_folder: Path = Path()) -> Self:
+        """The agent of a config file, whose modules are found beside that file."""
+        return cls(identity, config_folder=config_folder, **asdict(options, recurse=False))
+
+    def __init__(self, identity: Identity, *, config_folder: Path = Path(), **options: Any) -> None:
+        from converge.openai_agents._reading import check_options, team_of, tool_names
+
+        super().__init__(identity)
+        given = OpenAIAgentOptions(**options)
+        names = {name: each for name in _OBJECTS if isinstance(each := getattr(given, name), str)}
+        self.options = evolve(given, **{name: import_object(each, config_folder) for name, each in names.items()})
+        self.concurrency = given.concurrency
+        try:
+            team = team_of(self.options.agent)
+            check_options(self.options.run_config, self.options.hooks)
+        except TypeError as error:
+            raise ConfigError(names.get("agent", "openai-agents"), str(error)) from None
+        self.foreign_tools = tool_names(team)
+        self._servers = [server for agent in team for server in agent.mcp_servers]
+        self._connections = AsyncExitStack()
+
+    async def on_start(self) -> None:
+        """Connect the MCP servers that the program has not connected."""
+        from agents.mcp import MCPServerManager
+
+        if closed := [server for server in self._servers if getattr(server, "session", True) is None]:
+            # In parallel, each server has an asyncio task of its own, so that any task may close it.
+            manager = MCPServerManager(closed, strict=True, connect_in_parallel=True, connect_timeout_seconds=60)
+            await self._connections.enter_async_context(manager)
+
+    async def on_stop(self) -> None:
+        """Cancel the jobs, and close the connections of `on_start`."""
+        async with self._connections:
+            await super().on_stop()
+
+    async def work(self, task: Task) -> Plain:
+        """Run the agent on `task`, and return its final output as plain data."""
+        from converge.openai_agents._task import run_task
+
+        return await run_task(task, self.options)

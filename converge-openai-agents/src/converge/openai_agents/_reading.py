@@ -1,0 +1,71 @@
+"""What an agent consists of, and whether a worker can run it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import agents
+from agents.lifecycle import RunHooksBase
+
+__all__ = ["check_agent", "check_options", "inner_agent", "target_of", "team_of", "tool_names"]
+
+_LOCAL_TOOLS = (agents.ApplyPatchTool, agents.ComputerTool, agents.CustomTool, agents.LocalShellTool)
+
+
+def team_of(agent: agents.Agent[Any]) -> list[agents.Agent[Any]]:
+    """Return `agent`, and all that it can hand over to or use as tools. Raises `TypeError` as `check_agent` does."""
+    team = [agent]
+    for member in team:
+        check_agent(member)
+        for other in (*map(target_of, member.handoffs), *map(inner_agent, member.tools)):
+            if other is not None and not any(other is each for each in team):
+                team.append(other)
+    return team
+
+
+def check_agent(agent: object) -> None:
+    """Raise `TypeError` if a part of `agent` would escape the worker's rules, or could not be resumed."""
+    if not isinstance(agent, agents.Agent):
+        raise TypeError(
+            f"{agent!r:.80} is not an agent of the OpenAI Agents SDK; give the object that Agent(…) returns"
+        )
+    if any(kind.__module__.startswith("agents.sandbox") for kind in type(agent).__mro__):
+        raise TypeError(f"the sandbox of {agent.name!r} cannot be resumed; use an Agent with function tools")
+    for tool in agent.tools:
+        where = f"the tool {tool.name!r} of {agent.name!r}"
+        if isinstance(tool, _LOCAL_TOOLS) or (isinstance(tool, agents.ShellTool) and tool.executor is not None):
+            raise TypeError(f"{where} is a {type(tool).__name__}, whose calls are not recorded; use a function_tool")
+        if isinstance(tool, agents.FunctionTool) and tool.output_json_schema is not None:
+            raise TypeError(f"{where} has an output schema, which a refusal or an error would not fit; remove that")
+        if isinstance(tool, agents.HostedMCPTool) and tool.on_approval_request is None:  # noqa: SIM102  # too long
+            if tool.tool_config.get("require_approval") != "never":
+                raise TypeError(f'{where} cannot ask a person; set require_approval to "never", or use mcp_servers')
+
+
+def target_of(handoff: agents.Agent[Any] | agents.Handoff[Any, Any]) -> agents.Agent[Any]:
+    """Return the agent of a handoff without invoking it, which a replay must not do."""
+    if isinstance(handoff, agents.Agent):
+        return handoff
+    target = handoff._agent_ref and handoff._agent_ref()  # the SDK has no public way
+    if not isinstance(target, agents.Agent):
+        raise TypeError(f"the handoff {handoff.tool_name!r} does not name its agent; make it with handoff(agent, …)")
+    return target
+
+
+def inner_agent(tool: agents.Tool) -> agents.Agent[Any] | None:
+    """Return the agent behind a tool that `Agent.as_tool` has made."""
+    return getattr(tool, "_agent_instance", None)
+
+
+def tool_names(team: list[agents.Agent[Any]]) -> list[str]:
+    """Return the names of the function tools. Those of MCP servers are not known before they are connected."""
+    return sorted({tool.name for agent in team for tool in agent.tools if isinstance(tool, agents.FunctionTool)})
+
+
+def check_options(run_config: object, hooks: object) -> None:
+    """Raise `TypeError` unless `Runner.run` takes these."""
+    config = agents.RunConfig(**run_config) if isinstance(run_config, dict) else run_config
+    if not isinstance(config, agents.RunConfig | None):
+        raise TypeError(f"run_config is {run_config!r:.80}; give a RunConfig, or its keywords as a table")
+    if not isinstance(hooks, RunHooksBase | None):
+        raise TypeError(f"hooks is {hooks!r:.80}; give an instance of RunHooks")

@@ -1,0 +1,350 @@
+"""A run of the SDK's `Runner` in a task. It gets copies of the agents, whose models, tools and handoffs are steps."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from contextvars import ContextVar
+from copy import copy
+from functools import partial
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+
+import agents
+from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
+from agents.run_internal.tool_execution import function_needs_approval
+from agents.tool import invoke_function_tool
+from pydantic_core import to_json
+
+from converge.app import GiveUp, TaskFailed, current_journal
+from converge.core.decisions import InvokeTool
+from converge.extensions.llm import BadReply, ToolSpec
+from converge.openai_agents._context import Changes
+from converge.openai_agents._model import Attempt, can_stream, messages_of, parse_arguments
+from converge.openai_agents._reading import check_agent, inner_agent, target_of
+from converge.openai_agents._stored import completed_event, dump, dump_output, load, load_output
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable
+
+    from agents.tool_context import ToolContext
+
+    from converge.app import Journal
+    from converge.core.plain import Plain
+    from converge.extensions.llm import Guard
+
+__all__ = ["Run"]
+
+_T = TypeVar("_T")
+
+
+class _Caller(NamedTuple):
+    """The part of a run, such as a tool call, that the present code belongs to."""
+
+    run: Run
+    refusals: list[Exception]  # by the guard, of the agents that it starts; the SDK turns a tool's error into text
+    key: str | None = None  # of a call of an agent as a tool
+
+
+_caller: ContextVar[_Caller | None] = ContextVar("converge_openai_agents_caller", default=None)
+
+
+class Run:
+    """One call of `Runner.run`. Without a `journal` it is inside a step, and only its model calls are guarded."""
+
+    def __init__(self, guard: Guard, journal: Journal | None, key: str = "", *, streams: bool = False) -> None:
+        self.output_type: Callable[[agents.Agent[Any]], Any] = lambda agent: agent.output_type
+        self.shared: object = None
+        """The context, if all tasks have the same one."""
+        self.earlier = 0
+        """How many exchanges of the session precede the task."""
+        self.forgotten = 0
+        """How many of those did not fit into the model's context."""
+        self._guard = guard
+        self._journal = journal
+        self._key = key  # empty for the task's own run
+        self._streams = streams
+        self._turn = 0
+        self._copies: dict[int, agents.Agent[Any]] = {}  # by the id of the original
+        self._inner_runs: Counter[str] = Counter()
+        self._refusals: list[Exception] = []  # an inner run has those of its caller
+        self._running: set[asyncio.Future[None]] = set()  # the ends of the tools that have begun
+
+    async def main(self, agent: agents.Agent[Any], request: Any, **options: Any) -> agents.RunResult:  # noqa: ANN401  # input items
+        """Run `agent` as `Runner.run` does."""
+        runner: Any = get_default_agent_runner()
+        if not isinstance(runner, _Runner):
+            set_default_agent_runner(runner := cast("Any", _Runner(runner)))
+        token = _caller.set(_Caller(self, self._refusals))
+        try:
+            result: agents.RunResult = await runner.previous.run(self._agent(agent), request, **self._options(options))
+        finally:
+            with suppress(ValueError):  # the coroutine is closed in another context
+                _caller.reset(token)
+        self._raise_refusal()
+        return result
+
+    def _inner(self, caller: _Caller, agent: agents.Agent[Any], request: object) -> Run:
+        """Return the run of an agent that a tool, a guardrail or a hook of this one starts."""
+        about = caller.key or sha256(to_json([self._key, agent.name, request], fallback=str)).hexdigest()[:16]
+        self._inner_runs[about] += 1
+        journal = None
+        with suppress(RuntimeError):  # in a step, or in a thread
+            asyncio.get_running_loop()
+            journal = current_journal()
+        run = Run(self._guard, journal, f"{about}:{self._inner_runs[about]}")
+        run._refusals = caller.refusals
+        run.shared = self.shared
+        return run
+
+    def _options(self, options: dict[str, Any]) -> dict[str, Any]:
+        given = options.get("run_config") or {}
+        config = agents.RunConfig(**given) if isinstance(given, dict) else copy(given)
+        config.model = self._model(config.model)
+        config.model_provider = _Provider(_original(config.model_provider), self._model)
+        return options | {"run_config": config}
+
+    def _agent(self, agent: agents.Agent[Any]) -> agents.Agent[Any]:
+        agent = _original(agent)
+        if id(agent) not in self._copies:
+            self._copies[id(agent)] = joined = copy(agent)
+            joined.model = self._model(agent.model)
+            joined.output_type = self.output_type(agent)
+            vars(joined)["converge_original"] = agent
+            if self._journal is not None:
+                check_agent(agent)
+                vars(joined)["get_all_tools"] = partial(self._tools, joined)
+            joined.handoffs = [
+                self._agent(each) if isinstance(each, agents.Agent) else self._handoff(each) for each in agent.handoffs
+            ]
+        return self._copies[id(agent)]
+
+    def _raise_refusal(self) -> None:
+        for refusal in filter(None, [*self._refusals, None if self._key else self._guard.refusal]):
+            raise refusal
+
+    async def _step(self, name: str, body: Callable[[], Awaitable[Any]]) -> Any:  # noqa: ANN401  # plain data
+        """Return the result of the step `name` of this turn. Its error keeps its type, which the SDK goes by."""
+        raised: list[Exception] = []
+
+        async def perform() -> Any:  # noqa: ANN401  # as above
+            try:
+                return await body()
+            except Exception as error:
+                raised.append(error)
+                raise
+
+        if self._journal is None:
+            return await body()
+        try:
+            return await self._journal.step(name, {}, perform, key=f"{self._key}/{self._turn}/{name}")
+        except TaskFailed as failed:
+            if raised:
+                raise raised[0] from failed
+            raise
+
+    # -- models
+
+    def _model(self, model: Any) -> Any:  # noqa: ANN401  # a model, its name, or None
+        return _Model(_original(model), self._ask) if isinstance(model, agents.Model) else model
+
+    async def _ask(self, model: agents.Model, request: dict[str, Any], events: list[Any] | None) -> Any:  # noqa: ANN401  # as stored
+        """Return the stored form of the reply. With `events`, it is streamed and they are added."""
+        settings, client = request["model_settings"], getattr(model, "_client", None)
+        streams = events is not None or (self._streams and can_stream(model))
+        tools = [each for each in request["tools"] if isinstance(each, agents.FunctionTool)]
+
+        def shorten() -> bool:
+            left = self.earlier - self.forgotten
+            self.forgotten += (left + 1) // 2
+            return left > 0
+
+        async def ask() -> dict[str, Any]:
+            call = self._guard.call(
+                str(getattr(model, "model", type(model).__name__)),
+                messages_of(request["system_instructions"], self.remembered(request["input"])),
+                tools=[ToolSpec(each.name, each.description, each.params_json_schema) for each in tools],
+                url=str(client.base_url) if hasattr(client, "base_url") else None,
+                max_tokens=settings.max_tokens,
+                emits=not self._key,
+                turn=self._turn,
+            )
+
+            def send() -> Awaitable[Attempt]:
+                return Attempt(model, request | {"input": self.remembered(request["input"])}, call).send(
+                    streams=streams
+                )
+
+            try:
+                attempt = await call.run(send, shorten=shorten)
+            except Exception as error:
+                if isinstance(error, GiveUp) or error is self._guard.refusal:
+                    self._refusals.append(error)
+                raise
+            if isinstance(attempt.result, Exception):
+                raise attempt.result
+            if events is not None:
+                events.extend(attempt.events)
+            return call.described() | {"response": dump(attempt.result), "forgotten": self.forgotten}
+
+        while True:
+            self._raise_refusal()
+            self._turn += 1
+            try:
+                stored = await self._step("model", ask)
+            except TaskFailed as failed:  # in a replay
+                if failed.raised(GiveUp) or failed.raised(BadReply):
+                    self._refusals.append(failed)
+                elif settings.retry is None:  # else the SDK has tried again, as it would not for this error
+                    raise
+            else:
+                self.forgotten = stored["forgotten"]
+                return stored["response"]
+
+    def remembered(self, items: Any) -> Any:  # noqa: ANN401  # input items, or a text
+        """Return `items` without the exchanges that are forgotten."""
+        if not self.forgotten or isinstance(items, str):
+            return items
+        starts = [at for at, item in enumerate(items) if item.get("role") == "user"] or [0]
+        return items[starts[min(self.forgotten, len(starts) - 1)] :]
+
+    # -- handoffs and tools
+
+    def _handoff(self, handoff: agents.Handoff[Any, Any]) -> agents.Handoff[Any, Any]:
+        async def invoke(ctx: agents.RunContextWrapper[Any], arguments: str) -> agents.Agent[Any]:
+            if self._journal is None:
+                return self._agent(await handoff.on_invoke_handoff(ctx, arguments))
+            changes = Changes(ctx.context, handoff.tool_name, is_shared=ctx.context is self.shared)
+
+            async def body() -> object:
+                changes.begin()
+                if await handoff.on_invoke_handoff(ctx, arguments) is not target_of(handoff):
+                    raise GiveUp("it has led to another agent than its own; give each agent a handoff")
+                return changes.end()
+
+            changes.restore(await self._step(handoff.tool_name, body))
+            return self._agent(target_of(handoff))
+
+        joined = copy(handoff)
+        joined.on_invoke_handoff = invoke
+        return joined
+
+    async def _tools(self, agent: agents.Agent[Any], ctx: agents.RunContextWrapper[Any]) -> list[agents.Tool]:
+        tools = await type(agent).get_all_tools(agent, ctx)
+        for at, tool in enumerate(tools):
+            if isinstance(tool, agents.FunctionTool):
+                tools[at] = joined = copy(tool)
+                joined.on_invoke_tool = partial(self._call, tool)
+                joined.needs_approval = False  # its step asks
+                joined.timeout_seconds = None  # that would count the wait for a person
+        return tools
+
+    async def _call(self, tool: agents.FunctionTool, ctx: ToolContext[Any], arguments: str) -> object:
+        """Run a tool as a step. For an agent, the step only permits the call, and its run has its own steps."""
+        assert self._journal is not None  # see `_agent`
+        assert ctx.tool_call is not None  # the runner sets it
+        key, is_agent = f"{self._key}/{self._turn}/{ctx.tool_call_id}", inner_agent(tool) is not None
+        decision = InvokeTool(tool.name, parse_arguments(arguments) or {})
+        changes = Changes(ctx.context, tool.name, is_shared=ctx.context is self.shared)
+        ended = asyncio.get_running_loop().create_future()
+        outputs: list[object] = []
+
+        async def invoke() -> object:
+            _caller.set(caller := _Caller(self, [], key if is_agent else None))
+            output = await invoke_function_tool(function_tool=tool, context=ctx, arguments=arguments)
+            for refusal in caller.refusals:
+                raise refusal
+            return output
+
+        async def body(_is_approved: bool) -> Any:  # noqa: ANN401  # plain data
+            if is_agent:
+                return None
+            self._running.add(ended)
+            changes.begin()
+            outputs.append(await invoke())
+            return {"output": dump_output(ctx, outputs[0]), "context": changes.end()}
+
+        asks = (await function_needs_approval(tool, ctx, ctx.tool_call)).outcome == "require_approval"
+        self._emit({"type": "tool_call", "name": tool.name, "arguments": decision.params})
+        try:
+            try:
+                outcome = await self._journal.execute(decision, key=key, body=body, approval=asks)
+            finally:
+                self._running.discard(ended)
+                ended.set_result(None)
+            if is_agent and outcome.status == "done":
+                outputs.append(await invoke())
+        except Exception:
+            self._emit({"type": "tool_result", "name": tool.name, "status": "failed"})
+            while self._running:  # the error cancels the calls beside this one, and a retry would repeat them
+                await asyncio.wait(self._running)
+            raise
+        self._emit({"type": "tool_result", "name": tool.name, "status": outcome.status})
+        if outcome.status != "done":
+            return f"The call was refused: {outcome.error}"
+        if not outputs:
+            stored: Any = outcome.value
+            changes.restore(stored["context"])
+            outputs.append(load_output(ctx, tool, stored["output"]))
+        return outputs[0]
+
+    def _emit(self, item: Plain) -> None:
+        if not self._key:
+            self._guard.emit(item)
+
+
+@agents.Model.register  # no subclass, so that the other methods of `Model` reach the original too
+class _Model:
+    def __init__(self, model: agents.Model, ask: Callable[..., Awaitable[Any]]) -> None:
+        self.converge_original = model
+        self._ask = ask
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self.converge_original, name)
+
+    async def get_response(self, *args: Any, **kwargs: Any) -> agents.ModelResponse:
+        return load(await self._ask(self.converge_original, _request(args, kwargs), None))
+
+    async def stream_response(self, *args: Any, **kwargs: Any) -> AsyncIterator[object]:
+        """Yield the events of a reply once it is known to be whole. A replay has only the last one."""
+        events: list[object] = []
+        stored = await self._ask(self.converge_original, _request(args, kwargs), events)
+        for event in events or [completed_event(stored)]:
+            yield event
+
+
+class _Provider(agents.ModelProvider):
+    def __init__(self, provider: agents.ModelProvider, join: Callable[[agents.Model], agents.Model]) -> None:
+        self.converge_original = provider
+        self._join = join
+
+    def get_model(self, model_name: str | None) -> agents.Model:
+        return self._join(self.converge_original.get_model(model_name))
+
+
+class _Runner:
+    """Takes the place of the SDK's runner, to see the agents inside tools. Outside a task it changes nothing."""
+
+    def __init__(self, previous: AgentRunner) -> None:
+        self.previous = previous
+        self.run = partial(_start, previous.run)
+        self.run_sync = partial(_start, previous.run_sync)
+        self.run_streamed = partial(_start, previous.run_streamed)
+
+
+def _start(start: Callable[..., object], agent: agents.Agent[Any], request: object, **options: Any) -> object:
+    if (caller := _caller.get()) is None:
+        return start(agent, request, **options)
+    run = caller.run._inner(caller, agent, request)
+    return start(run._agent(agent), request, **run._options(options))
+
+
+def _original(joined: _T) -> _T:
+    """Return what a copy stands for. An inner run inherits the `RunConfig` of its caller, and must not record twice."""
+    return cast("_T", getattr(joined, "converge_original", joined))
+
+
+def _request(args: tuple[object, ...], kwargs: dict[str, object]) -> dict[str, object]:
+    names = ("system_instructions", "input", "model_settings", "tools", "output_schema", "handoffs", "tracing")
+    return dict(zip(names, args, strict=False)) | kwargs

@@ -1,0 +1,158 @@
+"""A task as one run of an agent: its input, its context, the type of its result, and its session."""
+
+from __future__ import annotations
+
+import inspect
+import json
+from base64 import b64encode
+from contextlib import suppress
+from copy import deepcopy
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import agents
+from agents.strict_schema import ensure_strict_json_schema
+
+from converge.app import GiveUp, TaskFailed, answer_validator, current_journal
+from converge.core.plain import parse_json
+from converge.core.tools import as_plain, value_schema
+from converge.extensions.llm import Guard, result_validator, task_message
+from converge.openai_agents._run import Run
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+    from converge.extensions.llm import ChatMessage
+    from converge.openai_agents._agent import OpenAIAgentOptions
+
+__all__ = ["run_task"]
+
+
+async def run_task(task: Task, options: OpenAIAgentOptions) -> Plain:
+    """Return the result of `task`. Raises `GiveUp` for an error of the SDK that a replay would only repeat."""
+    journal, message = current_journal(), task_message(task, hidden=options.hidden)
+    is_made = inspect.isroutine(options.context) or isinstance(options.context, partial)
+    context = options.context(task) if is_made else options.context
+    context = await context if inspect.iscoroutine(context) else context
+    exchanges: Any = await journal.load_session() or []
+    session = _Session(task, [item for each in exchanges for item in each]) if "session" in task.constraints else None
+    wanted = None if task.outputs is None else _Output(task.outputs, answer_validator(task))
+    limits = {} if options.max_turns is None else {"max_turns": options.max_turns}
+    with Guard(emits=True) as guard:
+        run = Run(guard, journal, streams=options.stream)
+        run.shared = None if is_made else context
+        run.earlier = len(exchanges)
+        if wanted is not None and not _output_guardrails(options.run_config):
+            run.output_type = wanted.for_agent
+        try:
+            ran = await run.main(
+                options.agent,
+                _input_of(message),
+                context=context,
+                run_config=options.run_config,
+                hooks=options.hooks,
+                session=session,
+                **limits,
+            )
+        except agents.AgentsException as error:
+            if isinstance(error.__cause__, TaskFailed):  # a step has failed, and a retry makes it again
+                raise error.__cause__ from None
+            if isinstance(error, agents.UserError) and error.__cause__ is not None:  # how the SDK wraps a tool's error
+                raise error.__cause__ from error.__cause__.__cause__
+            if isinstance(error, agents.exceptions.ModelTimeoutError):
+                raise
+            raise GiveUp(f"{type(error).__name__}: {error}") from error
+    result = as_plain(ran.final_output, "the output of the agent")
+    try:
+        result = result if wanted is None else wanted.check(result)
+    except ValueError as error:
+        raise GiveUp(f"the output of {ran.last_agent.name!r} does not fit the task: {error}") from None
+    if session is not None:
+        await journal.save_session([*exchanges[run.forgotten :], session.added])
+    return result
+
+
+def _output_guardrails(config: Any) -> object:  # noqa: ANN401  # a RunConfig, its keywords, or None
+    return config.get("output_guardrails") if isinstance(config, dict) else config and config.output_guardrails
+
+
+def _input_of(message: ChatMessage) -> str | list[Any]:
+    parts = [{"type": "input_text", "text": message.content}]
+    for each in message.attachments:
+        url = f"data:{each.media_type};base64,{b64encode(each.data).decode()}"
+        if each.media_type == "application/pdf":
+            parts.append({"type": "input_file", "filename": f"file{len(parts)}.pdf", "file_data": url})
+        else:
+            parts.append({"type": "input_image", "image_url": url, "detail": "auto"})
+    return [{"role": "user", "content": parts}] if message.attachments else message.content
+
+
+class _Session:
+    """The SDK's `Session` for one task. What it adds is stored only if the task succeeds."""
+
+    session_settings = None
+
+    def __init__(self, task: Task, earlier: list[Any]) -> None:
+        self.session_id = str(task.constraints["session"])
+        self.added: list[Any] = []
+        self._earlier = earlier
+
+    async def get_items(self, limit: int | None = None) -> list[Any]:
+        items = deepcopy(self._earlier + self.added)
+        return items if limit is None else items[max(0, len(items) - limit) :]
+
+    async def add_items(self, items: list[Any]) -> None:
+        self.added += deepcopy(items)
+
+    async def pop_item(self) -> object:
+        return self.added.pop() if self.added else None
+
+    async def clear_session(self) -> None:
+        self.added = []
+
+
+class _Output(agents.AgentOutputSchemaBase):
+    """The result that a task asks for. As in the SDK, the model gives all but an object as `{"response": …}`."""
+
+    def __init__(self, schema: Any, read_answer: Callable[[object], Plain] | None) -> None:  # noqa: ANN401  # JSON
+        self.check = read_answer or result_validator(schema)
+        self._declared = schema
+        self._is_wrapped = schema.get("type") != "object"
+        if self._is_wrapped:
+            definitions = {key: schema[key] for key in ("$defs", "definitions") if key in schema}
+            inner = {key: value for key, value in schema.items() if key not in definitions}
+            schema = {"type": "object", "properties": {"response": inner}, "required": ["response"], **definitions}
+        try:
+            self._schema, self._is_strict = ensure_strict_json_schema(deepcopy(schema)), True
+        except agents.UserError:  # such as a dict with any keys
+            self._schema, self._is_strict = schema, False
+
+    def for_agent(self, agent: agents.Agent[Any]) -> object:
+        """Return the output type for `agent`: its own if that is the one asked for, or if guardrails expect it."""
+        own = getattr(agent.output_type, "output_type", agent.output_type) or str
+        with suppress(TypeError):
+            if value_schema(own) == self._declared:
+                return agent.output_type
+        return agent.output_type if agent.output_guardrails else self
+
+    def is_plain_text(self) -> bool:
+        return False
+
+    def name(self) -> str:
+        return "result"
+
+    def json_schema(self) -> dict[str, Any]:
+        return self._schema
+
+    def is_strict_json_schema(self) -> bool:
+        return self._is_strict
+
+    def validate_json(self, json_str: str) -> object:
+        """Return the value, which `check` takes afterwards. A text that is no JSON may still be a clear vote."""
+        try:
+            value = json.loads(json_str, parse_float=partial(parse_json, exact=True))
+        except ValueError:
+            return json_str
+        return value["response"] if self._is_wrapped and isinstance(value, dict) and "response" in value else value
