@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from attrs import evolve
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables import ensure_config
-from langgraph.constants import START
+from langgraph.constants import START, TAG_NOSTREAM
 from langgraph.errors import GraphBubbleUp
 
 from converge.langgraph._request import run_tags
@@ -38,11 +38,12 @@ class _Scope(NamedTuple):
     call: ToolCall
     namespace: str | None
     made: defaultdict[str, Iterator[int]]
+    is_in_tool: bool = False
 
     def inner(self, name: str, what: str, namespace: str | None) -> _Scope:
         key = hashlib.sha256(json.dumps([self.call.once_key, name, what]).encode()).hexdigest()[:32]
         call = evolve(self.call, tool=name, once_key=key, idempotency_key=f"{self.call.idempotency_key}:{key}")
-        return _Scope(call, namespace, defaultdict(count))
+        return _Scope(call, namespace, defaultdict(count), self.is_in_tool or namespace == self.namespace)
 
 
 class Callbacks(BaseCallbackHandler):
@@ -62,7 +63,7 @@ class Callbacks(BaseCallbackHandler):
         leave: Callable[[UUID], None],
     ) -> None:
         self._guard, self._enter, self._leave = guard, enter, leave
-        self._loop, self._loop_thread = asyncio.get_running_loop(), threading.current_thread()
+        self.loop, self._loop_thread = asyncio.get_running_loop(), threading.current_thread()
         self._root = _Scope(call, None, defaultdict(count))
         self._scopes: dict[UUID | None, _Scope] = {}  # by run
 
@@ -90,7 +91,7 @@ class Callbacks(BaseCallbackHandler):
         if threading.current_thread() is self._loop_thread:  # a sync subgraph in an async node; no step can be stored
             entering.close()
         else:
-            asyncio.run_coroutine_threadsafe(entering, self._loop).result()
+            asyncio.run_coroutine_threadsafe(entering, self.loop).result()
 
     def on_chain_end(self, outputs: object, *, run_id: UUID, **details: Any) -> None:
         """Fail a node that has swallowed a refusal, as `ModelRetryMiddleware` does. Its update must not be stored."""
@@ -126,7 +127,8 @@ class Callbacks(BaseCallbackHandler):
             self._guard.emit({"type": "tool_result", "name": name, "status": "failed"})
 
     def on_llm_start(self, serialized: object, prompts: object, **details: Any) -> None:
-        run_tags.set(details.get("tags") or ())
+        is_inner = self._scopes.get(details.get("parent_run_id"), self._root).is_in_tool
+        run_tags.set([*(details.get("tags") or ()), *([TAG_NOSTREAM] if is_inner else [])])
 
     on_chat_model_start = on_llm_start  # type: ignore[assignment]  # only the name of a parameter differs
 
@@ -141,4 +143,4 @@ class AsyncCallbacks(BaseCallbackHandler):
 
     async def on_chain_start(self, serialized: object, inputs: object, *, run_id: UUID, **details: Any) -> None:
         if (entering := self._callbacks.begin_chain(run_id, details)) is not None:
-            await entering
+            await entering if asyncio.get_running_loop() is self._callbacks.loop else entering.close()

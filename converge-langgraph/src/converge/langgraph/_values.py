@@ -15,7 +15,7 @@ from langgraph.pregel import Pregel
 from pydantic_core import to_jsonable_python
 
 from converge.app import GiveUp, answer_validator
-from converge.core.plain import check, parse_json
+from converge.core.plain import check, fit_numbers, parse_json
 from converge.extensions.llm import result_validator
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ def result_of(graph: Graph, task: Task, output: object) -> Plain:
             raise GiveUp(f"the graph gave no {task.evaluator}: {error}") from None
     problems = []
     validate = result_validator(task.outputs) if task.outputs else plain
-    for form in _forms(output, is_chat="messages" in (_input_fields(graph) or ())):
+    for form in _forms(output, task.outputs or {}, is_chat="messages" in (_input_fields(graph) or ())):
         try:
             return validate(plain(form))
         except ValueError as problem:
@@ -186,7 +186,7 @@ def _converted(value: Any) -> Any:  # noqa: ANN401  # any value of a state
     return to_jsonable_python(value)
 
 
-def _forms(output: Any, *, is_chat: bool) -> Iterator[object]:  # noqa: ANN401  # any output
+def _forms(output: Any, schema: Any, *, is_chat: bool) -> Iterator[object]:  # noqa: ANN401  # any output
     if not isinstance(output, Mapping):
         yield output
         return
@@ -196,7 +196,7 @@ def _forms(output: Any, *, is_chat: bool) -> Iterator[object]:  # noqa: ANN401  
         yield str(reply.text)
         with suppress(ValueError):
             text = reply.text.strip().removeprefix("```json").strip("`")
-            yield json.loads(text, parse_float=partial(parse_json, exact=True))
+            yield fit_numbers(json.loads(text, parse_float=partial(parse_json, exact=True)), schema)
     yield output
     yield {name: value for name, value in output.items() if name != "messages"}
     if len(output) == 1:
