@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from datetime import timedelta
 from functools import cache, partial
 from typing import (
     TYPE_CHECKING,
@@ -48,6 +47,7 @@ from converge.runtime._work.job import Attempt, call_for, current_job
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Sequence
+    from datetime import timedelta
 
     from converge.app._client import Client
     from converge.app._schedule import Schedule
