@@ -81,6 +81,8 @@ FINDINGS = {
     "an_inner_agent_is_charged_once_and_as_billed": "nothing was charged",
     "an_inner_agent_stops_at_the_budget": "should have failed",
     "an_approved_tool_runs_once_and_the_wait_changes_no_request": "ended too early",
+    "each_call_of_a_reply_has_its_own_approval": "JSONDecodeError",
+    "an_inner_agent_survives_a_cut_stream_and_a_rate_limit": "429",
     "a_denied_tool_does_not_run_and_the_model_is_told_why": "ended too early",
     "nothing_is_requested_after_a_cancel": r"\(2, 'whole'\)",
     "the_option_retries_resumes_at_the_failed_request": r"\(0, 'whole'\) != \(1, 'whole'\)",

@@ -5,9 +5,12 @@ from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_openai import ChatOpenAI
 
 from converge.extensions.llm.testing import AgentContract
+from tests.thorough import examples
 
 
 class TestLangGraph(AgentContract):
+    combinations = examples(100)
+
     def build(self, url, instructions, tools, needs_approval):
         model = ChatOpenAI(model="gpt-4o-mini", base_url=url, api_key="key")
         asks = {name: {"allowed_decisions": ["approve", "reject"]} for name in needs_approval}

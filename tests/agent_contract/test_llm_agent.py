@@ -1,14 +1,26 @@
 """`LLMAgent` keeps the contract of agents."""
 
+import asyncio
 import inspect
+import itertools
 import json
 
+from converge.core.clock import SystemClock
 from converge.core.tools import tool
-from converge.extensions.llm import ChatMessage, LLMAgent, OpenAIProvider, ToolSpec
+from converge.extensions.llm import ChatMessage, LLMAgent, OpenAIProvider, RetryingProvider, ToolSpec
 from converge.extensions.llm.testing import AgentContract
+from tests.thorough import examples
+
+
+class Hurried(SystemClock):
+    """Two minutes pass between two readings. `LLMAgent` pauses for seconds, whatever the vendor asks for."""
+
+    monotonic = staticmethod(itertools.count(0.0, 120.0).__next__)
 
 
 class TestLLMAgent(AgentContract):
+    combinations = examples(100)
+
     def build(self, url, instructions, tools, needs_approval):
         return OpenAIProvider("key", "gpt-4o-mini", base_url=url), instructions, tools, needs_approval
 
@@ -18,11 +30,12 @@ class TestLLMAgent(AgentContract):
         class Clerk(LLMAgent):
             needs_approval = tuple(f"InvokeTool:{each}" for each in names)
 
-        return app.add(name, Clerk, provider, instructions, tools=[*map(tool, tools)], **options)
+        return app.add(name, Clerk, provider, instructions, tools=[*map(tool, tools)], clock=Hurried(), **options)
 
     async def run_alone(self, agent, prompt):
-        """An `LLMAgent` runs only as a worker, so this is a plain loop around its provider."""
+        """An `LLMAgent` runs only as a worker, so this is a plain loop around its provider, with retries."""
         provider, instructions, tools, _ = agent
+        provider = RetryingProvider(provider, attempts=5, sleep=lambda _: asyncio.sleep(0))
         functions = {each.__name__: each for each in tools}
         specs = [ToolSpec(each.name, each.description, each.parameters) for each in map(tool, tools)]
         specs.sort(key=lambda spec: spec.name)

@@ -5,9 +5,12 @@ from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
 
 from converge.extensions.llm.testing import AgentContract
+from tests.thorough import examples
 
 
 class TestPydanticAI(AgentContract):
+    combinations = examples(100)
+
     def build(self, url, instructions, tools, needs_approval):
         model = OpenAIChatModel("gpt-4o-mini", provider=OpenAIProvider(base_url=url, api_key="key"))
         tools = [Tool(each, requires_approval=each.__name__ in needs_approval) for each in tools]
