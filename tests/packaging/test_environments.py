@@ -142,7 +142,7 @@ def modules_of(built: Built) -> set[str]:
     """All its modules but the contract tests, which need an extra."""
     paths = [path for path in built.wheel.paths if path.endswith(".py")]
     dotted = {path.removesuffix(".py").removesuffix("/__init__").replace("/", ".") for path in paths}
-    return {name for name in dotted if not name.startswith("converge.testing")}
+    return {name for name in dotted if not name.startswith(("converge.testing", "converge.extensions.llm.testing"))}
 
 
 def test_every_module_and_documented_name_can_be_imported_with_the_declared_dependencies_only(
