@@ -1,0 +1,1 @@
+"""What the adapters of other frameworks share, besides the guard."""

@@ -1,0 +1,197 @@
+"""What steps change in the state of a run, as plain data, so that a replay changes it too."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass, field, is_dataclass
+from datetime import date, time, timedelta
+from enum import Enum
+from hashlib import sha256
+from numbers import Number
+from pathlib import PurePath
+from types import NoneType, SimpleNamespace
+from typing import TYPE_CHECKING, Any, ParamSpec, get_args, get_type_hints
+from uuid import UUID
+
+from converge.app import GiveUp
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator
+
+__all__ = ["StateChanges"]
+
+_P = ParamSpec("_P")
+_SCALARS = (NoneType, str, bytes, bytearray, Number, date, time, timedelta, UUID, Enum, PurePath)
+_MAX_CHARS = 2**20  # of one stored value
+_MAX_ITEMS = 10_000  # beyond this, only a change of length is noticed: each step reads the whole state
+_log = logging.getLogger(__name__)
+
+
+class StateChanges:
+    """Keeps what steps change in the `state` of a run, such as its deps or context; for authors of adapters.
+
+    Make one for each attempt. `kind` is the annotation of `state`, and `name` is what errors call it. Connections
+    and the objects of libraries are left out.
+    """
+
+    def __init__(self, state: object, kind: object, name: str) -> None:
+        self._root = {name: state}
+        self._root_kind = dict[str, kind]  # type: ignore[valid-type]  # known only now
+        self._start = _state(self._root)
+        self._known = self._start  # as it was when the last changes were taken
+        self._id = os.urandom(8).hex()
+        self._running = 0  # steps that may be changing it
+
+    def recording(self, body: Callable[_P, Awaitable[dict[str, Any]]]) -> Callable[_P, Awaitable[dict[str, Any]]]:
+        """Return `body`, of a step, with its changes added to its result. Pass the step's result to `restore`."""
+
+        async def watched(*args: _P.args, **kwargs: _P.kwargs) -> dict[str, Any]:
+            if not self._running:  # code outside of steps has made the changes so far, and does so in each replay
+                self._known = _state(self._root)
+            self._running += 1
+            try:
+                result = await body(*args, **kwargs)
+            finally:
+                self._running -= 1
+            before, self._known = self._known, _state(self._root)
+            changes = [*self._changes(before, self._known, self._root_kind, [])]
+            return result | {"changes": changes, "by": self._id} if changes else result
+
+        return watched
+
+    def restore(self, result: dict[str, Any]) -> None:
+        """Apply the changes of a step that an earlier attempt has run. Raises `GiveUp` if one could not be stored."""
+        changes = () if result.get("by") == self._id else result.get("changes", ())
+        for change in changes:
+            path = change["path"]
+            name = ".".join(path)
+            if change["start"] != self._start.digest_at(path):
+                _log.warning("%s is not restored: it began with another value this time, as if tasks shared it", name)
+            elif change.get("value", True) is None:
+                raise GiveUp(
+                    f"a tool has changed {name}, and the task cannot resume without it; annotate it with a type that "
+                    f"pydantic can store in 1 MiB of JSON, or keep it outside of {path[0]}"
+                )
+            else:
+                self._apply(change)
+
+    def _changes(self, old: _State, new: _State, kind: object, path: list[str]) -> Iterator[object]:
+        for name in old.fields | new.fields:
+            before, after = old.fields.get(name), new.fields.get(name)
+            if after is not None and before is not None and after.digest == before.digest:
+                continue
+            change: dict[str, Any] = {"path": [*path, name], "start": self._start.digest_at([*path, name])}
+            own_kind = _kind_of(new.value, kind, name, before and before.value)
+            is_same = after is not None and before is not None and after.value is before.value
+            if after is None:
+                yield change
+            elif before is not None and is_same and (after.fields or before.fields):
+                yield from self._changes(before, after, own_kind, [*path, name])
+            elif not _is_connection(after.value):  # a tool that opens one if there is none does so again
+                yield change | {"value": self.dump(after.value, [own_kind]), "in_place": is_same}
+
+    def _apply(self, change: dict[str, Any]) -> None:
+        value: Any = self._root
+        kind: object = self._root_kind
+        for name in change["path"]:
+            holder, value = value, _fields(value).get(name)
+            kind = _kind_of(holder, kind, name, value)
+        is_dict = isinstance(holder, dict)
+        if "value" not in change:
+            (dict.__delitem__ if is_dict else object.__delattr__)(holder, name)
+        elif change["in_place"]:  # others may refer to it
+            new: Any = self.load(change["value"], [kind])
+            value.clear()
+            (value.update if isinstance(value, dict | set) else value.extend)(new)
+        else:
+            (type(holder).__setitem__ if is_dict else object.__setattr__)(
+                holder, name, self.load(change["value"], [kind])
+            )
+
+    @staticmethod
+    def dump(value: object, kinds: list[Any]) -> list[str] | None:
+        """Return `value` as JSON, with the name of the type that brings it back unchanged; None if there is none."""
+        from pydantic import TypeAdapter  # the frameworks bring it
+
+        for kind in (Any, *kinds):
+            with suppress(Exception):  # validators and serializers may raise anything
+                adapter: TypeAdapter[object] = TypeAdapter(kind)
+                text = adapter.dump_json(value, by_alias=True, round_trip=True, warnings=False).decode()
+                if len(text) <= _MAX_CHARS and _state(adapter.validate_json(text)).digest == _state(value).digest:
+                    return [repr(kind), text]
+        return None
+
+    @staticmethod
+    def load(stored: list[str], kinds: list[Any]) -> object:
+        """Return the value that `dump` was given. If a deploy has renamed its type, the last of `kinds` is tried."""
+        from pydantic import TypeAdapter  # as above
+
+        name, text = stored
+        return TypeAdapter(next((each for each in (Any, *kinds) if repr(each) == name), kinds[-1])).validate_json(text)
+
+
+@dataclass
+class _State:
+    """An object, a digest of what it held at one time, and the states of its attributes or keys."""
+
+    value: object
+    digest: str
+    fields: dict[str, _State] = field(default_factory=dict)
+
+    def digest_at(self, path: list[str]) -> str | None:
+        if not path:
+            return self.digest
+        return self.fields[path[0]].digest_at(path[1:]) if path[0] in self.fields else None
+
+
+def _state(value: Any, holders: tuple[int, ...] = ()) -> _State:  # noqa: ANN401  # anything
+    inner, fields = (*holders, id(value)), {}
+    if isinstance(value, _SCALARS):
+        content: object = value
+    elif id(value) in holders or (len(holders) > 1 and _is_connection(value)):
+        content = None
+    elif isinstance(value, dict | list | tuple | set | frozenset | deque) and len(value) > _MAX_ITEMS:
+        content = len(value)
+    elif fields := {name: _state(each, inner) for name, each in _fields(value).items()}:
+        content = [(name, each.digest) for name, each in fields.items()]
+    elif isinstance(value, dict | list | tuple | set | frozenset | deque):
+        digests = [_state(each, inner).digest for each in [*(value.items() if isinstance(value, dict) else value)]]
+        content = sorted(digests) if isinstance(value, set | frozenset) else digests
+    else:
+        content = None if _is_data(type(value)) else id(value)
+    return _State(value, sha256(ascii((type(value).__name__, content)).encode()).hexdigest()[:16], fields)
+
+
+def _fields(value: object) -> dict[str, Any]:
+    if isinstance(value, dict):
+        return {**value} if all(isinstance(key, str) for key in [*value]) else {}
+    if isinstance(value, list | tuple | set) or not _is_data(type(value)):
+        return {}
+    names = [*getattr(value, "__dict__", ()), *getattr(value, "__slots__", ())]
+    return {name: getattr(value, name, None) for name in names if not name.startswith("__")}
+
+
+def _is_data(kind: type) -> bool:
+    """Return whether the attributes of a `kind` are the program's data, and not the inner workings of a library."""
+    package = kind.__module__.partition(".")[0]
+    if package in ("converge", "agents", "pydantic_ai", *sys.stdlib_module_names):
+        return kind is SimpleNamespace
+    files = [getattr(sys.modules.get(each.__module__), "__file__", None) or "" for each in kind.__mro__]
+    return is_dataclass(kind) or hasattr(kind, "model_fields") or not any("-packages" in each for each in files)
+
+
+def _is_connection(value: object) -> bool:
+    return any(callable(getattr(type(value), name, None)) for name in ("close", "aclose", "__enter__", "__aenter__"))
+
+
+def _kind_of(holder: object, kind: object, name: str, present: object) -> object:
+    """Return the annotation of a field of `holder`, which is a `kind`, or else the type of its `present` value."""
+    if isinstance(holder, dict) and len(get_args(kind)) == 2 and get_args(kind)[0] is str:
+        return get_args(kind)[1]
+    with suppress(NameError, TypeError, KeyError):
+        return get_type_hints(kind if isinstance(holder, dict) else type(holder))[name]
+    return type(present)
