@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
@@ -30,9 +32,9 @@ _OBJECTS = ("agent", "context", "run_config", "hooks")
 class OpenAIAgentOptions:
     """An `agent` of the OpenAI Agents SDK. It, `context`, `run_config` and `hooks` are objects, or `module:name`.
 
-    Those and `max_turns` are passed to `Runner.run`; `context` may also be a function that makes it from the task.
-    The model is not shown the inputs that `hidden` names. The agent works on `concurrency` tasks at once. `memory`
-    limits the history of a session. Turn off `stream` for a server without it.
+    Those and `max_turns` are passed to `Runner.run`; `context` may also be a function that makes it, or a
+    `contextmanager` for it, from the task. The model is not shown the inputs that `hidden` names. The agent works on
+    `concurrency` tasks at once. `memory` limits the history of a session. Turn off `stream` for a server without it.
     """
 
     agent: Any
@@ -68,11 +70,12 @@ class OpenAIAgent(Worker):
         super().__init__(identity)
         given = OpenAIAgentOptions(**options)
         names = {name: each for name in _OBJECTS if isinstance(each := getattr(given, name), str)}
-        self.options = evolve(given, **{name: import_object(each, config_folder) for name, each in names.items()})
+        objects: dict[str, Any] = {name: import_object(each, config_folder) for name, each in names.items()}
+        self.options = evolve(given, **objects)
         self.concurrency = given.concurrency
         try:
             team = team_of(self.options.agent)
-            check_options(self.options.run_config, self.options.hooks)
+            check_options(self.options.context, self.options.run_config, self.options.hooks)
         except TypeError as error:
             raise ConfigError(names.get("agent", "openai-agents"), str(error)) from None
         self.foreign_tools = tool_names(team)
@@ -97,4 +100,11 @@ class OpenAIAgent(Worker):
         """Run the agent on `task`, and return its final output as plain data."""
         from converge.openai_agents._task import run_task
 
-        return await run_task(task, self.options)
+        context = self.options.context
+        async with AsyncExitStack() as stack:
+            if inspect.isroutine(context) or isinstance(context, partial):
+                context = await made if inspect.iscoroutine(made := context(task)) else made
+                if type(context).__module__ == "contextlib":
+                    is_async = hasattr(context, "__aenter__")
+                    context = await stack.enter_async_context(context) if is_async else stack.enter_context(context)
+            return await run_task(task, context, self.options)

@@ -62,8 +62,10 @@ def tool_names(team: list[agents.Agent[Any]]) -> list[str]:
     return sorted({tool.name for agent in team for tool in agent.tools if isinstance(tool, agents.FunctionTool)})
 
 
-def check_options(run_config: object, hooks: object) -> None:
+def check_options(context: object, run_config: object, hooks: object) -> None:
     """Raise `TypeError` unless `Runner.run` takes these."""
+    if isinstance(context, type):
+        raise TypeError(f"context is a class; give a function of the task, such as lambda task: {context.__name__}()")
     config = agents.RunConfig(**run_config) if isinstance(run_config, dict) else run_config
     if not isinstance(config, agents.RunConfig | None):
         raise TypeError(f"run_config is {run_config!r:.80}; give a RunConfig, or its keywords as a table")

@@ -12,6 +12,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import agents
+from agents.lifecycle import AgentHooksBase, RunHooksBase
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 from agents.run_internal.tool_execution import function_needs_approval
 from agents.tool import invoke_function_tool
@@ -19,8 +20,7 @@ from pydantic_core import to_json
 
 from converge.app import GiveUp, TaskFailed, current_journal
 from converge.core.decisions import InvokeTool
-from converge.extensions.llm import BadReply, ToolSpec
-from converge.openai_agents._context import Changes
+from converge.extensions.llm import BadReply, StateChanges, ToolSpec
 from converge.openai_agents._model import Attempt, can_stream, messages_of, parse_arguments
 from converge.openai_agents._reading import check_agent, inner_agent, target_of
 from converge.openai_agents._stored import completed_event, dump, dump_output, load, load_output
@@ -55,8 +55,6 @@ class Run:
 
     def __init__(self, guard: Guard, journal: Journal | None, key: str = "", *, streams: bool = False) -> None:
         self.output_type: Callable[[agents.Agent[Any]], Any] = lambda agent: agent.output_type
-        self.shared: object = None
-        """The context, if all tasks have the same one."""
         self.earlier = 0
         """How many exchanges of the session precede the task."""
         self.forgotten = 0
@@ -67,6 +65,8 @@ class Run:
         self._streams = streams
         self._turn = 0
         self._copies: dict[int, agents.Agent[Any]] = {}  # by the id of the original
+        self._outputs: dict[str, object] = {}  # by the id of the call, until the SDK asks for them
+        self._changes: dict[int, StateChanges] = {}  # by the id of the context; inner runs share it
         self._inner_runs: Counter[str] = Counter()
         self._refusals: list[Exception] = []  # an inner run has those of its caller
         self._running: set[asyncio.Future[None]] = set()  # the ends of the tools that have begun
@@ -87,7 +87,7 @@ class Run:
 
     def _inner(self, caller: _Caller, agent: agents.Agent[Any], request: object) -> Run:
         """Return the run of an agent that a tool, a guardrail or a hook of this one starts."""
-        about = caller.key or sha256(to_json([self._key, agent.name, request], fallback=str)).hexdigest()[:16]
+        about = sha256(to_json([self._key, agent.name, caller.key or request], fallback=str)).hexdigest()[:16]
         self._inner_runs[about] += 1
         journal = None
         with suppress(RuntimeError):  # in a step, or in a thread
@@ -95,7 +95,7 @@ class Run:
             journal = current_journal()
         run = Run(self._guard, journal, f"{about}:{self._inner_runs[about]}")
         run._refusals = caller.refusals
-        run.shared = self.shared
+        run._changes = self._changes
         return run
 
     def _options(self, options: dict[str, Any]) -> dict[str, Any]:
@@ -103,6 +103,9 @@ class Run:
         config = agents.RunConfig(**given) if isinstance(given, dict) else copy(given)
         config.model = self._model(config.model)
         config.model_provider = _Provider(_original(config.model_provider), self._model)
+        if self._journal is not None:
+            start = partial(self._start_tool, hooks := options.get("hooks"))
+            options = options | {"hooks": _with_tool_start(RunHooksBase(), hooks, start)}
         return options | {"run_config": config}
 
     def _agent(self, agent: agents.Agent[Any]) -> agents.Agent[Any]:
@@ -115,6 +118,8 @@ class Run:
             if self._journal is not None:
                 check_agent(agent)
                 vars(joined)["get_all_tools"] = partial(self._tools, joined)
+                empty: Any = AgentHooksBase()
+                joined.hooks = _with_tool_start(empty, agent.hooks, empty.on_tool_start)
             joined.handoffs = [
                 self._agent(each) if isinstance(each, agents.Agent) else self._handoff(each) for each in agent.handoffs
             ]
@@ -151,7 +156,8 @@ class Run:
 
     async def _ask(self, model: agents.Model, request: dict[str, Any], events: list[Any] | None) -> Any:  # noqa: ANN401  # as stored
         """Return the stored form of the reply. With `events`, it is streamed and they are added."""
-        settings, client = request["model_settings"], getattr(model, "_client", None)
+        settings = request["model_settings"]
+        url = getattr(getattr(model, "_client", None), "base_url", None)  # the SDK has no public way
         streams = events is not None or (self._streams and can_stream(model))
         tools = [each for each in request["tools"] if isinstance(each, agents.FunctionTool)]
 
@@ -165,7 +171,7 @@ class Run:
                 str(getattr(model, "model", type(model).__name__)),
                 messages_of(request["system_instructions"], self.remembered(request["input"])),
                 tools=[ToolSpec(each.name, each.description, each.params_json_schema) for each in tools],
-                url=str(client.base_url) if hasattr(client, "base_url") else None,
+                url=None if url is None else str(url),
                 max_tokens=settings.max_tokens,
                 emits=not self._key,
                 turn=self._turn,
@@ -184,6 +190,7 @@ class Run:
                 raise
             if isinstance(attempt.result, Exception):
                 raise attempt.result
+            assert attempt.result is not None  # `send` has returned
             if events is not None:
                 events.extend(attempt.events)
             return call.described() | {"response": dump(attempt.result), "forgotten": self.forgotten}
@@ -215,15 +222,14 @@ class Run:
         async def invoke(ctx: agents.RunContextWrapper[Any], arguments: str) -> agents.Agent[Any]:
             if self._journal is None:
                 return self._agent(await handoff.on_invoke_handoff(ctx, arguments))
-            changes = Changes(ctx.context, handoff.tool_name, is_shared=ctx.context is self.shared)
 
-            async def body() -> object:
-                changes.begin()
+            async def body() -> dict[str, Any]:
                 if await handoff.on_invoke_handoff(ctx, arguments) is not target_of(handoff):
                     raise GiveUp("it has led to another agent than its own; give each agent a handoff")
-                return changes.end()
+                return {}
 
-            changes.restore(await self._step(handoff.tool_name, body))
+            changes = self._changes_of(ctx.context)
+            changes.restore(await self._step(handoff.tool_name, changes.recording(body)))
             return self._agent(target_of(handoff))
 
         joined = copy(handoff)
@@ -235,10 +241,25 @@ class Run:
         for at, tool in enumerate(tools):
             if isinstance(tool, agents.FunctionTool):
                 tools[at] = joined = copy(tool)
-                joined.on_invoke_tool = partial(self._call, tool)
+                vars(joined)["converge_original"] = tool
+                joined.on_invoke_tool = self._take_output
                 joined.needs_approval = False  # its step asks
                 joined.timeout_seconds = None  # that would count the wait for a person
         return tools
+
+    async def _start_tool(self, hooks: Any, ctx: Any, agent: agents.Agent[Any], tool: agents.Tool) -> None:  # noqa: ANN401  # RunHooks and a ToolContext
+        """Call the agent's hooks, and then the tool.
+
+        The SDK invokes a tool behind `asyncio.shield`, where a task that waits for a person would keep its worker.
+        """
+        tool = _original(tool)
+        for each in filter(None, [hooks, _original(agent).hooks]):
+            await each.on_tool_start(ctx, agent, tool)
+        if isinstance(tool, agents.FunctionTool):
+            self._outputs[ctx.tool_call_id] = await self._call(tool, ctx, ctx.tool_arguments)
+
+    async def _take_output(self, ctx: ToolContext[Any], _arguments: str) -> object:
+        return self._outputs.pop(ctx.tool_call_id)
 
     async def _call(self, tool: agents.FunctionTool, ctx: ToolContext[Any], arguments: str) -> object:
         """Run a tool as a step. For an agent, the step only permits the call, and its run has its own steps."""
@@ -246,7 +267,7 @@ class Run:
         assert ctx.tool_call is not None  # the runner sets it
         key, is_agent = f"{self._key}/{self._turn}/{ctx.tool_call_id}", inner_agent(tool) is not None
         decision = InvokeTool(tool.name, parse_arguments(arguments) or {})
-        changes = Changes(ctx.context, tool.name, is_shared=ctx.context is self.shared)
+        changes = self._changes_of(ctx.context)
         ended = asyncio.get_running_loop().create_future()
         outputs: list[object] = []
 
@@ -257,13 +278,13 @@ class Run:
                 raise refusal
             return output
 
-        async def body(_is_approved: bool) -> Any:  # noqa: ANN401  # plain data
+        @changes.recording
+        async def body(_is_approved: bool) -> dict[str, Any]:
             if is_agent:
-                return None
+                return {}
             self._running.add(ended)
-            changes.begin()
             outputs.append(await invoke())
-            return {"output": dump_output(ctx, outputs[0]), "context": changes.end()}
+            return dump_output(ctx, tool, outputs[0])
 
         asks = (await function_needs_approval(tool, ctx, ctx.tool_call)).outcome == "require_approval"
         self._emit({"type": "tool_call", "name": tool.name, "arguments": decision.params})
@@ -285,9 +306,14 @@ class Run:
             return f"The call was refused: {outcome.error}"
         if not outputs:
             stored: Any = outcome.value
-            changes.restore(stored["context"])
-            outputs.append(load_output(ctx, tool, stored["output"]))
+            changes.restore(stored)
+            outputs.append(load_output(tool, stored))
         return outputs[0]
+
+    def _changes_of(self, context: object) -> StateChanges:
+        if id(context) not in self._changes:
+            self._changes[id(context)] = StateChanges(context, type(context), "context")
+        return self._changes[id(context)]
 
     def _emit(self, item: Plain) -> None:
         if not self._key:
@@ -343,6 +369,13 @@ def _start(start: Callable[..., object], agent: agents.Agent[Any], request: obje
 def _original(joined: _T) -> _T:
     """Return what a copy stands for. An inner run inherits the `RunConfig` of its caller, and must not record twice."""
     return cast("_T", getattr(joined, "converge_original", joined))
+
+
+def _with_tool_start(joined: _T, hooks: object, on_tool_start: object) -> _T:
+    """Give the empty hooks `joined` the methods of `hooks`, with another `on_tool_start`."""
+    names = [name for name in dir(joined) if name.startswith("on_") and hooks is not None]
+    vars(joined).update({name: getattr(hooks, name) for name in names}, on_tool_start=on_tool_start)
+    return joined
 
 
 def _request(args: tuple[object, ...], kwargs: dict[str, object]) -> dict[str, object]:

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, get_type_hints
 import agents
 from agents.usage import deserialize_usage, serialize_usage
 from openai.types.responses import Response, ResponseCompletedEvent
-from pydantic import TypeAdapter
-from pydantic_core import to_json
+
+from converge.extensions.llm import StateChanges
 
 if TYPE_CHECKING:
     from agents.tool_context import ToolContext
@@ -35,28 +35,23 @@ def completed_event(stored: dict[str, Any]) -> ResponseCompletedEvent:
     return ResponseCompletedEvent.model_construct(type="response.completed", response=stored | {"usage": usage})
 
 
-def dump_output(ctx: ToolContext[Any], output: object) -> dict[str, Any]:
-    """Return the `text` that the model gets, unless the output is files, and the `json` of one that is no text."""
-    stored = {"text": text} if isinstance(text := _sent(ctx, output), str) else {}
-    if not isinstance(output, str):
-        with suppress(ValueError):
-            stored["json"] = to_json(output).decode()
-    return stored
-
-
-def load_output(ctx: ToolContext[Any], tool: agents.FunctionTool, stored: dict[str, Any]) -> object:
-    """Return the object that the tool has returned, for guardrails and hooks, or else what the model got of it."""
-    kinds: list[Any] = [Any]
-    with suppress(AttributeError, KeyError, NameError, TypeError):
-        kinds.insert(0, get_type_hints(tool.__wrapped__)["return"])
-    for kind in kinds if "json" in stored else ():
-        with suppress(ValueError, TypeError, RuntimeError):  # pydantic does not know the type
-            output = TypeAdapter(kind).validate_json(stored["json"])
-            if "text" not in stored or _sent(ctx, output) == stored["text"]:
-                return output
-    return stored["text"]
-
-
-def _sent(ctx: ToolContext[Any], output: object) -> object:
+def dump_output(ctx: ToolContext[Any], tool: agents.FunctionTool, output: object) -> dict[str, Any]:
+    """Return the output so that guardrails and hooks get the same object in a replay, or else as the model gets it."""
+    if not isinstance(output, str) and (typed := StateChanges.dump(output, _kinds(tool))) is not None:
+        return {"typed": typed}
     assert ctx.tool_call is not None  # the runner sets it
-    return agents.ItemHelpers.tool_call_output_item(ctx.tool_call, output)["output"]
+    sent: Any = agents.ItemHelpers.tool_call_output_item(ctx.tool_call, output)["output"]
+    if isinstance(sent, str):
+        return {"sent": sent}
+    return {"sent": [part | {"type": part["type"].removeprefix("input_")} for part in sent]}  # as a tool gives files
+
+
+def load_output(tool: agents.FunctionTool, stored: dict[str, Any]) -> object:
+    """The inverse of `dump_output`."""
+    return StateChanges.load(stored["typed"], _kinds(tool)) if "typed" in stored else stored["sent"]
+
+
+def _kinds(tool: agents.FunctionTool) -> list[Any]:
+    with suppress(AttributeError, KeyError, NameError, TypeError):
+        return [get_type_hints(tool.__wrapped__)["return"]]
+    return [Any]

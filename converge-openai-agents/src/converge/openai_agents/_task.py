@@ -1,8 +1,7 @@
-"""A task as one run of an agent: its input, its context, the type of its result, and its session."""
+"""A task as one run of an agent: its input, the type of its result, and its session."""
 
 from __future__ import annotations
 
-import inspect
 import json
 from base64 import b64encode
 from contextlib import suppress
@@ -14,9 +13,9 @@ import agents
 from agents.strict_schema import ensure_strict_json_schema
 
 from converge.app import GiveUp, TaskFailed, answer_validator, current_journal
-from converge.core.plain import parse_json
+from converge.core.plain import parse_json, to_json
 from converge.core.tools import as_plain, value_schema
-from converge.extensions.llm import Guard, result_validator, task_message
+from converge.extensions.llm import Guard, latest_turns, result_validator, task_message
 from converge.openai_agents._run import Run
 
 if TYPE_CHECKING:
@@ -29,21 +28,20 @@ if TYPE_CHECKING:
 
 __all__ = ["run_task"]
 
+_KEY = "openai-agents"  # of the SDK's items in a stored turn
 
-async def run_task(task: Task, options: OpenAIAgentOptions) -> Plain:
+
+async def run_task(task: Task, context: object, options: OpenAIAgentOptions) -> Plain:
     """Return the result of `task`. Raises `GiveUp` for an error of the SDK that a replay would only repeat."""
     journal, message = current_journal(), task_message(task, hidden=options.hidden)
-    is_made = inspect.isroutine(options.context) or isinstance(options.context, partial)
-    context = options.context(task) if is_made else options.context
-    context = await context if inspect.iscoroutine(context) else context
-    exchanges: Any = await journal.load_session() or []
-    session = _Session(task, [item for each in exchanges for item in each]) if "session" in task.constraints else None
+    stored: Any = await journal.load_session() or []
+    turns = latest_turns(stored, options.memory)
+    session = _Session(task, turns) if "session" in task.constraints else None
     wanted = None if task.outputs is None else _Output(task.outputs, answer_validator(task))
     limits = {} if options.max_turns is None else {"max_turns": options.max_turns}
     with Guard(emits=True) as guard:
         run = Run(guard, journal, streams=options.stream)
-        run.shared = None if is_made else context
-        run.earlier = len(exchanges)
+        run.earlier = len(turns)
         if wanted is not None and not _output_guardrails(options.run_config):
             run.output_type = wanted.for_agent
         try:
@@ -57,10 +55,9 @@ async def run_task(task: Task, options: OpenAIAgentOptions) -> Plain:
                 **limits,
             )
         except agents.AgentsException as error:
-            if isinstance(error.__cause__, TaskFailed):  # a step has failed, and a retry makes it again
-                raise error.__cause__ from None
-            if isinstance(error, agents.UserError) and error.__cause__ is not None:  # how the SDK wraps a tool's error
-                raise error.__cause__ from error.__cause__.__cause__
+            cause = error.__cause__
+            if cause is not None and (isinstance(cause, TaskFailed) or str(error).startswith("Error running tool")):
+                raise cause from cause.__cause__  # a retry makes the failed step again
             if isinstance(error, agents.exceptions.ModelTimeoutError):
                 raise
             raise GiveUp(f"{type(error).__name__}: {error}") from error
@@ -70,7 +67,9 @@ async def run_task(task: Task, options: OpenAIAgentOptions) -> Plain:
     except ValueError as error:
         raise GiveUp(f"the output of {ran.last_agent.name!r} does not fit the task: {error}") from None
     if session is not None:
-        await journal.save_session([*exchanges[run.forgotten :], session.added])
+        answer = result if isinstance(result, str) else json.dumps(to_json(result), ensure_ascii=False)
+        turn = [message.content, answer, {_KEY: json.dumps(session.added, ensure_ascii=False)}]
+        await journal.save_session(latest_turns([*turns[run.forgotten :], turn], options.memory))
     return result
 
 
@@ -94,10 +93,15 @@ class _Session:
 
     session_settings = None
 
-    def __init__(self, task: Task, earlier: list[Any]) -> None:
+    def __init__(self, task: Task, turns: list[Any]) -> None:
         self.session_id = str(task.constraints["session"])
         self.added: list[Any] = []
-        self._earlier = earlier
+        self._earlier: list[Any] = []
+        for question, answer, *more in turns:
+            if more and _KEY in more[0]:
+                self._earlier += json.loads(more[0][_KEY])
+            else:
+                self._earlier += [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
 
     async def get_items(self, limit: int | None = None) -> list[Any]:
         items = deepcopy(self._earlier + self.added)
