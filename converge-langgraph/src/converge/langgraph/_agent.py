@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
-from attrs import asdict, field, frozen, validators
+from attrs import asdict, evolve, field, frozen, validators
 
 from converge.app import Worker
 from converge.application import import_object
@@ -15,7 +15,7 @@ from converge.extensions.llm import Budget
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Mapping
 
     from langgraph.pregel import Pregel
 
@@ -33,15 +33,14 @@ class _Options:
     input_price: float = 0.0
     output_price: float = 0.0
     hidden: list[str] = field(factory=list)
-    config: dict[str, Any] | None = None
-    context: Any = None
+    run: dict[str, Any] = field(factory=dict)
 
 
 class LangGraphAgent(Worker):
     """Runs the compiled graph `agent` for each task, and resumes it from its last finished node.
 
     It works on `concurrency` tasks at a time. `input_price` and `output_price`, per million tokens, replace the list
-    prices of its models. `config` and `context` are those of `invoke`. The inputs that `hidden` names go into no
+    prices of its models. `run` has the `config` and `context` of `invoke`. The inputs that `hidden` names go into no
     message. Raises `ConfigError` for a graph with static breakpoints or a persistent checkpointer.
     """
 
@@ -54,7 +53,7 @@ class LangGraphAgent(Worker):
     def from_options(cls, options: _Options, *, identity: Identity, config_folder: Path = Path()) -> Self:
         """The agent of a config file, in which `agent` is `module:name`."""
         agent = import_object(options.agent, config_folder) if isinstance(options.agent, str) else options.agent
-        return cls(identity, **asdict(options, recurse=False) | {"agent": agent})
+        return cls(identity, **asdict(evolve(options, agent=agent), recurse=False))
 
     def __init__(
         self,
@@ -65,8 +64,7 @@ class LangGraphAgent(Worker):
         input_price: float = 0.0,
         output_price: float = 0.0,
         hidden: Collection[str] = (),
-        config: dict[str, Any] | None = None,
-        context: object = None,
+        run: Mapping[str, Any] | None = None,
     ) -> None:
         from converge.langgraph._job import checked_graph
         from converge.langgraph._models import install
@@ -74,13 +72,16 @@ class LangGraphAgent(Worker):
 
         super().__init__(identity)
         self.concurrency = concurrency
-        self._graph = checked_graph(agent) if config is None else checked_graph(agent).with_config(**config)
+        others = {**(run or {})}
+        config, self._run_context = others.pop("config", {}), others.pop("context", None)
+        if others:
+            raise ConfigError("run", f"{next(iter(others))!r} cannot be set; it takes 'config' and 'context'")
+        if "thread_id" in config | config.get("configurable", {}):
+            raise ConfigError("run", "a thread_id cannot be set; each task or session has a thread of its own")
         if isinstance(hidden, str) or "messages" in hidden:
             raise ConfigError("hidden", f"{hidden!r} must be a list of the names of inputs, without 'messages'")
-        if "thread_id" in (config or {}) | (config or {}).get("configurable", {}):
-            raise ConfigError("config", "a thread_id cannot be set; each task or session has a thread of its own")
+        self._graph = checked_graph(agent).with_config(config)
         self._hidden = hidden
-        self._run_context = context
         self._unmetered: set[object] = set()
         self._prices = Budget(input_price=input_price, output_price=output_price)
         kinds = {Vote: "vote", SubmitBid: "bid"}

@@ -17,6 +17,7 @@ from langchain_core.runnables import ensure_config
 from langgraph.constants import START, TAG_NOSTREAM
 from langgraph.errors import GraphBubbleUp
 
+from converge.extensions.llm import OverBudget
 from converge.langgraph._request import run_tags
 from converge.langgraph._values import shown_arguments
 
@@ -36,14 +37,15 @@ class _Scope(NamedTuple):
     """A node or tool that runs. `made` counts the equal calls that it makes."""
 
     call: ToolCall
-    namespace: str | None
+    namespace: str
     made: defaultdict[str, Iterator[int]]
     is_in_tool: bool = False
 
-    def inner(self, name: str, what: str, namespace: str | None) -> _Scope:
+    def inner(self, name: str, what: str, namespace: str) -> _Scope:
         key = hashlib.sha256(json.dumps([self.call.once_key, name, what]).encode()).hexdigest()[:32]
         call = evolve(self.call, tool=name, once_key=key, idempotency_key=f"{self.call.idempotency_key}:{key}")
-        return _Scope(call, namespace, defaultdict(count), self.is_in_tool or namespace == self.namespace)
+        is_tool = namespace == self.namespace  # only a node has one of its own
+        return _Scope(call, namespace, defaultdict(count), self.is_in_tool or is_tool)
 
 
 class Callbacks(BaseCallbackHandler):
@@ -64,7 +66,7 @@ class Callbacks(BaseCallbackHandler):
     ) -> None:
         self._guard, self._enter, self._leave = guard, enter, leave
         self.loop, self._loop_thread = asyncio.get_running_loop(), threading.current_thread()
-        self._root = _Scope(call, None, defaultdict(count))
+        self._root = _Scope(call, "", defaultdict(count))
         self._scopes: dict[UUID | None, _Scope] = {}  # by run
 
     def current_call(self) -> ToolCall:
@@ -78,7 +80,7 @@ class Callbacks(BaseCallbackHandler):
             return None
         outer = self._scopes[run_id] = self._scopes.get(details.get("parent_run_id"), self._root)
         metadata = details.get("metadata") or {}
-        name, namespace = metadata.get("langgraph_node"), metadata.get("langgraph_checkpoint_ns")
+        name, namespace = metadata.get("langgraph_node"), metadata.get("langgraph_checkpoint_ns", "")
         if namespace == outer.namespace or name in (None, START):
             return None
         place = _TASK_ID.sub("", repr([namespace, metadata.get("langgraph_step"), metadata.get("langgraph_path")]))
@@ -97,8 +99,10 @@ class Callbacks(BaseCallbackHandler):
         """Fail a node that has swallowed a refusal, as `ModelRetryMiddleware` does. Its update must not be stored."""
         scope, outer = self._scopes.pop(run_id, None), self._scopes.get(details.get("parent_run_id"), self._root)
         self._leave(run_id)
-        if scope is not None and scope is not outer and (refusal := self._guard.refusals.pop(scope.namespace, None)):
-            raise refusal
+        if scope is not None and scope is not outer:
+            for node, refusal in [*self._guard.refusals.items()]:
+                if node == scope.namespace or (isinstance(refusal, OverBudget) and node.startswith(scope.namespace)):
+                    raise refusal
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
         self._scopes.pop(run_id, None)
@@ -143,4 +147,7 @@ class AsyncCallbacks(BaseCallbackHandler):
 
     async def on_chain_start(self, serialized: object, inputs: object, *, run_id: UUID, **details: Any) -> None:
         if (entering := self._callbacks.begin_chain(run_id, details)) is not None:
-            await entering if asyncio.get_running_loop() is self._callbacks.loop else entering.close()
+            if asyncio.get_running_loop() is self._callbacks.loop:
+                await entering
+            else:  # `asyncio.run` in a tool, for which the worker's loop may be waiting
+                entering.close()

@@ -48,13 +48,13 @@ class GraphGuard(Guard):
         self.unmetered = unmetered
         self.has_session = has_session
         self.ended: deque[Plain] = deque()  # the calls that no step has stored yet
-        self.refusals: dict[str | None, Exception] = {}  # of the latest call of a node, by its namespace
+        self.refusals: dict[str, Exception] = {}  # of the latest call of a node, by its namespace
 
 
 class Request:
     """A call of the method `name` of a chat or text model. A stream is read to its end, so that it can be repeated."""
 
-    def __init__(self, name: str, model: Any, messages: list[Any], /, *args: Any, **kwargs: Any) -> None:  # noqa: ANN401
+    def __init__(self, name: str, model: Any, messages: Any, /, *args: Any, **kwargs: Any) -> None:  # noqa: ANN401
         guard: Any = Guard.current()
         params, tags = model._get_ls_params(**kwargs), run_tags.get()
         url = getattr(model, "openai_api_base", None) or getattr(model, "base_url", None)
@@ -113,7 +113,7 @@ class Request:
 
     @contextmanager
     def _recorded(self) -> Iterator[None]:
-        node = ensure_config()["metadata"].get("langgraph_checkpoint_ns")
+        node = ensure_config()["metadata"].get("langgraph_checkpoint_ns", "")
         refusals = {} if self._guard is None else self._guard.refusals
         refusals.pop(node, None)
         try:
@@ -147,10 +147,10 @@ class Request:
         model = self._model
         if not isinstance(model, BaseChatModel) or isinstance(model, GenericFakeChatModel) or _is_off(model):
             return False
-        is_useful = (
-            self._emits and self._cuts < _MAX_CUTS and self._kwargs.get("n", getattr(model, "n", 1)) in (1, None)
-        )
-        return is_useful and model._should_stream(async_api=method == "_astream", **{"stream": True} | self._kwargs)
+        choices = self._kwargs.get("n") or getattr(model, "n", None) or 1  # a stream would mix several
+        is_useful = self._emits and self._cuts < _MAX_CUTS and choices == 1
+        options: dict[str, Any] = {"stream": True, **self._kwargs}
+        return is_useful and model._should_stream(async_api=method == "_astream", **options)
 
     def _stream_options(self) -> dict[str, Any]:
         return {name: value for name, value in self._kwargs.items() if name != "run_manager" or "stream" in self._name}
@@ -165,9 +165,9 @@ class Request:
         return result
 
     def _streamed(self, chunks: list[Any]) -> object:
-        model, merged = self._model, chunks[0] + chunks[1:] if chunks and hasattr(chunks[0], "message") else None
-        if chunks and merged is None:
-            merged = Generation(text="".join(chunk.text for chunk in chunks))
+        model, merged = self._model, Generation(text="".join(chunk.text for chunk in chunks))
+        if chunks and isinstance(model, BaseChatModel):
+            merged = chunks[0] + chunks[1:]
         is_vendor = hasattr(model, "stream_usage") or "model_provider" in _metadata(merged)
         has_reasons = getattr(model, "require_finish_signal", False)  # fake and custom models give no reason
         reply = _reply(merged, {}, "" if has_reasons or (has_reasons is None and is_vendor) else "stop")
@@ -177,11 +177,9 @@ class Request:
             self._unmetered.add(self._identity)
         if "stream" in self._name:
             return chunks
-        last = [
-            ChatGenerationChunk(message=AIMessageChunk(each.message.content[:0], chunk_position="last"))
-            for each in chunks[-1:]
-        ]
-        return generate_from_stream(iter(chunks + last))
+        content = chunks[-1].message.content[:0] if chunks else ""
+        last = ChatGenerationChunk(message=AIMessageChunk(content=content, chunk_position="last"))
+        return generate_from_stream(iter([*chunks, last]))
 
     def _shorten(self) -> bool:
         """Leave the older half of a session's earlier turns out of the request. Instructions stay."""

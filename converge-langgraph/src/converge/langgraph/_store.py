@@ -37,7 +37,7 @@ class LongTermStore(BaseStore):
         return await asyncio.to_thread(self.batch, ops)
 
     def _apply(self, op: Op) -> Result:
-        if getattr(op, "query", None) or getattr(op, "index", None):
+        if (isinstance(op, SearchOp) and op.query) or (isinstance(op, PutOp) and op.index):
             raise GiveUp("Converge's store has no semantic search; omit `query` and `index`, or use compile(store=…)")
         if isinstance(op, GetOp):
             return next(iter(self._read([_key(op.namespace, op.key)])), None)
