@@ -14,7 +14,7 @@ DOCS = Path(__file__).parents[3] / "docs"
     ("page", "printed"),
     [
         ("messages.md", ["to you\nto subscribers\nto everybody\n", "{'sum': 3}\n"]),
-        ("discovery.md", ["['reviewer']\n", "laptop ['reviewer-1']\n"]),
+        ("discovery.md", ["['reviewer']\n"]),
     ],
 )
 def test_each_example_of_the_page_runs(page: str, printed: list[str]) -> None:

@@ -10,11 +10,8 @@ import pytest
 
 from converge.testing.store import StoreContract
 from tests.core.testing.page import Page, run
-from tests.thorough import THOROUGH
 
 PAGE = Page("write-a-store")
-FEW = "declared or notices or killed or compare_and_set or one_winner or histories and not TestSharedShelf"
-"""The tests on the page that `make test` runs."""
 
 
 @pytest.fixture(scope="module")
@@ -29,29 +26,27 @@ def test_the_page_has_each_file_that_it_lists() -> None:
 
 @pytest.mark.soak
 def test_the_tests_on_the_page_pass_and_skip_what_is_declared(package: Path) -> None:
-    chosen = [] if THOROUGH else ["-k", FEW]
-    said = run(package, "-m", "pytest", "-q", "-rs", "-p", "no:cacheprovider", "-p", "no:asyncio", *chosen, "tests")
+    said = run(package, "-m", "pytest", "-q", "-rs", "-p", "no:cacheprovider", "-p", "no:asyncio", "tests")
     reasons = set(re.findall(r"SKIPPED .*: (the .*)", said))
-    declared = {"the store declares versioned = False", "the store declares shared = False"}
-    assert reasons == {*declared, "the store gives no notices"}
+    assert reasons == {"the store declares versioned = False", "the store declares shared = False"}
     counted = {word: int(count) for count, word in re.findall(r"(\d+) (passed|skipped|deselected)", said)}
     assert counted["passed"] > 10
-    assert sum(counted.values()) > 2 * 60, "two classes with all tests of the contract"
+    assert sum(counted.values()) > 60, "all tests of the contract"
 
 
-def test_the_stores_on_the_page_are_plugins(package: Path) -> None:
+def test_the_store_on_the_page_is_a_plugin(package: Path) -> None:
     listed = json.loads(run(package, "-m", "converge.cli", "plugins", "check", "--kind", "store", "--json"))
     found = {plugin["name"]: plugin["status"] for plugin in listed if plugin["distribution"] == "acme-shelf"}
-    assert found == {"shelf": "ok", "shared-shelf": "ok"}
+    assert found == {"shelf": "ok"}
     code = """
 from converge.plugins import default_manager
-for name in ("shelf", "shared-shelf"):
-    with default_manager().build("store", {"use": name, "path": name}) as store:
-        store.put("k", [1])
-    with default_manager().build("store", {"use": name, "path": name}) as store:
-        print(type(store).__name__, store.get("k"))
+table = {"use": "shelf", "path": "shelf"}
+with default_manager().build("store", table) as store:
+    store.put("k", [1])
+with default_manager().build("store", table) as store:
+    print(type(store).__name__, store.get("k"))
 """
-    assert run(package, "-c", code) == "Shelf [1]\nSharedShelf [1]\n"
+    assert run(package, "-c", code) == "Shelf [1]\n"
 
 
 def test_the_index_of_a_feed_is_as_shown() -> None:
@@ -62,23 +57,18 @@ def test_the_index_of_a_feed_is_as_shown() -> None:
 def test_a_damaged_file_is_an_error_that_names_it(package: Path) -> None:
     code = """
 from pathlib import Path
-from acme_shelf import SharedShelf, Shelf
+from acme_shelf import Shelf
 from converge.core.errors import StoreError
-for kind in (Shelf, SharedShelf):
-    path = Path("damaged") / kind.__name__
-    with kind(path) as store:
-        store.put("k", "value")
-        path.write_bytes(path.read_bytes().replace(b"value", b"walue"))
-        if kind is SharedShelf:
-            print(*store.check())
-    try:
-        kind(path)
-    except StoreError as error:
-        print(error)
+path = Path("damaged/shelf")
+with Shelf(path) as store:
+    store.put("k", "value")
+path.write_bytes(path.read_bytes().replace(b"value", b"walue"))
+try:
+    Shelf(path)
+except StoreError as error:
+    print(error)
 """
-    said = run(package, "-c", code).splitlines()
-    assert [line.split(": ")[0] for line in said] == ["damaged/Shelf", "damaged/SharedShelf", "damaged/SharedShelf"]
-    assert all("checksum is wrong; restore" in line for line in said)
+    assert run(package, "-c", code).startswith("damaged/shelf: the checksum is wrong; restore")
 
 
 def test_every_declaration_and_every_name_of_a_test_on_the_page_exists() -> None:
