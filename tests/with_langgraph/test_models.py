@@ -1,6 +1,7 @@
 """The guard around LangChain's models: fallbacks, caches, middleware, and servers and models with quirks."""
 
 import json
+from contextlib import closing, suppress
 
 import httpx2
 import pytest
@@ -13,6 +14,7 @@ from langchain_openai import ChatOpenAI
 from langgraph.graph import MessagesState
 
 from converge.app import TaskFailed
+from converge.extensions.llm import OverBudget
 from tests.with_langgraph.graphs import chain, in_turns
 
 USAGE = {"prompt_tokens": 700, "completion_tokens": 300, "total_tokens": 1000}
@@ -67,7 +69,45 @@ async def ask(app, store, graph, times=1):
     return result, spent.get("requests", 0), spent.get("tokens", 0)
 
 
-@pytest.mark.parametrize("how", ["invoke", "ainvoke", "stream", "astream"])
+@pytest.mark.parametrize("how", ["stream", "astream"])
+async def test_a_nodes_own_stream_waits_out_a_rate_limit_and_is_never_half_a_result(app, store, how):
+    model, requests = server("429", None, "cut")
+    with pytest.raises(TaskFailed, match="broke off"):
+        await ask(app, store, calling(model, how), times=2)
+    assert len(requests) == 3
+
+
+async def test_a_node_reads_its_stream_as_it_arrives_and_may_call_a_model_meanwhile(app, store):
+    made, inner = [], FakeListLLM(responses=["Yes"])
+
+    class Counting(GenericFakeChatModel):
+        def _stream(self, *args, **kwargs):
+            for chunk in super()._stream(*args, **kwargs):
+                made.append(chunk.text)
+                yield chunk
+
+    def first_word(state):
+        with closing(Counting(messages=iter(["one two three"])).stream("Hi")) as chunks:
+            return {"messages": [("ai", next(chunks).text + inner.invoke("Enough?"))]}
+
+    assert (await ask(app, store, chain(MessagesState, first_word)))[:2] == ("oneYes", 2)
+    assert made == ["one"]
+
+
+async def test_a_node_may_catch_a_used_up_budget(app, store):
+    model = FakeListLLM(responses=["More."])
+
+    def until_used_up(state):
+        replies = []
+        with suppress(OverBudget):
+            while True:
+                replies.append(model.invoke("Go on."))
+        return {"messages": [("ai", f"{len(replies)} replies")]}
+
+    assert (await ask(app, store, chain(MessagesState, until_used_up)))[:2] == ("10 replies", 10)
+
+
+@pytest.mark.parametrize("how", ["invoke", "ainvoke"])
 async def test_each_way_to_call_a_model_survives_a_rate_limit_and_a_cut(app, store, how):
     model, requests = server("429", "cut")
     result, charged, tokens = await ask(app, store, calling(model, how))

@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from attrs import evolve
 from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.messages import AIMessage
 from langchain_core.runnables import ensure_config
-from langgraph.constants import START, TAG_NOSTREAM
+from langgraph.constants import START
 from langgraph.errors import GraphBubbleUp
+from langgraph.types import Command
 
-from converge.extensions.llm import OverBudget
 from converge.langgraph._request import run_tags
 from converge.langgraph._values import shown_arguments
 
@@ -39,13 +40,11 @@ class _Scope(NamedTuple):
     call: ToolCall
     namespace: str
     made: defaultdict[str, Iterator[int]]
-    is_in_tool: bool = False
 
     def inner(self, name: str, what: str, namespace: str) -> _Scope:
         key = hashlib.sha256(json.dumps([self.call.once_key, name, what]).encode()).hexdigest()[:32]
         call = evolve(self.call, tool=name, once_key=key, idempotency_key=f"{self.call.idempotency_key}:{key}")
-        is_tool = namespace == self.namespace  # only a node has one of its own
-        return _Scope(call, namespace, defaultdict(count), self.is_in_tool or is_tool)
+        return _Scope(call, namespace, defaultdict(count))
 
 
 class Callbacks(BaseCallbackHandler):
@@ -96,12 +95,12 @@ class Callbacks(BaseCallbackHandler):
             asyncio.run_coroutine_threadsafe(entering, self.loop).result()
 
     def on_chain_end(self, outputs: object, *, run_id: UUID, **details: Any) -> None:
-        """Fail a node that has swallowed a refusal, as `ModelRetryMiddleware` does. Its update must not be stored."""
+        """Fail a node that passes off a refusal as a reply, as `ModelRetryMiddleware` does. A node may catch one."""
         scope, outer = self._scopes.pop(run_id, None), self._scopes.get(details.get("parent_run_id"), self._root)
         self._leave(run_id)
         if scope is not None and scope is not outer:
             for node, refusal in [*self._guard.refusals.items()]:
-                if node == scope.namespace or (isinstance(refusal, OverBudget) and node.startswith(scope.namespace)):
+                if node.startswith(scope.namespace) and _quotes(outputs, refusal):
                     raise refusal
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
@@ -131,10 +130,20 @@ class Callbacks(BaseCallbackHandler):
             self._guard.emit({"type": "tool_result", "name": name, "status": "failed"})
 
     def on_llm_start(self, serialized: object, prompts: object, **details: Any) -> None:
-        is_inner = self._scopes.get(details.get("parent_run_id"), self._root).is_in_tool
-        run_tags.set([*(details.get("tags") or ()), *([TAG_NOSTREAM] if is_inner else [])])
+        run_tags.set(details.get("tags") or ())
 
     on_chat_model_start = on_llm_start  # type: ignore[assignment]  # only the name of a parameter differs
+
+
+def _quotes(update: object, refusal: Exception) -> bool:
+    """Return whether a node's `update` adds a message with the text of `refusal`."""
+    if isinstance(update, list | tuple):
+        return any(_quotes(each, refusal) for each in update)
+    if isinstance(update, Command):
+        return _quotes(update.update, refusal)
+    if isinstance(update, dict):
+        return _quotes(update.get("messages"), refusal)
+    return isinstance(update, AIMessage) and f"{type(refusal).__name__}: {refusal}" in update.text
 
 
 class AsyncCallbacks(BaseCallbackHandler):

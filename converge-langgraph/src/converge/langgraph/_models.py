@@ -13,7 +13,7 @@ from langchain_core.language_models import BaseChatModel, BaseLanguageModel, Bas
 from langchain_core.runnables import RunnableWithFallbacks
 
 from converge.extensions.llm import Guard
-from converge.langgraph._request import HAS_FALLBACK, Request, is_sending
+from converge.langgraph._request import HAS_FALLBACK, Request
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -36,7 +36,7 @@ def _wrap(kind: type, name: str, instead: Callable[..., Any]) -> None:
 
     @wraps(original)
     def method(*args: Any, **kwargs: Any) -> object:
-        if Guard.current() is None or is_sending.get():
+        if Guard.current() is None:
             return original(*args, **kwargs)
         return instead(original, *args, **kwargs)
 
@@ -49,9 +49,9 @@ def _on_use(original: Callable[..., Any], model: Any, /, **kwargs: Any) -> objec
     _wrap(kind, "_generate", lambda _, *args, **kwargs: Request("_generate", *args, **kwargs).run_blocking())
     _wrap(kind, "_agenerate", lambda _, *args, **kwargs: Request("_agenerate", *args, **kwargs).run())
     if kind._stream is not base._stream:  # LangChain tells by this whether a model can stream
-        _wrap(kind, "_stream", lambda _, *args, **kwargs: iter(Request("_stream", *args, **kwargs).run_blocking()))
+        _wrap(kind, "_stream", lambda _, *args, **kwargs: Request("_stream", *args, **kwargs).stream_blocking())
     if (kind._stream, kind._astream) != (base._stream, base._astream):
-        _wrap(kind, "_astream", lambda _, *args, **kwargs: Request("_astream", *args, **kwargs).chunks())
+        _wrap(kind, "_astream", lambda _, *args, **kwargs: Request("_astream", *args, **kwargs).stream())
     return original(model, **kwargs)
 
 

@@ -6,7 +6,7 @@ import asyncio
 import re
 import traceback
 from collections import deque
-from contextlib import contextmanager, suppress
+from contextlib import aclosing, contextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,17 +22,16 @@ from converge.extensions.llm import BadReply, ChatMessage, Guard, OverBudget, Re
 from converge.langgraph._values import shown_arguments
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Collection, Iterator
+    from collections.abc import AsyncGenerator, AsyncIterator, Collection, Generator, Iterator
 
     from langchain_core.messages import BaseMessage
 
     from converge.core.plain import Plain
     from converge.extensions.llm import Budget
 
-__all__ = ["HAS_FALLBACK", "GraphGuard", "Request", "is_sending", "run_tags"]
+__all__ = ["HAS_FALLBACK", "GraphGuard", "Request", "run_tags"]
 
 HAS_FALLBACK: Final = "converge:has_fallback"
-is_sending = ContextVar("converge_langgraph_is_sending", default=False)  # the methods of a model call each other
 run_tags: ContextVar[Collection[str]] = ContextVar("converge_langgraph_tags", default=())  # only callbacks get them
 _MAX_CUTS: Final = 2  # after which a call is no longer turned into a stream: some servers give no finish reason
 _ROLES: Final[dict[str, Any]] = {"ai": "assistant", "system": "system", "tool": "tool"}
@@ -52,7 +51,7 @@ class GraphGuard(Guard):
 
 
 class Request:
-    """A call of the method `name` of a chat or text model. A stream is read to its end, so that it can be repeated."""
+    """A call of the method `name` of a chat or text model."""
 
     def __init__(self, name: str, model: Any, messages: Any, /, *args: Any, **kwargs: Any) -> None:  # noqa: ANN401
         guard: Any = Guard.current()
@@ -80,36 +79,70 @@ class Request:
             waits=not self._has_fallback,
         )
 
-    def run_blocking(self) -> Any:  # noqa: ANN401  # what the method returns
-        """Return the result, or the chunks of a stream."""
-        with self._recorded():
-            return self._call.run_blocking(self._send_blocking, shorten=self._shorten)
+    def run_blocking(self) -> object:
+        """Return the result of `_generate`. If the request becomes a stream, a cut one is repeated."""
 
-    async def run(self) -> Any:  # noqa: ANN401  # what the method returns
+        def send() -> object:
+            while True:
+                with self._attempt("_stream") as (model, is_stream):
+                    if is_stream:
+                        return _generated([*self._chunks_blocking(model)])
+                    return self._whole(model._generate(self._messages, *self._args, **self._kwargs))
+
+        with self._recorded():
+            return self._call.run_blocking(send, shorten=self._shorten)
+
+    async def run(self) -> object:
         """Like `run_blocking`."""
+
+        async def send() -> object:
+            while True:
+                with self._attempt("_astream") as (model, is_stream):
+                    if is_stream:
+                        return _generated([chunk async for chunk in self._chunks(model)])
+                    return self._whole(await model._agenerate(self._messages, *self._args, **self._kwargs))
+
         with self._recorded():
-            return await self._call.run(self._send, shorten=self._shorten)
+            return await self._call.run(send, shorten=self._shorten)
 
-    async def chunks(self) -> AsyncIterator[object]:
-        """Yield the chunks of a stream."""
-        for chunk in await self.run():
-            yield chunk
+    def stream_blocking(self) -> Iterator[object]:
+        """Yield the chunks of `_stream` as they arrive. A cut stream ends with `BadReply`."""
 
-    def _send_blocking(self) -> object:
-        while True:
-            with self._attempt("_stream") as (model, is_stream):
-                if is_stream:
-                    chunks = model._stream(self._messages, *self._args, **self._stream_options())
-                    return self._streamed([self._add(chunk) for chunk in chunks])
-                return self._whole(model._generate(self._messages, *self._args, **self._kwargs))
+        def send() -> Generator[object, None, None]:
+            while True:
+                with self._attempt("_stream") as (model, _):
+                    yield from self._chunks_blocking(model)
+                    return
 
-    async def _send(self) -> object:
-        while True:
-            with self._attempt("_astream") as (model, is_stream):
-                if is_stream:
-                    chunks = model._astream(self._messages, *self._args, **self._stream_options())
-                    return self._streamed([self._add(chunk) async for chunk in chunks])
-                return self._whole(await model._agenerate(self._messages, *self._args, **self._kwargs))
+        with self._recorded():
+            yield from self._call.stream_blocking(send, shorten=self._shorten)
+
+    async def stream(self) -> AsyncIterator[object]:
+        """Like `stream_blocking`."""
+
+        async def send() -> AsyncGenerator[object, None]:
+            while True:
+                with self._attempt("_astream") as (model, _):
+                    async for chunk in self._chunks(model):
+                        yield chunk
+                    return
+
+        with self._recorded():
+            async with aclosing(self._call.stream(send, shorten=self._shorten)) as chunks:
+                async for chunk in chunks:
+                    yield chunk
+
+    def _chunks_blocking(self, model: Any) -> Iterator[ChatGenerationChunk]:  # noqa: ANN401  # chat or text
+        chunks: list[Any] = []
+        for chunk in model._stream(self._messages, *self._args, **self._stream_options()):
+            yield self._add(chunk, chunks)
+        self._finish_stream(chunks)
+
+    async def _chunks(self, model: Any) -> AsyncIterator[ChatGenerationChunk]:  # noqa: ANN401  # chat or text
+        chunks: list[Any] = []
+        async for chunk in model._astream(self._messages, *self._args, **self._stream_options()):
+            yield self._add(chunk, chunks)
+        self._finish_stream(chunks)
 
     @contextmanager
     def _recorded(self) -> Iterator[None]:
@@ -131,7 +164,6 @@ class Request:
         is_turned = is_metered and "stream" not in self._name and self._can_stream(method)
         is_stream = is_turned or "stream" in self._name
         asks_for_usage = is_stream and is_metered and not getattr(model, "stream_usage", True) and not _is_off(model)
-        token = is_sending.set(True)
         try:
             yield model.model_copy(update={"stream_usage": True}) if asks_for_usage else model, is_stream
         except Exception as error:
@@ -139,8 +171,6 @@ class Request:
             if not (is_rejected and (is_turned or asks_for_usage)):
                 raise
             self._unmetered.add(self._identity)
-        finally:
-            is_sending.reset(token)
 
     def _can_stream(self, method: str) -> bool:
         """Return whether a stream would give the same reply. That of LangChain's fake model has no tool calls."""
@@ -155,7 +185,8 @@ class Request:
     def _stream_options(self) -> dict[str, Any]:
         return {name: value for name, value in self._kwargs.items() if name != "run_manager" or "stream" in self._name}
 
-    def _add(self, chunk: ChatGenerationChunk) -> ChatGenerationChunk:
+    def _add(self, chunk: ChatGenerationChunk, chunks: list[Any]) -> ChatGenerationChunk:
+        chunks.append(chunk)
         self._call.add_text(chunk.text)
         return chunk
 
@@ -164,7 +195,7 @@ class Request:
         self._call.finish(_reply(first[0] if isinstance(first, list) else first, result.llm_output or {}, "stop"))
         return result
 
-    def _streamed(self, chunks: list[Any]) -> object:
+    def _finish_stream(self, chunks: list[Any]) -> None:
         model, merged = self._model, Generation(text="".join(chunk.text for chunk in chunks))
         if chunks and isinstance(model, BaseChatModel):
             merged = chunks[0] + chunks[1:]
@@ -175,11 +206,6 @@ class Request:
         self._call.finish(reply)
         if reply.usage == Usage():
             self._unmetered.add(self._identity)
-        if "stream" in self._name:
-            return chunks
-        content = chunks[-1].message.content[:0] if chunks else ""
-        last = ChatGenerationChunk(message=AIMessageChunk(content=content, chunk_position="last"))
-        return generate_from_stream(iter([*chunks, last]))
 
     def _shorten(self) -> bool:
         """Leave the older half of a session's earlier turns out of the request. Instructions stay."""
@@ -189,6 +215,13 @@ class Request:
         start = starts[len(starts) // 2]
         self._messages = [each for at, each in enumerate(self._messages) if at >= start or each.type == "system"]
         return True
+
+
+def _generated(chunks: list[ChatGenerationChunk]) -> object:
+    """Return what `_generate` would have, as LangChain makes it of a stream."""
+    content = chunks[-1].message.content[:0] if chunks else ""
+    last = ChatGenerationChunk(message=AIMessageChunk(content=content, chunk_position="last"))
+    return generate_from_stream(iter([*chunks, last]))
 
 
 def _is_off(model: BaseChatModel) -> bool:

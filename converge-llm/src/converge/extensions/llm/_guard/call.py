@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, aclosing, closing, nullcontext
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from attrs import asdict, frozen
@@ -21,7 +21,7 @@ from converge.extensions.llm.chat import Reply, Usage
 from converge.extensions.llm.errors import BadReply, ContextFull
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 
     from converge.extensions.llm._guard.stream import Replies, StreamedReply
     from converge.extensions.llm._providers.base import Request
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 __all__ = ["ModelCall", "Target", "shown"]
 
 _T = TypeVar("_T")
+_END: Final = object()
 _MAX_SHOWN_CHARS: Final = 4_000
 _CHECK_SEC: Final = 0.5  # how often a waiting thread looks whether its task has ended
 _log = logging.getLogger(__name__)
@@ -51,7 +52,7 @@ class Target:
 
 
 class ModelCall:
-    """One call of a model, from `Guard.call`. Make it with `run` or `run_blocking`.
+    """One call of a model, from `Guard.call`. Make it with `run`, `stream` or their blocking forms.
 
     No attempt begins past the task's budget (`OverBudget`) or after the task has ended (`GiveUp`). Each is charged and
     has a span. For a single attempt without retries, use the call as a context manager, with `with` or `async with`.
@@ -110,10 +111,47 @@ class ModelCall:
             except Exception as error:
                 if (pause := self._pause_after(error, shorten)) is None:
                     raise
-            while pause > 0:
-                check_attempt("ended", "lost")
-                time.sleep(min(pause, _CHECK_SEC))
-                pause -= _CHECK_SEC
+            _sleep(pause)
+
+    async def stream(
+        self, send: Callable[[], AsyncGenerator[_T, None]], *, shorten: Callable[[], bool] | None = None
+    ) -> AsyncGenerator[_T, None]:
+        """Like `run`, for a `send` that yields its reply to the caller. It is repeated only before its first item."""
+        has_begun = False
+        while True:
+            try:
+                async with self, aclosing(send()) as items:
+                    while True:
+                        with charged():  # not across a yield: the reader may make calls of its own
+                            item: Any = await anext(items, _END)
+                        if item is _END:
+                            return
+                        has_begun = True
+                        yield item
+            except Exception as error:
+                if has_begun or (pause := self._pause_after(error, shorten)) is None:
+                    raise
+            await asyncio.sleep(pause)
+
+    def stream_blocking(
+        self, send: Callable[[], Generator[_T, None, None]], *, shorten: Callable[[], bool] | None = None
+    ) -> Generator[_T, None, None]:
+        """Like `stream`, for code that is not async."""
+        has_begun = False
+        while True:
+            try:
+                with self, closing(send()) as items:
+                    while True:
+                        with charged():
+                            item: Any = next(items, _END)
+                        if item is _END:
+                            return
+                        has_begun = True
+                        yield item
+            except Exception as error:
+                if has_begun or (pause := self._pause_after(error, shorten)) is None:
+                    raise
+            _sleep(pause)
 
     def add_text(self, text: str) -> None:
         """Pass on a piece of the reply as it arrives."""
@@ -285,6 +323,13 @@ class ModelCall:
         if pause is not None:
             _log.warning("the model call failed, retrying in %.0f s: %s", pause, failure)
         return pause
+
+
+def _sleep(seconds: float) -> None:
+    while seconds > 0:
+        check_attempt("ended", "lost")
+        time.sleep(min(seconds, _CHECK_SEC))
+        seconds -= _CHECK_SEC
 
 
 def shown(text: str) -> str:

@@ -7,6 +7,7 @@ from contextvars import ContextVar
 from itertools import count
 from typing import TYPE_CHECKING, Self
 
+from converge.extensions.llm._budgets.reservation import is_charged
 from converge.extensions.llm._guard.call import ModelCall, Target
 from converge.extensions.llm._guard.stream import Replies
 from converge.extensions.llm._providers.base import Request
@@ -39,8 +40,11 @@ class Guard:
 
     @staticmethod
     def current() -> Guard | None:
-        """Return the guard of the run that the calling code belongs to, such as an agent inside a tool."""
-        return _current.get()
+        """Return the guard of the run that the calling code belongs to, such as an agent inside a tool.
+
+        Inside an attempt of a call it is None, since what that calls is guarded already.
+        """
+        return None if is_charged() else _current.get()
 
     def __enter__(self) -> Self:
         self._token = _current.set(self)

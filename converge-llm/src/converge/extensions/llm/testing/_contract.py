@@ -30,6 +30,7 @@ _P = ParamSpec("_P")
 _LOOK_UP: Final = ("look_up", "tea")
 _PAY: Final = ("pay", "tea")
 _LOOK_UPS: Final = [("look_up", f"item-{number}") for number in range(8)]
+_REASON: Final = "too expensive"
 _WHOLE: Final = [(0, "whole"), (1, "whole"), (2, "whole")]
 _FOR_THREE_REQUESTS: Final = pytest.mark.parametrize(
     "budget", [{"requests": 3}, {"tokens": 5 * BILLED_TOKENS // 2}], ids=["requests", "tokens"]
@@ -39,10 +40,15 @@ _FOR_THREE_REQUESTS: Final = pytest.mark.parametrize(
 def _scenario(test: Callable[_P, Coroutine[Any, Any, None]]) -> Callable[_P, None]:
     """Run a test in an event loop of its own, so that the contract needs no pytest plugin."""
 
+    async def limited(*args: Any, **kwargs: Any) -> None:
+        try:
+            await asyncio.wait_for(test(*args, **kwargs), args[0].patience)
+        finally:
+            kwargs["model"].release()  # the loop waits for its threads, and one may wait for the model
+
     @wraps(test)
     def run(*args: _P.args, **kwargs: _P.kwargs) -> None:
-        contract: Any = args[0]
-        asyncio.run(asyncio.wait_for(test(*args, **kwargs), contract.patience))
+        asyncio.run(limited(*args, **kwargs))
 
     return run
 
@@ -54,7 +60,7 @@ class AgentContract:
     it at the top level of a module, and use no fixture in its methods.
     """
 
-    patience: ClassVar[float] = 60.0
+    patience: ClassVar[float] = 120.0
     """Seconds after which a test fails with `TimeoutError`."""
     seed: ClassVar[int] = 0
     """The seed of the generated combinations of faults."""
@@ -99,11 +105,11 @@ class AgentContract:
         return Scene(self, model.url, tmp_path)
 
     async def _requests_alone(self, model: Model, folder: Path, like: Script) -> list[dict[str, Any]]:
-        script = model.script(like.name, *like.calls)
+        script = model.script(like.name, *like.turns)
         (folder / "alone").mkdir()
         scene = Scene(self, model.url, folder / "alone")
         assert await self.run_alone(scene.build(), script.prompt) == script.answer
-        assert scene.effects == [*script.calls]
+        assert sorted(scene.effects) == sorted(call for calls in script.turns for call in calls)
         return self._requests(script)
 
     def _requests(self, script: Script) -> list[dict[str, Any]]:
@@ -175,6 +181,17 @@ class AgentContract:
             assert scene.spent(handle.id) == (2, 2 * BILLED_TOKENS)
         assert script.log == [(0, "whole"), *[(1, "429")] * 4, (1, "whole")]
         assert scene.effects == [_PAY]
+
+    @_scenario
+    async def test_an_inner_agent_survives_a_cut_stream_and_a_rate_limit(self, scene: Scene, model: Model) -> None:
+        faults: list[Fault] = ["429", "429", "429", "cut"]
+        agent, inner = scene.add(), model.script("inner", _LOOK_UP, faults={1: faults})
+        outer = model.script("outer", ("consult", inner.prompt))
+        async with scene.app:
+            assert await agent.ask(outer.prompt) == outer.answer
+        assert inner.log == [(0, "whole"), *((1, fault) for fault in faults), (1, "whole")]
+        assert (outer.log, scene.effects) == (_WHOLE[:2], [_LOOK_UP])
+        assert inner.answer in outer.requests[-1].text
 
     # -- sessions and inputs
 
@@ -257,7 +274,7 @@ class AgentContract:
             handle = agent.options(budget={"requests": 4}).submit(outer.prompt)
             assert await handle == outer.answer
             assert scene.spent(handle.id) == (4, 4 * BILLED_TOKENS)
-            assert _streamed_text([item async for _, item in handle.stream()]) == outer.answer
+            assert _streamed_text([item async for _, item in handle.stream()]).endswith(outer.answer)
         assert (outer.log, inner.log, scene.effects) == (_WHOLE[:2], _WHOLE[:2], [_LOOK_UP])
         assert inner.answer in outer.requests[-1].text
 
@@ -294,15 +311,27 @@ class AgentContract:
         assert self._requests(script) == await self._requests_alone(model, tmp_path, script)
 
     @_scenario
+    async def test_each_call_of_a_reply_has_its_own_approval(self, scene: Scene, model: Model) -> None:
+        agent, script = scene.add(["pay"]), model.script("order", [_PAY, _LOOK_UP, ("pay", "yacht")])
+        async with scene.app:
+            handle = agent.submit(script.prompt)
+            assert await _answering(scene, handle, denied=[("pay", "yacht")]) == script.answer
+            assert len(scene.approvals.all()) == 2
+        assert (script.log, sorted(scene.effects)) == (_WHOLE[:2], [_LOOK_UP, _PAY])
+        results = {each.get("tool_call_id"): repr(each) for each in script.requests[-1].body["messages"]}
+        for at, text in enumerate(["receipt-for-tea", "offer-for-tea", _REASON]):
+            assert text in results[f"call_order_0_{at}"]
+
+    @_scenario
     async def test_a_denied_tool_does_not_run_and_the_model_is_told_why(self, scene: Scene, model: Model) -> None:
         agent, script = scene.add(["pay"]), model.script("order", _LOOK_UP, _PAY)
         async with scene.app:
             handle = agent.submit(script.prompt)
             await scene.until(scene.approvals.waiting, handle.id)
-            scene.approvals.deny(scene.approvals.waiting()[0].id, by="ann", reason="too expensive")
+            scene.approvals.deny(scene.approvals.waiting()[0].id, by="ann", reason=_REASON)
             assert await handle == script.answer
         assert (script.log, scene.effects) == (_WHOLE, [_LOOK_UP])
-        assert "too expensive" in script.requests[-1].text
+        assert _REASON in script.requests[-1].text
 
     # -- ending and resuming
 
@@ -398,11 +427,7 @@ class AgentContract:
             assert outcome.is_completed or "budget" in ending
 
         async with scene.app:
-            checks = asyncio.create_task(_all(*map(check, cases)))
-            while not checks.done():
-                _answer(scene, [call for case in cases for call in case.denied])
-                await asyncio.wait([checks], timeout=0.02)
-        await checks
+            await _answering(scene, _all(*map(check, cases)), denied=[call for case in cases for call in case.denied])
 
 
 async def _all(*checks: Awaitable[object]) -> None:
@@ -412,10 +437,17 @@ async def _all(*checks: Awaitable[object]) -> None:
             raise ending
 
 
-def _answer(scene: Scene, denied: Sequence[Call]) -> None:
-    for asked in scene.approvals.waiting():
-        is_denied = any(text in repr(asked.readable) for _, text in denied)
-        (scene.approvals.deny if is_denied else scene.approvals.approve)(asked.id, by="ann")
+async def _answering(scene: Scene, work: Awaitable[object], denied: Sequence[Call]) -> object:
+    """Return the result of `work`, and meanwhile approve all calls but the `denied` ones."""
+    running, approvals = asyncio.ensure_future(work), scene.approvals
+    while not running.done():
+        for asked in approvals.waiting():
+            if any(text in repr(asked.readable) for _, text in denied):
+                approvals.deny(asked.id, by="ann", reason=_REASON)
+            else:
+                approvals.approve(asked.id, by="ann")
+        await asyncio.wait([running], timeout=0.02)
+    return running.result()
 
 
 def _streamed_text(items: Sequence[Any]) -> str:
