@@ -114,7 +114,7 @@ class Run:
             self._copies[id(agent)] = joined = copy(agent)
             joined.model = self._model(agent.model)
             joined.output_type = self.output_type(agent)
-            vars(joined)["converge_original"] = agent
+            vars(joined)["_joined_from"] = agent
             if self._journal is not None:
                 check_agent(agent)
                 vars(joined)["get_all_tools"] = partial(self._tools, joined)
@@ -241,7 +241,7 @@ class Run:
         for at, tool in enumerate(tools):
             if isinstance(tool, agents.FunctionTool):
                 tools[at] = joined = copy(tool)
-                vars(joined)["converge_original"] = tool
+                vars(joined)["_joined_from"] = tool
                 joined.on_invoke_tool = self._take_output
                 joined.needs_approval = False  # its step asks
                 joined.timeout_seconds = None  # that would count the wait for a person
@@ -323,30 +323,30 @@ class Run:
 @agents.Model.register  # no subclass, so that the other methods of `Model` reach the original too
 class _Model:
     def __init__(self, model: agents.Model, ask: Callable[..., Awaitable[Any]]) -> None:
-        self.converge_original = model
+        self._joined_from = model
         self._ask = ask
 
     def __getattr__(self, name: str) -> object:
-        return getattr(self.converge_original, name)
+        return getattr(self._joined_from, name)
 
     async def get_response(self, *args: Any, **kwargs: Any) -> agents.ModelResponse:
-        return load(await self._ask(self.converge_original, _request(args, kwargs), None))
+        return load(await self._ask(self._joined_from, _request(args, kwargs), None))
 
     async def stream_response(self, *args: Any, **kwargs: Any) -> AsyncIterator[object]:
         """Yield the events of a reply once it is known to be whole. A replay has only the last one."""
         events: list[object] = []
-        stored = await self._ask(self.converge_original, _request(args, kwargs), events)
+        stored = await self._ask(self._joined_from, _request(args, kwargs), events)
         for event in events or [completed_event(stored)]:
             yield event
 
 
 class _Provider(agents.ModelProvider):
     def __init__(self, provider: agents.ModelProvider, join: Callable[[agents.Model], agents.Model]) -> None:
-        self.converge_original = provider
+        self._joined_from = provider
         self._join = join
 
     def get_model(self, model_name: str | None) -> agents.Model:
-        return self._join(self.converge_original.get_model(model_name))
+        return self._join(self._joined_from.get_model(model_name))
 
 
 class _Runner:
@@ -368,7 +368,7 @@ def _start(start: Callable[..., object], agent: agents.Agent[Any], request: obje
 
 def _original(joined: _T) -> _T:
     """Return what a copy stands for. An inner run inherits the `RunConfig` of its caller, and must not record twice."""
-    return cast("_T", getattr(joined, "converge_original", joined))
+    return cast("_T", getattr(joined, "_joined_from", joined))
 
 
 def _with_tool_start(joined: _T, hooks: object, on_tool_start: object) -> _T:
