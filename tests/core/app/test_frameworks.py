@@ -9,6 +9,7 @@ import pytest
 from attrs import frozen
 
 from converge.app import App, TaskFailed, Worker
+from converge.core.decisions import Vote
 from converge.extensions.storage.memory import MemoryStore
 from converge.inspection import TaskSubmitter
 from converge.plugins import default_manager
@@ -132,6 +133,22 @@ def test_a_task_that_is_submitted_by_name_gets_the_defaults(app, is_running):
         assert await bird.handle(task_id) == "hello"
         assert app.tasks.get_task(task_id).budgets() == {task_id: {"requests": 5}}
         assert app.tasks.get_task(task_id).constraints["timeout_sec"] == 30
+
+    run(app, main)
+
+
+def test_a_pools_question_gets_the_defaults(app, monkeypatch):
+    class Voter(Stutterer):
+        def say(self, text):
+            return super().say("yes")
+
+    monkeypatch.setattr(ParrotWorker, "answers_by_task", (Vote,))
+    board = app.pool("board", governance="democratic")
+    board.add(app.add("bird", voter := Voter(), **DEFAULTS))
+
+    async def main():
+        assert await board.vote("Ship?", ["yes", "no"]) == "yes"
+        assert voter.calls == 3
 
     run(app, main)
 

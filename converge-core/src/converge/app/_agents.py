@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import logging
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from numbers import Real
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack, cast, overload
@@ -33,11 +33,12 @@ from converge.core.capability import Capability
 from converge.core.decisions import Decision, SendMessage
 from converge.core.message import Message
 from converge.core.plain import check_text
-from converge.core.task import Task
-from converge.core.tools import value_schema
+from converge.core.task import Task, TaskState
+from converge.core.tools import ToolCall, calling, current_call, value_schema
 from converge.network.errors import Undeliverable
 from converge.observability.logging import log_with_details
 from converge.observability.tracing import continuing
+from converge.runtime._work.job import AgentJob
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, Sequence
@@ -54,6 +55,7 @@ P = ParamSpec("P")
 C_co = TypeVar("C_co", covariant=True)
 R_co = TypeVar("R_co", covariant=True)
 _T = TypeVar("_T")
+_BUDGETS = "$budgets"  # in a question, beside the arguments
 _NO_ANSWER = Decision()  # to a question that has gone to another replica
 _log = logging.getLogger(__name__)
 
@@ -87,13 +89,21 @@ class AgentFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
         """
         self._client.check_can_await(f"{self.name}.ask")
         inputs = self.typed.to_inputs(args, kwargs)
+        ask = partial(self._ask, inputs | self._budgets_as_tool())
         if (replay := current_replay.get()) is not None:
             earlier = partial(earlier_forms, self.typed, inputs)
             call = replay.identify(Request("step", self.name, plain_inputs(inputs), self._key, earlier))
-            return self._restored(partial(current_journal()._step, call, partial(self._ask, inputs), None, self._error))
+            return self._restored(partial(current_journal()._step, call, ask, None, self._error))
         if self._key is not None:
             raise TypeError(f"{self.name}: a question has a key only in a task with durable=True")
-        return self._restored(partial(self._ask, inputs))
+        return self._restored(ask)
+
+    def _budgets_as_tool(self) -> dict[str, Plain]:
+        """Return the budgets of the caller if it calls this agent as a tool. Other questions carry none."""
+        with suppress(RuntimeError):
+            if (call := current_call()).tool == self.name and call.task_id is not None and call.budgets:
+                return {_BUDGETS: call.budgets}
+        return {}
 
     async def _restored(self, answer: Callable[[], Awaitable[Plain]]) -> R_co:
         return cast("R_co", self.typed.from_result(await answer()))
@@ -107,10 +117,12 @@ class AgentFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
 
     async def _ask(self, inputs: dict[str, Plain]) -> Plain:
         context = (await self._client.located_agent()).context
-        if self._here is not None and self._here.state is not AgentState.OFFLINE:
-            answer = await context.network.request(Message(recipient=self._here.id, payload=inputs), self._timeout)
-        else:
-            answer = await self._replicas.ask(context, inputs, self._timeout)
+        job = AgentJob.current() if _BUDGETS in inputs else None  # it lends its slot, as the function may ask its agent
+        with nullcontext() if job is None else job.awaiting(Task(state=TaskState.RUNNING)):
+            if self._here is not None and self._here.state is not AgentState.OFFLINE:
+                answer = await context.network.request(Message(recipient=self._here.id, payload=inputs), self._timeout)
+            else:
+                answer = await self._replicas.ask(context, inputs, self._timeout)
         if "error" in answer.payload:
             raise AnswerFailed(f"{self.name}: {answer.payload['error']}")
         return answer.payload.get("result")
@@ -157,8 +169,11 @@ class FunctionAgent(BackgroundAgent):
         try:
             if not await take_ticket(self, question):
                 return _NO_ANSWER
-            with continuing(question.traceparent):  # a turn may have the questions of several traces
-                answer = {"result": await self._call(question.payload, question.sender)}
+            inputs: dict[str, Any] = {**question.payload}
+            budgets = inputs.pop(_BUDGETS, None)
+            spending = calling(ToolCall(self.name, self.id, question.id, budgets=budgets)) if budgets else nullcontext()
+            with continuing(question.traceparent), spending:  # a turn may have the questions of several traces
+                answer = {"result": await self._call(inputs, question.sender)}
         except Exception as error:  # noqa: BLE001  # sent to the caller
             reason, call = reason_of(error), call_text(self.name, question.payload, self.capabilities.names())
             log_with_details(_log, logging.ERROR, f"{call} failed: {reason}", details_of(error))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from converge.core.errors import ForeignRecord
 from converge.runtime._budget_records import access
 from converge.runtime._tools.remote import RemoteJob
-from converge.runtime._work.job import Job, current_job
+from converge.runtime._work.job import AgentJob, Job, current_job
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -51,6 +51,9 @@ def update_budget(task_id: str, change: Callable[[Plain], Plain], *, store: Stor
 def _access_of_job() -> Callable[..., Any]:
     if isinstance(job := current_job.get(), RemoteJob):
         return partial(job.request, "budget")
-    if job is None or (tasks := job.tasks) is None:
+    tasks = None if job is None else job.tasks
+    if tasks is None and isinstance(job, AgentJob):  # an agent that a model has asked as a tool
+        tasks = job.agent.context.tasks
+    if tasks is None:
         raise RuntimeError("a budget can be charged only in a task, or in a tool of the standard executor")
     return partial(access, tasks.store)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from converge.core.errors import ToolNotImportable
+from converge.runtime._tools.calls import is_inline
 from converge.runtime._tools.reference import ToolReference, can_isolate
 from converge.runtime.executor import ProcessExecutorOptions, StandardExecutor
 
@@ -42,6 +43,8 @@ def _check(registry: ToolRegistry | None) -> None:
 
 
 def _problem(tool: Tool) -> str | None:
+    if is_inline(tool):
+        return None
     try:
         ToolReference.of(tool)
     except ToolNotImportable as error:

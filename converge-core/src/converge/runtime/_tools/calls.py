@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from converge.runtime._emitting import StreamWriter
     from converge.runtime._tools.pool import ToolPool
 
-__all__ = ["DEFAULT_TOOL_TIMEOUT_SEC", "ToolCalls"]
+__all__ = ["DEFAULT_TOOL_TIMEOUT_SEC", "ToolCalls", "is_inline"]
 
 DEFAULT_TOOL_TIMEOUT_SEC = 60.0
 """How long a tool call may take, unless the tool or its executor sets a timeout."""
@@ -100,7 +100,10 @@ class ToolCalls:
             assert reference is not None  # always set for "process"
             return await self._in_process(reference, call, decision.params, timeout)
         run = _in_thread if where == "thread" else _inline
-        return self._sized(await call_with_timeout(timeout, f"the tool {name!r}", run, tool, call, decision.params))
+        value = await call_with_timeout(timeout, f"the tool {name!r}", run, tool, call, decision.params)
+        if self._max_result_bytes == MAX_RESULT_BYTES and getattr(tool, "_is_stand_in", False):
+            return value  # a tool of another framework had no limit, so by default only that of a step applies
+        return self._sized(value)
 
     async def close(self) -> None:
         """End the processes of this agent's own pool. It can call tools again."""
@@ -136,7 +139,7 @@ class ToolCalls:
     ) -> tuple[Literal["inline", "thread", "process"], ToolReference | None]:
         """Return where the tool runs, and how a process finds it."""
         wanted = getattr(tool, "isolation", "auto") if self._isolation == "auto" else self._isolation
-        if wanted == "inline":
+        if wanted == "inline" or is_inline(tool):
             return "inline", None
         if wanted == "thread":
             return "thread", None
@@ -207,6 +210,11 @@ class ToolCalls:
                 "store it, and return its key"
             )
         return value
+
+
+def is_inline(tool: Tool) -> bool:
+    """Return whether `tool` only asks an agent of its app, which it can do from no other process."""
+    return getattr(tool, "converge_inline", False) is True
 
 
 async def _inline(tool: Tool, call: ToolCall, params: dict[str, Any]) -> object:

@@ -3,12 +3,15 @@
 A vendor's library is imported when its provider is created.
 """
 
+from converge.extensions.llm._adapters.changes import StateChanges
+from converge.extensions.llm._adapters.sessions import latest_turns
 from converge.extensions.llm._agent.agent import LLMAgent, LLMAgentOptions
 from converge.extensions.llm._agent.budget import Budget
 from converge.extensions.llm._agent.decisions import DecisionRules
 from converge.extensions.llm._agent.memory import MemoryWindow
 from converge.extensions.llm._agent.prompt import task_message
 from converge.extensions.llm._agent.result import result_schema, result_validator
+from converge.extensions.llm._agent.specialists import AgentTool
 from converge.extensions.llm._budgets.reservation import Reservation
 from converge.extensions.llm._budgets.share import OverBudget
 from converge.extensions.llm._guard.call import ModelCall
@@ -48,6 +51,7 @@ from converge.extensions.llm.errors import (
 )
 
 __all__ = [
+    "AgentTool",
     "AnthropicProvider",
     "Attachment",
     "BadReply",
@@ -81,11 +85,13 @@ __all__ = [
     "SDKMissing",
     "ScriptExhausted",
     "ScriptedProvider",
+    "StateChanges",
     "ToolCall",
     "ToolSpec",
     "Usage",
     "as_chat_provider",
     "guarded",
+    "latest_turns",
     "provider_error",
     "result_schema",
     "result_validator",

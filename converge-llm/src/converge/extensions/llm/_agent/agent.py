@@ -19,6 +19,7 @@ from converge.core.decisions import (
     SubmitBid,
     Vote,
 )
+from converge.extensions.llm._agent.audience import explain
 from converge.extensions.llm._agent.budget import CALLS_IN_A_ROW, Budget, Exhausted, Ledger, Spent
 from converge.extensions.llm._agent.decisions import MAX_DECISIONS, DecisionRules
 from converge.extensions.llm._agent.host import Counts, Host
@@ -34,6 +35,7 @@ from converge.extensions.llm._agent.reading import ReplyReader
 from converge.extensions.llm._agent.records import Records
 from converge.extensions.llm._agent.requests import NEED_PEERS, Requests
 from converge.extensions.llm._agent.result import ResultType
+from converge.extensions.llm._agent.specialists import AddedAgent, AgentTool, Handoff, Specialist, as_tool
 from converge.extensions.llm._providers.base import (
     DEFAULT_OUTPUT_TOKENS,
     as_chat_provider,
@@ -45,6 +47,7 @@ from converge.plugins import plugin_field
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
+    from converge.core.agent import Outcome
     from converge.core.identity import Identity
     from converge.core.message import Message
     from converge.core.plain import Plain
@@ -82,6 +85,8 @@ class LLMAgentOptions:
     corrections: int = 1
     verbose: bool = False
     concurrency: int = 1
+    hidden: list[str] = field(factory=list)
+    handoffs: list[Any] = field(factory=list)
 
     def arguments(self) -> dict[str, Any]:
         """Return the `LLMAgent` arguments except identity and provider. Raises `ValueError` for an unknown decision."""
@@ -98,6 +103,10 @@ class LLMAgent(Host):
     a reason for failing. `result` is the type of the results (a class, any type hint, or a JSON schema); a task can
     bring a JSON schema of its own in `outputs`. An unusable reply is corrected at most `corrections` times, and then
     the task fails with the reason. Other decisions are offered to the model if `rules` list them.
+
+    `tools` may also hold agents and task functions of the app; see `AgentTool`. The model can hand its task and its
+    session over to one of the added agents in `handoffs`. It never sees the inputs that `hidden` names; a function
+    among its tools gets them for the parameters of those names, and so does an agent that hides them too.
 
     `provider` is any object with `chat(messages) -> str`, or with `complete`, for the vendor's function calling;
     `native_calls=False`, or `calls_functions = False` on the provider, turns function calling off. Each call takes at
@@ -124,7 +133,9 @@ class LLMAgent(Host):
         provider: LLMProvider | ChatProvider,
         system_prompt: str | None = None,
         *,
-        tools: Sequence[Tool] = (),
+        tools: Sequence[Tool | Specialist] = (),
+        handoffs: Sequence[AddedAgent | AgentTool] = (),
+        hidden: Collection[str] = (),
         result: Any = None,  # noqa: ANN401  # a type hint need not be a class
         rules: DecisionRules | None = None,
         budget: Budget | None = None,
@@ -141,7 +152,12 @@ class LLMAgent(Host):
         clock: Clock | None = None,
     ) -> None:
         super().__init__(identity)
-        self.tools = tuple(tools)
+        if isinstance(hidden, str) or not all(isinstance(name, str) for name in hidden):
+            raise TypeError(f'hidden is a list of the names of inputs, such as ["token"], not {hidden!r:.80}')
+        if handoffs and self._overrides_decide:
+            raise ValueError(f"{type(self).__name__} overrides decide, so it has no handoffs; use DecisionRules")
+        self.hidden = tuple(hidden)
+        self.tools = (*map(as_tool, tools), *map(Handoff, handoffs))
         self.rules = DecisionRules() if rules is None else rules
         if self.answers_by_task is LLMAgent.answers_by_task:
             # A model that is offered the decision gets the pool's message, and so does a subclass's `decide`.
@@ -212,6 +228,12 @@ class LLMAgent(Host):
         if not 0 <= self._corrections <= 3:  # each is a call that costs money
             raise ValueError(f"corrections is {self._corrections!r}; give a number from 0 to 3")
 
+    def __setattr__(self, name: str, value: Any) -> None:  # noqa: ANN401  # of any attribute
+        """Make tools of the agents in `tools`, which `App.add` sets after a plugin has built the agent."""
+        if name == "tools" and isinstance(value, tuple):
+            value = tuple(map(as_tool, value))
+        super().__setattr__(name, value)
+
     @property
     def spent(self) -> Spent:
         """What was spent in the current window of the budget."""
@@ -254,7 +276,7 @@ class LLMAgent(Host):
             raise GiveUp(str(error)) from None
         if self._is_from_outside(task):
             talk.in_a_row = 0
-        return await Job(task, talk, self._model_calls, self._reader, self._records, self._ledger).run()
+        return await Job(self, task, talk, self._model_calls, self._reader, self._records, self._ledger).run()
 
     async def _decide(self, messages: Sequence[Message], tasks: Sequence[Task]) -> list[Decision]:
         pending = [task for task in tasks if task.assigned_to is None]
@@ -262,7 +284,7 @@ class LLMAgent(Host):
         self._held_ids = [task.id for task in held]
         has_jobs = self._context is not None and not self._overrides_decide
         self._take_news(messages, pending)
-        self._take_outcomes()
+        await self._take_outcomes()
         is_loaded = await self._records.load()
         if has_jobs:
             self._job_decisions += super().decide([], held)
@@ -333,14 +355,19 @@ class LLMAgent(Host):
         self._call_again(answer)
         return []
 
-    def _take_outcomes(self) -> None:
+    async def _take_outcomes(self) -> None:
         """Record the outcomes of the model's calls. Those from before a restart belong to no conversation."""
         talks = (*self._work.values(), *self._mail)
+        taken: list[tuple[Talk, Outcome]] = []
         for outcome in self.outcomes:
-            is_known = any(talk.take_outcome(outcome) for talk in talks)
+            talk = next((talk for talk in talks if talk.take_outcome(outcome)), None)
+            is_known = talk is not None
+            taken += [] if talk is None else [(talk, outcome)]
             if isinstance(outcome.decision, InvokeTool) and outcome.status != "waiting" and not is_known:
                 _log.info("%s: an earlier call of %s is %s", self.name, outcome.decision.tool_name, outcome.status)
         self.outcomes = ()
+        for talk, outcome in taken:
+            await explain(self, talk, outcome)
         if not self._decisions:
             for talk in talks:
                 talk.end_outcomes()
@@ -350,7 +377,7 @@ class LLMAgent(Host):
         if self._is_from_outside(task):
             self._ledger.in_a_row = 0
         files: list[Attachment] = []
-        talk = Talk(task_text(task, files), task, self._result, budgets=task.budgets(), files=files)
+        talk = Talk(task_text(task, files, self.hidden), task, self._result, budgets=task.budgets(), files=files)
         if task.outputs is not None and (self._result is None or task.outputs != self._result.declared):
             talk.result = ResultType(task.outputs)
         return talk
@@ -375,7 +402,7 @@ class LLMAgent(Host):
             ]
             self._seen_tasks = frozenset((task.id, task.attempt) for task in pending)
             if new:
-                text = pending_text(new, min(self._prompt_bytes // 4, _PENDING_BYTES))
+                text = pending_text(new, min(self._prompt_bytes // 4, _PENDING_BYTES), self.hidden)
                 self._mail.append(Talk(text))
                 self.counts.add("not_shown", len(new) - text.count("\n{"))  # each task is a line of JSON
         self.counts.add("not_kept", max(len(self._mail) - _MAX_WAITING, 0))

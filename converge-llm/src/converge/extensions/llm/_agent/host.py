@@ -50,6 +50,7 @@ class Host(Worker):
     rules: DecisionRules
     counts: Counts
     verbose: bool
+    hidden: Sequence[str] = ()
     exhausted: Exhausted | None
     _result: ResultType | None
     _held_ids: Sequence[str] = ()

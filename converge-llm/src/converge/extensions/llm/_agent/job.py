@@ -16,9 +16,12 @@ from converge.core.decisions import (
 )
 from converge.core.errors import ToolFailed
 from converge.core.plain import Plain, check
+from converge.extensions.llm._agent.audience import explain
+from converge.extensions.llm._agent.delegation import Delegation
 from converge.extensions.llm._agent.memory import Memory, Talk
 from converge.extensions.llm._agent.prompt import (
     to_json,
+    without,
 )
 from converge.extensions.llm._agent.reading import ENDINGS, ReplyReader
 from converge.extensions.llm._agent.reply import has_digits, remembered
@@ -27,6 +30,7 @@ from converge.extensions.llm.chat import Reply, ToolCall, Usage
 if TYPE_CHECKING:
     from converge.core.task import Task
     from converge.extensions.llm._agent.budget import Ledger
+    from converge.extensions.llm._agent.host import Host
     from converge.extensions.llm._agent.model import Model
     from converge.extensions.llm._agent.records import Records
 
@@ -50,10 +54,12 @@ class Job:
     """Holds the conversation about `task`. Steps are keyed by turn, so a changed prompt does not break a replay."""
 
     def __init__(
-        self, task: Task, talk: Talk, model: Model, reader: ReplyReader, records: Records, ledger: Ledger
+        self, agent: Host, task: Task, talk: Talk, model: Model, reader: ReplyReader, records: Records, ledger: Ledger
     ) -> None:
         self._task, self._talk, self._journal = task, talk, current_journal()
         self._model, self._reader, self._records, self._ledger = model, reader, records, ledger
+        self._agent = agent
+        self._delegation = Delegation(agent, task, talk, ledger.budget.calls_in_a_row)
         self._turn = 0
         talk.on_text = self._stream
 
@@ -62,7 +68,7 @@ class Job:
         talk = self._talk
         if "session" in self._task.constraints:
             talk.memory = Memory(self._records.window)
-            self._reader.recall(talk, await self._journal.load_session() or [])
+            self._reader.recall(talk, self._delegation.memory_in(await self._journal.load_session()))
         try:
             ending = await self._converse()
         except _NoReply as stopped:
@@ -75,12 +81,13 @@ class Job:
             raise Retry(getattr(ending, "after_sec", 0.0))
         if talk.memory is not None:
             self._reader.remember(talk, ending.result if isinstance(ending.result, str) else to_json(ending.result))
-            await self._journal.save_session(talk.memory.to_plain())
+            await self._journal.save_session(self._delegation.session_state(talk.memory.to_plain()))
         return ending.result
 
     async def _converse(self) -> Decision:
         talk = self._talk
-        while True:
+        await self._delegation.forward()
+        while self._delegation.ending is None:
             talk.take_results()
             if not talk.useless:
                 before = [*talk.messages]
@@ -88,7 +95,9 @@ class Job:
             recorded: Any = await self._journal.step("model", {}, self._ask, key=str(self._turn))
             if talk.in_a_row is not None:
                 talk.in_a_row += 1
-            read = await self._reader.read(talk, _reply_of(recorded), recorded.get("tools"))
+            read = await self._reader.read(
+                talk, _reply_of(recorded), recorded.get("tools"), recorded.get("mismatches", {})
+            )
             await self._execute()
             ending = (
                 read if isinstance(read, str) else next((one for one in read or () if isinstance(one, ENDINGS)), None)
@@ -98,6 +107,11 @@ class Job:
             if isinstance(ending, ReportTask) or await self._ends_this_attempt():
                 return self._model.give_up(talk, ending)[0] if isinstance(ending, str) else ending
             talk.go_back(before)
+        if isinstance(answer := self._delegation.ending.result, str):
+            self._turn += 1
+            await self._stream(None)
+            await self._stream(answer)
+        return self._delegation.ending
 
     async def _ends_this_attempt(self) -> bool:
         """Return False if an earlier attempt has given up here. This one then asks the model again."""
@@ -116,7 +130,11 @@ class Job:
                 sent: Plain = [{"role": one.role, "text": _shown(one.content)} for one in self._talk.news()]
                 cost = self._ledger.cost(answer.usage, answer.model)
                 tools: Plain = {**self._reader.tools(self._talk)}
-                return _plain_reply(answer) | {"sent": sent, "cost": cost, "tools": tools}
+                plain: dict[str, Any] = _plain_reply(answer) | {"sent": sent, "cost": cost, "tools": tools}
+                mismatches = self._reader.mismatches(self._talk, _reply_of(plain))
+                if mismatches:
+                    plain["mismatches"] = mismatches
+                return plain
             await asyncio.sleep(answer)
 
     async def _stream(self, text: str | None) -> None:
@@ -129,16 +147,18 @@ class Job:
     async def _execute(self) -> None:
         for number, made in enumerate(self._talk.calls.values()):
             decision = made.decision
-            if decision is None or isinstance(decision, ENDINGS):
+            if decision is None or isinstance(decision, ENDINGS) or self._delegation.ending is not None:
                 continue
             if self._records.has_news and self._ledger.budget.has_totals:  # the task may be parked next
                 await self._records.save()
             if isinstance(decision, InvokeTool):
-                await emit({"type": "tool_call", "name": decision.tool_name, "arguments": decision.params})
-            outcome = await self._journal.execute(decision, key=f"{self._turn}.{number}")
+                arguments = without(decision.params, self._agent.hidden)
+                await emit({"type": "tool_call", "name": decision.tool_name, "arguments": arguments})
+            outcome = await self._delegation.execute(decision, f"{self._turn}.{number}")
             if isinstance(decision, InvokeTool):
                 await emit({"type": "tool_result", "name": decision.tool_name, "status": outcome.status})
             self._talk.take_outcome(outcome)
+            await explain(self._agent, self._talk, outcome)
 
 
 def _plain_reply(reply: Reply) -> dict[str, Any]:

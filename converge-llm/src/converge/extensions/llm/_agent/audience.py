@@ -1,0 +1,107 @@
+"""Who gets what a model decides: it is told when that is nobody, and it cannot set their hidden inputs."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final, cast
+
+from attrs import evolve
+
+from converge.core.decisions import Decision, Delegate, InvokeTool, SendMessage, SubmitTask
+from converge.extensions.llm._agent.decisions import Refused
+from converge.extensions.llm._agent.prompt import Offer, to_json, without
+from converge.network.discovery import DiscoveryQuery
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from converge.core.agent import Outcome
+    from converge.core.task import Task
+    from converge.extensions.llm._agent.host import Host
+    from converge.extensions.llm._agent.memory import Talk
+    from converge.network.discovery import AgentDescriptor
+
+__all__ = ["explain", "running_agents", "with_hidden_inputs"]
+
+_MAX_NAMES_SHOWN: Final = 100
+_log = logging.getLogger(__name__)
+
+
+async def explain(agent: Host, talk: Talk, outcome: Outcome) -> None:
+    """Replace the "done" that `talk` has just noted for `outcome`, if no work will follow from it."""
+    if outcome.status == "done" and (truth := await _truth(agent, outcome.decision)) is not None:
+        for call in talk.calls.values():
+            if call.decision == outcome.decision:
+                call.result = to_json(truth)
+                call.is_news = isinstance(outcome.decision, SubmitTask)  # the model may choose another capability
+
+
+async def running_agents(agent: Host) -> list[AgentDescriptor] | None:
+    """Return the agents that run now, with `agent` itself, or None if that is not known."""
+    if agent._context is None:
+        return None
+    try:
+        found = await agent._context.discover(DiscoveryQuery())
+    except Exception:  # noqa: BLE001  # the store may be unavailable, which must not fail the task
+        agent.counts.add("discovery_failures")
+        _log.exception("%s: its peers cannot be looked up", agent.name)
+        return None
+    return found if any(each.id == agent.id for each in found) else None  # else its runtime has no discovery
+
+
+def with_hidden_inputs(
+    decision: Decision, hidden: Collection[str], task: Task | None, offer: Offer, running: list[AgentDescriptor]
+) -> Decision:
+    """Return a call of a tool with the `hidden` inputs of `task` that it takes, in place of any that the model gave.
+
+    Raises `Refused` for a new task with an input that is hidden here, or by an agent that could claim it.
+    """
+    if isinstance(decision, InvokeTool) and (names := offer.hidden.get(decision.tool_name)):
+        inputs = {} if task is None else task.inputs
+        given = {name: value for name, value in inputs.items() if name in names and name in hidden}
+        return evolve(decision, params=without(decision.params, names) | given)
+    if isinstance(decision, SubmitTask):
+        offers = (each for peer in _capable(decision.task, running) for each in peer.capabilities)
+        theirs = (name for each in offers for name in cast("list[str]", each.constraints.get("hidden_inputs", ())))
+        for name in sorted(decision.task.inputs.keys() & {*hidden, *theirs}):
+            raise Refused("not_allowed", f"SubmitTask: you may not set the input {name!r}")
+    return decision
+
+
+async def _truth(agent: Host, decision: Decision) -> str | None:
+    if isinstance(decision, Delegate):
+        return "the agent has that authority now, but it has not been asked to do anything"
+    is_for_topics = isinstance(decision, SendMessage) and not decision.message.recipient and decision.message.topics
+    if not (is_for_topics or isinstance(decision, SubmitTask)) or (running := await running_agents(agent)) is None:
+        return None
+    if isinstance(decision, SubmitTask):
+        return await _why_nobody(agent, decision.task, running)
+    topics = {topic for each in running if each.id != agent.id for topic in each.topics}
+    if isinstance(decision, SendMessage) and topics.isdisjoint(decision.message.topics):
+        known = _listed({topic.namespace for topic in topics})
+        return f"sent, but no running agent is known to listen to these topics. They listen to: {known}"
+    return None
+
+
+async def _why_nobody(agent: Host, task: Task, running: list[AgentDescriptor]) -> str | None:
+    context, capable = agent.context, _capable(task, running)
+    if not capable:
+        wanted = _listed({*task.required_capabilities})
+        names = {offer.name for each in running for offer in each.capabilities if not offer.name.startswith("seat:")}
+        return (
+            f"not done: the task waits, as no running agent has the capabilities {wanted}. They have: {_listed(names)}"
+        )
+    if task.pool_id is not None and context.pools is not None:
+        pool = await context.run(context.pools.get_pool, task.pool_id)
+        if pool is None or pool.agents.isdisjoint(each.id for each in capable):
+            return f"not done: the task waits, as no running agent that can do it is in the pool {task.pool_id!r}"
+    return None
+
+
+def _capable(task: Task, running: list[AgentDescriptor]) -> list[AgentDescriptor]:
+    wanted = {*task.required_capabilities}
+    return [each for each in running if wanted <= {offer.name for offer in each.capabilities}]
+
+
+def _listed(names: set[str]) -> str:
+    return ", ".join(map(repr, sorted(names)[:_MAX_NAMES_SHOWN])) or "none"

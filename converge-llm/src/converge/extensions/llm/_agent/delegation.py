@@ -1,0 +1,134 @@
+"""How a job has other agents work for it: it waits for a specialist, or hands its task and its session over."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from attrs import evolve
+
+from converge.app import AnswerFailed, GiveUp, TaskFailed, answer_validator, current_journal
+from converge.core.agent import Outcome
+from converge.core.decisions import Decision, InvokeTool, ReportTask
+from converge.core.tools import calling, current_call
+from converge.extensions.llm._agent.prompt import to_json
+from converge.extensions.llm._agent.specialists import (
+    AgentTool,
+    Handoff,
+    hidden_parameters,
+    only_checking,
+    permitted_params,
+)
+from converge.network.errors import Undeliverable
+
+if TYPE_CHECKING:
+    from contextlib import AbstractContextManager
+
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+    from converge.extensions.llm._agent.host import Host
+    from converge.extensions.llm._agent.memory import Talk
+
+__all__ = ["Delegation"]
+
+_FAILURES = (TaskFailed, AnswerFailed, Undeliverable, TimeoutError, TypeError)  # the last: not what `returning` says
+
+
+class Delegation:
+    """Executes the decisions about one task, and waits for the agents that they ask.
+
+    If the task has no budget, those agents share `calls_in_a_row` requests, so that a cycle among them ends.
+    """
+
+    def __init__(self, agent: Host, task: Task, talk: Talk, calls_in_a_row: int | None) -> None:
+        self._agent = agent
+        self._task = task
+        self._talk = talk
+        self._journal = current_journal()
+        default: dict[str, Plain] = {} if calls_in_a_row is None else {task.id: {"requests": int(calls_in_a_row)}}
+        self._budgets = task.budgets() or default
+        self._handed: dict[str, Any] | None = None  # the name of the handoff, and the specialist's session
+        self.ending: ReportTask | None = None
+        """The specialist's answer, once the task has been handed over."""
+
+    def memory_in(self, state: Any) -> Plain:  # noqa: ANN401  # what `session_state` has returned
+        """Note to whom the session was handed over, and return its history."""
+        if isinstance(state, dict) and "handed" in state:
+            self._handed, state = state["handed"], state["memory"]
+        memory: Plain = state or []
+        return memory
+
+    def session_state(self, memory: Plain) -> Plain:
+        """Return what the next task of the session has to know."""
+        return memory if self._handed is None else {"handed": self._handed, "memory": memory}
+
+    async def forward(self) -> None:
+        """Set `ending` if the session was handed over before. Raises `TaskFailed` if the specialist fails."""
+        handoff = None if self._handed is None else self._agent.context.tools.get(self._handed["to"])
+        if self._handed is not None and isinstance(handoff, Handoff):
+            await self._hand_over(handoff, self._task.objective, self._handed["session"])
+        else:
+            self._handed = None  # a deploy has removed the handoff, so the agent answers again
+
+    async def execute(self, decision: Decision, key: str) -> Outcome:
+        """Execute `decision` as the step `key`. The outcome of asking a specialist is its answer."""
+        tools = self._agent.context.tools
+        specialist = tools.get(decision.tool_name) if isinstance(decision, InvokeTool) else None
+        if isinstance(specialist, AgentTool):
+            with only_checking():
+                outcome = await self._journal.execute(decision, key=key)
+        else:
+            outcome = await self._journal.execute(decision, key=key)
+        if (params := permitted_params(outcome.value)) is None:
+            return outcome
+        if not isinstance(specialist, AgentTool):
+            return Outcome(decision, "failed", error="this agent is no longer among your tools")
+        try:
+            if isinstance(specialist, Handoff):
+                await self._begin_handoff(specialist, key)
+                return Outcome(decision, "done")
+            with self._calling(specialist):
+                return Outcome(decision, "done", await specialist._ask(params))
+        except _FAILURES as error:
+            reason = error.reason if isinstance(error, TaskFailed) else str(error)
+            return Outcome(decision, "failed", error=f"{specialist._agent.name} has failed: {reason}")
+
+    async def _begin_handoff(self, handoff: Handoff, key: str) -> None:
+        async def describe() -> Plain:
+            session = f"handoff {current_call().once_key}" if "session" in self._task.constraints else None
+            return {"objective": self._with_conversation(), "session": session}
+
+        # A step, because a deploy may word the conversation otherwise, which would make it another request.
+        request: Any = await self._journal.step("handoff", {}, describe, key=key)
+        await self._hand_over(handoff, request["objective"], request["session"])
+        self._handed = {"to": handoff.name, "session": request["session"]}
+
+    async def _hand_over(self, handoff: Handoff, objective: Plain, session: str | None) -> None:
+        task, result_type = self._task, self._talk.result
+        withheld = {*self._agent.hidden} - hidden_parameters(handoff, self._agent.hidden)
+        inputs = {name: value for name, value in task.inputs.items() if name not in withheld}
+        schema = None if result_type is None else result_type.declared
+        with self._calling(handoff):
+            result = await handoff.take_over(objective, inputs, session, schema)
+        try:
+            if result_type is not None:
+                result = (answer_validator(task) or result_type.checked)(result)
+        except (TypeError, ValueError) as error:
+            raise GiveUp(f"the answer of {handoff._agent.name} does not have the right form: {error!s:.500}") from None
+        self.ending = ReportTask(task.id, result)
+
+    def _with_conversation(self) -> Plain:
+        """Return the objective of the task, after what was said and done before."""
+        talk, objective = self._talk, self._task.objective
+        history = [] if talk.memory is None else talk.memory.messages(talk.memory.window.bytes)
+        said: list[Plain] = [{each.role: each.content} for each in history]
+        for message in talk.messages[1:-1]:
+            said += [{"called": call.name, "with": call.arguments} for call in message.tool_calls]
+            said += [{message.role: message.content}] if message.content else []
+        said += [{"called": call.name, "result": call.result} for call in talk.calls.values() if call.result]
+        if not said:
+            return objective
+        request = objective if isinstance(objective, str) else to_json(objective)
+        return f"You take over this conversation. So far, as data:\n{to_json(said)}\n\n{request}"
+
+    def _calling(self, specialist: AgentTool) -> AbstractContextManager[None]:
+        return calling(evolve(current_call(), tool=specialist._agent.name, budgets=self._budgets))

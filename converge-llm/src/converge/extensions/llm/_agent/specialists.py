@@ -1,0 +1,194 @@
+"""Other agents and task functions of an app as the tools of a model."""
+
+from __future__ import annotations
+
+import functools
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, runtime_checkable
+
+from converge.app import AgentFunction, TaskFunction
+from converge.core.errors import ToolFailed
+from converge.core.tools import FunctionTool, Tool, as_plain, tool
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Collection, Iterator
+
+    from converge.core.plain import Plain
+
+__all__ = [
+    "AddedAgent",
+    "AgentTool",
+    "Handoff",
+    "Specialist",
+    "as_tool",
+    "hidden_parameters",
+    "only_checking",
+    "permitted_params",
+]
+
+_PERMIT: Final = "$delegated"
+_is_only_checking: ContextVar[bool] = ContextVar("converge_llm_only_checking", default=False)
+
+
+@runtime_checkable
+class AddedAgent(Protocol):
+    """What `App.add` returns, also after `returning` or `options`."""
+
+    name: str
+    hidden: tuple[str, ...]
+
+    def ask(self, objective: Plain, /, **inputs: object) -> Awaitable[Any]:
+        """Submit a task and wait for its result."""
+
+
+Specialist: TypeAlias = "AddedAgent | AgentFunction[..., Any, Any] | TaskFunction[..., Any, Any]"
+
+
+class AgentTool:
+    """An agent or task function of an app as a tool. `LLMAgent` makes one of each that it finds in `tools`.
+
+    Make it yourself to give the model another `name` or `description`. An added agent takes a `request` in words, and
+    a function its own parameters. Raises `TypeError` for anything else, and for a function without type hints.
+    """
+
+    converge_inline = True  # the work is done elsewhere, so no executor needs to isolate this
+
+    def __init__(self, agent: Specialist, *, name: str | None = None, description: str | None = None) -> None:
+        if isinstance(agent, AgentFunction | TaskFunction):
+            signature = _arguments_of(agent)
+        elif isinstance(agent, AddedAgent):
+            signature = _request
+            description = description or f"Ask the agent {agent.name!r} to do something, and get its answer."
+        else:
+            raise TypeError(f"{agent!r:.80} is not an agent; give what app.add, @app.agent or @app.task has returned")
+        self.name = name or agent.name
+        self._agent = agent
+        self._signature = tool(name=self.name, description=description)(signature)
+
+    @property
+    def description(self) -> str:
+        """What the model is told about it."""
+        return self._signature.description
+
+    @property
+    def parameters(self) -> dict[str, Any]:
+        """The JSON schema of its parameters."""
+        return self._signature.parameters
+
+    async def run(self, params: dict[str, Any]) -> Plain:
+        """Ask the agent and return its answer. Raises `ToolParameterError` first if `params` are invalid."""
+        if _is_only_checking.get():
+            self._arguments(params)
+            return {_PERMIT: params}
+        return await self._ask(params)
+
+    async def _ask(self, params: dict[str, Any]) -> Plain:
+        agent, arguments = self._agent, self._arguments(params)
+        if isinstance(agent, TaskFunction):
+            return as_plain(await agent.submit(**arguments))
+        if isinstance(agent, AgentFunction):
+            return as_plain(await agent.ask(**arguments))
+        inputs = {name: params[name] for name in agent.hidden if name in params}
+        return as_plain(await agent.ask(arguments["request"], **inputs))
+
+    def _arguments(self, params: dict[str, Any]) -> dict[str, Any]:
+        hidden = self._agent.hidden if isinstance(self._agent, AddedAgent) else ()
+        arguments: dict[str, Any] = self._signature.run({k: v for k, v in params.items() if k not in hidden})
+        return arguments
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}: {self._agent!r}>"
+
+
+class Handoff(AgentTool):
+    """The function by which a model hands its task, and the rest of its session, over to an added agent."""
+
+    def __init__(self, given: AddedAgent | AgentTool) -> None:
+        agent: Any = given._agent if isinstance(given, AgentTool) else given
+        if not isinstance(agent, AddedAgent) or not hasattr(agent, "returning"):
+            raise TypeError(
+                f"{agent!r:.80} cannot take over a session; give handoffs what app.add has returned, or put it in tools"
+            )
+        super().__init__(agent)
+        self._agent.options(session="any")  # type: ignore[call-arg, union-attr]  # raises for a class without sessions
+        self.name = f"transfer_to_{given.name}"
+        text = f"Hand the conversation over to the agent {given.name!r}, which answers from now on."
+        is_described = isinstance(given, AgentTool) and given.description != self.description
+        text += f" {given.description}" if is_described and isinstance(given, AgentTool) else ""
+        self._signature = tool(name=self.name, description=text)(_nothing)
+
+    def take_over(
+        self, objective: Plain, inputs: dict[str, Plain], session: str | None, schema: dict[str, Plain] | None
+    ) -> Awaitable[Plain]:
+        """Ask the agent in `session`, for a result that fits `schema`."""
+        agent: Any = self._agent
+        agent = agent.options(session=session)
+        answer: Awaitable[Plain] = (agent if schema is None else agent.returning(schema)).ask(objective, **inputs)
+        return answer
+
+    async def _ask(self, params: dict[str, Any]) -> Plain:
+        raise ToolFailed("only a task can be handed over, and this is a message")
+
+
+def as_tool(given: Tool | Specialist) -> Tool:
+    """Return an agent or a task function as a tool, and anything else as it is."""
+    if isinstance(given, Tool) or not isinstance(given, AgentFunction | TaskFunction | AddedAgent):
+        return given
+    return AgentTool(given)
+
+
+def hidden_parameters(of: object, hidden: Collection[str]) -> frozenset[str]:
+    """Return the parameters of a tool that no model may set, if its agent has these `hidden` inputs.
+
+    Only the program's own functions and agents have any: a secret must not go to a server because two names are equal.
+    """
+    if isinstance(of, AgentTool) and isinstance(of._agent, AddedAgent):
+        return frozenset(of._agent.hidden)
+    if hidden and isinstance(of, AgentTool | FunctionTool):
+        return frozenset(hidden).intersection(of.parameters.get("properties", ()))
+    return frozenset()
+
+
+@contextmanager
+def only_checking() -> Iterator[None]:
+    """Let an `AgentTool` in the block return a permit instead of asking its agent.
+
+    The executor so applies its allow-list, approvals and limits to the call, and the job does the waiting, which then
+    has no time limit, holds no slot and survives a restart.
+    """
+    token = _is_only_checking.set(True)
+    try:
+        yield
+    finally:
+        _is_only_checking.reset(token)
+
+
+def permitted_params(result: object) -> dict[str, Any] | None:
+    """Return the parameters in the result of a tool if it is such a permit, and otherwise None."""
+    params = result.get(_PERMIT) if isinstance(result, dict) else None
+    return params if isinstance(params, dict) else None
+
+
+def _arguments_of(function: Any) -> Any:  # noqa: ANN401  # any signature
+    """Return a function with the signature and docstring of an app's function, which returns its arguments."""
+
+    @functools.wraps(function.__wrapped__)
+    def arguments(**given: object) -> dict[str, object]:
+        return given
+
+    return arguments
+
+
+def _request(request: str) -> dict[str, object]:
+    """Return the arguments for an added agent.
+
+    Args:
+        request: What to do, with all that it needs to know. It does not see this conversation.
+
+    """
+    return {"request": request}
+
+
+def _nothing() -> dict[str, object]:
+    return {}
