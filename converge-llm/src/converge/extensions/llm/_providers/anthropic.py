@@ -15,7 +15,7 @@ from attrs import evolve, frozen
 
 from converge.extensions.llm._providers.base import Request
 from converge.extensions.llm._providers.completions import MAX_REPLY_CHARS, portable_id, tool_call
-from converge.extensions.llm._providers.schemas import is_closed, without_narrow_formats
+from converge.extensions.llm._providers.schemas import is_closed, with_property_names, without_narrow_formats
 from converge.extensions.llm._providers.vendor import VendorOptions, VendorProvider, VendorSettings, http_options
 from converge.extensions.llm.chat import ChatMessage, Reply, Usage
 from converge.extensions.llm.errors import BadReply
@@ -42,6 +42,7 @@ _FINISH: Final = {
 }
 """Any other reason, such as "pause_turn" and "schema_enforcement_failed", makes a reply invalid."""
 _CALL_ID: Final = re.compile(r"[a-zA-Z0-9_-]{1,128}")
+_PARAMETER_NAME: Final = re.compile(r"[a-zA-Z0-9_.-]{1,64}")
 _MAX_BLOCKS: Final = 1_000
 _THOUGHTS: Final = ("thinking", "redacted_thinking")
 _STREAMED: Final = {"text": "text", "thinking": "thinking", "tool_use": "input"}  # the field that comes in pieces
@@ -67,6 +68,7 @@ class AnthropicProvider(VendorProvider):
     _sdk = "anthropic"
     _key_variable = "ANTHROPIC_API_KEY"
     _url_variable = "ANTHROPIC_BASE_URL"
+    _max_request_bytes = 32_000_000
 
     def __init__(
         self, api_key: str | Secret | None = None, model: str = _MODEL, **settings: Unpack[VendorSettings]
@@ -144,7 +146,11 @@ def _request_arguments(request: Request, model: str) -> dict[str, Any]:
         arguments["system"] = system
     if request.tools:
         arguments["tools"] = [
-            {"name": tool.name, "description": tool.description, "input_schema": {"type": "object", **tool.parameters}}
+            {
+                "name": tool.name,
+                "description": tool.description,
+                "input_schema": with_property_names(tool.parameters, _PARAMETER_NAME),
+            }
             for tool in request.tools
         ]
     if request.temperature is not None:  # the library no longer has the argument, but the models take it
@@ -183,7 +189,8 @@ def _system_and_turns(messages: Sequence[ChatMessage]) -> tuple[str, list[dict[s
 
 def _blocks(message: ChatMessage) -> list[dict[str, Any]]:
     if message.extra is not None and "blocks" in message.extra:
-        return [*message.extra["blocks"]]
+        blocks = message.extra["blocks"]
+        return [block for block in blocks if block.get("type") != "text" or str(block.get("text", "")).strip()]
     files = [
         {
             "type": "image" if each.media_type.startswith("image/") else "document",

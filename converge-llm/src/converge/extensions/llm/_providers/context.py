@@ -8,11 +8,20 @@ from typing import TYPE_CHECKING, Final
 from attrs import evolve
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
-    from converge.extensions.llm.chat import ChatMessage
+    from converge.extensions.llm.chat import Attachment, ChatMessage
 
-__all__ = ["BYTES_PER_TOKEN", "caller_shortens", "fit_messages", "size_of", "without_old_turns"]
+__all__ = [
+    "BYTES_PER_TOKEN",
+    "caller_shortens",
+    "count_old_attachments",
+    "fit_attachments",
+    "fit_messages",
+    "size_of",
+    "without_old_attachments",
+    "without_old_turns",
+]
 
 BYTES_PER_TOKEN: Final = 3
 """Fewer than the vendors' rule of thumb for English (4), because code, JSON and other languages need more tokens."""
@@ -21,6 +30,7 @@ caller_shortens = ContextVar("converge_llm_caller_shortens", default=False)
 """Set by an agent, which knows what may be left out: a provider then raises `ContextFull` instead of cutting."""
 
 _LEFT_OUT: Final = "\n[… {} characters left out …]\n"
+_ATTACHMENTS_LEFT_OUT: Final = "\n[… {} attached files left out …]"
 _SHORTEST: Final = 200
 
 
@@ -55,6 +65,42 @@ def without_old_turns(messages: Sequence[ChatMessage], max_bytes: int) -> list[C
     while len(turns) > 1 and left > max_bytes:
         left -= size_of(turns.pop(0))
     return [*messages[:first], *(message for turn in turns for message in turn)]
+
+
+def count_old_attachments(messages: Sequence[ChatMessage]) -> int:
+    """Return how many attachments may be left out: those that the model has replied to, after the first request."""
+    return sum(len(messages[place].attachments) for place in _old_places(messages))
+
+
+def without_old_attachments(messages: Sequence[ChatMessage], count: int) -> tuple[ChatMessage, ...]:
+    """Return `messages` with a note in place of the first `count` old attachments."""
+    kept = [*messages]
+    for place in _old_places(messages):
+        message = kept[place]
+        if dropped := min(count, len(message.attachments)):
+            text = message.content + _ATTACHMENTS_LEFT_OUT.format(dropped)
+            kept[place] = evolve(message, content=text, attachments=message.attachments[dropped:])
+            count -= dropped
+    return tuple(kept)
+
+
+def fit_attachments(
+    messages: Sequence[ChatMessage], max_bytes: int, size: Callable[[Attachment], int]
+) -> tuple[ChatMessage, ...]:
+    """Return `messages` without as many old attachments as it takes to fit `max_bytes`, if each counts its `size`."""
+    excess = size_of(messages) + sum(size(each) for message in messages for each in message.attachments) - max_bytes
+    count = 0
+    for attachment in (each for place in _old_places(messages) for each in messages[place].attachments):
+        if excess <= 0:
+            break
+        excess -= size(attachment) - len(_ATTACHMENTS_LEFT_OUT.encode())
+        count += 1
+    return without_old_attachments(messages, count)
+
+
+def _old_places(messages: Sequence[ChatMessage]) -> range:
+    replies = [place for place, message in enumerate(messages) if message.role == "assistant"]
+    return range(replies[0], replies[-1]) if replies else range(0)
 
 
 def _turns(messages: Sequence[ChatMessage]) -> list[list[ChatMessage]]:

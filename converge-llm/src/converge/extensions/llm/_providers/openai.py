@@ -2,31 +2,42 @@
 
 from __future__ import annotations
 
+import hashlib
 import logging
+from contextlib import aclosing, suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Unpack
 from urllib.parse import urlsplit
 
-from attrs import frozen
+from attrs import evolve, frozen
 
+from converge.extensions.llm._providers.base import Request
 from converge.extensions.llm._providers.completions import CompletionStream, completion_reply, request_arguments
+from converge.extensions.llm._providers.context import size_of
+from converge.extensions.llm._providers.prompted import with_calls_read, with_tools_in_prompt
 from converge.extensions.llm._providers.responses import ResponseStream, response_arguments, response_reply
 from converge.extensions.llm._providers.vendor import VendorOptions, VendorProvider, VendorSettings, http_options
 from converge.extensions.llm._providers.vendor_errors import is_responses_api_refused
+from converge.extensions.llm.chat import ChatMessage, Reply, ToolSpec
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Mapping
+    from collections.abc import AsyncGenerator, Awaitable, Mapping
 
     from openai import AsyncOpenAI
 
-    from converge.extensions.llm._providers.base import Request
-    from converge.extensions.llm.chat import Reply
     from converge.plugins import Secret
 
 __all__ = ["OpenAIOptions", "OpenAIProvider"]
 
 _MODEL: Final = "gpt-5.4-mini"
+_MOST_BYTES_PER_TOKEN: Final = 8  # twice the usual
+_PROBE: Final = ToolSpec("converge_probe", "Does nothing.", {"type": "object", "properties": {}})
+_PROBE_SEC: Final = 5.0
 _log = logging.getLogger(__name__)
+
+
+class _ToolsDropped(Exception):
+    """The server has accepted a request, but does not show its tools to the model."""
 
 
 @frozen
@@ -44,6 +55,7 @@ class OpenAIProvider(VendorProvider):
     arguments are common to all vendors: `base_url`, `timeout_sec` (60), `max_output_tokens`, `max_concurrent` and
     `context_tokens`. `api` is "responses", the default for OpenAI itself, or "chat", the default for other servers.
     Without `api`, a key or a model that cannot use the Responses API falls back to Chat Completions, with a warning.
+    If llama.cpp does not show tools to its model, they go into the prompt, also with a warning.
     """
 
     vendor = "openai"
@@ -66,6 +78,7 @@ class OpenAIProvider(VendorProvider):
             raise ValueError(f'api must be "responses" or "chat", not {api!r}')
         is_openai = self.base_url is None or f".{urlsplit(self.base_url).hostname}".endswith(".api.openai.com")
         self._api, self._uses_responses = api, is_openai if api is None else api == "responses"
+        self._drops_tools: bool | None = False if is_openai else None  # None until the server has shown which
         if self._uses_responses:
             import_module("openai.resources.responses")  # too slow for the first call
 
@@ -95,7 +108,85 @@ class OpenAIProvider(VendorProvider):
             arguments["max_tokens"] = request.max_output_tokens  # some servers know only this, and ignore the other
         return arguments | {"stream": True, "stream_options": {"include_usage": True}} if stream else arguments
 
-    async def _send(self, request: Request, *, stream: bool) -> Any:  # noqa: ANN401  # a response of the library
+    async def _ask(self, request: Request) -> Reply:
+        if not (request.tools and self._drops_tools):
+            with suppress(_ToolsDropped):
+                return await super()._ask(request)
+        return with_calls_read(await super()._ask(with_tools_in_prompt(request)), request)
+
+    async def _pieces(self, request: Request) -> AsyncGenerator[str | Reply, None]:
+        if not (request.tools and self._drops_tools):
+            with suppress(_ToolsDropped):  # it is raised before the first piece
+                async with aclosing(super()._pieces(request)) as pieces:
+                    async for piece in pieces:
+                        yield piece
+                return
+        reply = await self._ask(request)  # only the whole text shows whether it is a call
+        if reply.text:
+            yield reply.text
+        yield reply
+
+    async def _send(self, request: Request, *, stream: bool) -> tuple[Any, Request]:
+        response, sent = await self._send_to_either_api(request, stream=stream)
+        if request.tools and self._drops_tools is not False and _is_from_llama_cpp(response):
+            try:
+                await self._check_template()
+            except BaseException:
+                if stream:
+                    await response.close()
+                raise
+        return response, sent
+
+    async def _check_template(self) -> None:
+        """Raise `_ToolsDropped` if llama.cpp says that the chat template of its model has no place for tools."""
+        if self._drops_tools is None:
+            drops_tools = await self._template_lacks_tools()
+            if self._drops_tools is None:  # another call may have been quicker
+                self._drops_tools = drops_tools
+                if drops_tools:
+                    _log.warning("%s does not show tools to its model; they are described in the prompt", self._asked)
+        if self._drops_tools:
+            raise _ToolsDropped
+
+    async def _template_lacks_tools(self) -> bool | None:
+        """Have llama.cpp build a prompt with a tool, which does not run the model. None if it does not."""
+        url = urlsplit(self.base_url or "")
+        url = url._replace(path=f"{url.path.rstrip('/').removesuffix('/v1')}/apply-template")
+        probe = Request((ChatMessage("user", "Hello"),), (_PROBE,))
+        try:
+            answer = await self._client().post(
+                url.geturl(), body=request_arguments(probe, self.model), cast_to=object, options={"timeout": _PROBE_SEC}
+            )
+            return _PROBE.name not in answer["prompt"]
+        except (self._library.APIError, LookupError, TypeError, ValueError):
+            return None
+
+    def _with_server(self, request: Request, reply: Reply) -> Reply:
+        if request.tools and self._drops_tools is None:
+            self._check_token_count(request, reply)
+        if reply.extra is not None and self._uses_responses:
+            reply = evolve(reply, extra=reply.extra | {"account": self._account})
+        return super()._with_server(request, reply)
+
+    def _check_token_count(self, request: Request, reply: Reply) -> None:
+        """Warn once if the prompt was too short to have the tools. Counts can be wrong, so nothing else follows."""
+        size = size_of(request.messages) + sum(len(f"{tool.description}{tool.parameters}") for tool in request.tools)
+        if reply.tool_calls:
+            self._drops_tools = False
+        elif 0 < reply.usage.input_tokens < size // _MOST_BYTES_PER_TOKEN:
+            self._drops_tools = False
+            text = "%s counts only %d tokens for %d bytes, so it may have dropped the tools; try native_calls = false"
+            _log.warning(text, self._asked, reply.usage.input_tokens, size)
+
+    def _can_read(self, extra: Mapping[str, Any]) -> bool:
+        return super()._can_read(extra) and extra.get("account") in (None, self._account)
+
+    @property
+    def _account(self) -> str:
+        """Tells keys apart, as only its account can decrypt reasoning. It is stored, so it is too short to test one."""
+        return hashlib.sha256((self._key_or_none() or "").encode(errors="replace")).hexdigest()[:4]
+
+    async def _send_to_either_api(self, request: Request, *, stream: bool) -> tuple[Any, Request]:
         may_fall_back = self._uses_responses and self._api is None
         try:
             return await super()._send(request, stream=stream)
@@ -131,3 +222,9 @@ class OpenAIProvider(VendorProvider):
         if self._uses_responses:
             return ResponseStream(asked=self._asked, key=self._key_or_none())
         return CompletionStream(asked=self._asked)
+
+
+def _is_from_llama_cpp(response: object) -> bool:
+    """Whether a stream has the server's header, or a whole reply its own field."""
+    headers = getattr(getattr(response, "response", None), "headers", {})
+    return headers.get("server") == "llama.cpp" or getattr(response, "timings", None) is not None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Any, Final
 
 from converge.extensions.llm._providers.completions import (
@@ -75,6 +76,8 @@ def _items(message: ChatMessage) -> list[dict[str, Any]]:
         for one in message.tool_calls
     ]
     extra = message.extra or {}
+    if extra.get("text") == message.content and extra.get("count") == len(calls):  # the reply is as it came
+        return [calls[item] if isinstance(item, int) else item for item in extra["order"]]
     phase = {"phase": extra["phase"]} if "phase" in extra else {}
     said = [{"role": message.role, "content": content, **phase}] if content or not calls else []
     return [*extra.get("reasoning", ()), *said, *calls]
@@ -104,15 +107,34 @@ def response_reply(body: Mapping[str, Any], *, asked: str, key: str | None) -> R
         finish = _INCOMPLETE.get(str((body.get("incomplete_details") or {}).get("reason")), "invalid")
     elif is_unfinished or (phase == "commentary" and not calls):  # commentary alone is no answer
         finish = "invalid"
-    reasoning = [
-        {name: item.get(name) for name in ("type", "id", "summary", "encrypted_content")}
-        for item in items
-        if item.get("type") == "reasoning" and item.get("encrypted_content")
-    ]
-    text = "".join(str(part.get("text") or part.get("refusal") or "") for part in parts)
+    text = "".join(map(_text, messages))
     usage = usage_in(body.get("usage"), "input", "output")
-    extra = {name: value for name, value in {"reasoning": reasoning, "phase": phase}.items() if value}
+    extra = _extra(items, text) | ({"phase": phase} if phase else {})
     return Reply(text, calls, usage, str(body.get("model") or ""), finish, extra or None)
+
+
+def _text(message: dict[str, Any]) -> str:
+    return "".join(str(part.get("text") or part.get("refusal") or "") for part in dicts_in(message.get("content")))
+
+
+def _extra(items: list[dict[str, Any]], text: str) -> dict[str, Any]:
+    """Return the `reasoning` that a reply begins with, or the `order` of all items, with a number for each call."""
+    order: list[Any] = []
+    kinds, calls = "", 0
+    for item in items:
+        if item.get("type") == "reasoning" and item.get("encrypted_content"):
+            order.append({name: item.get(name) for name in ("type", "id", "summary", "encrypted_content")})
+            kinds += "r"
+        elif item.get("type") == "message":
+            phase = {"phase": item["phase"]} if item.get("phase") else {}
+            order.append({"role": "assistant", "content": _text(item), **phase})
+            kinds += "m"
+        elif item.get("type") == "function_call":
+            order.append(calls)
+            kinds, calls = kinds + "c", calls + 1
+    if re.fullmatch("r*m?c*", kinds):
+        return {"reasoning": order[: kinds.count("r")]} if "r" in kinds else {}
+    return {"order": order[: len(kinds.rstrip("r"))], "text": text, "count": calls}  # reasoning needs an item after it
 
 
 class ResponseStream:

@@ -1,14 +1,32 @@
-"""Which JSON schemas a vendor can enforce without excluding any of their values."""
+"""The JSON schemas that vendors accept, and those that they can enforce without excluding any of their values."""
 
 from __future__ import annotations
 
 import copy
+import json
+import re
 from typing import TYPE_CHECKING, Any, Final
+
+from attrs import evolve
+
+from converge.extensions.llm._providers.schema_parts import mapped, repaired, resolved
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-__all__ = ["is_closed", "schema_format", "without_narrow_formats"]
+    from converge.extensions.llm._providers.schema_parts import Schema
+    from converge.extensions.llm.chat import ToolSpec
+
+__all__ = [
+    "is_closed",
+    "loose",
+    "portable",
+    "portable_tool",
+    "schema_format",
+    "with_property_names",
+    "without_narrow_formats",
+    "without_schema",
+]
 
 _STRICT_KEYWORDS: Final = frozenset(
     {"type", "properties", "required", "additionalProperties", "items", "anyOf", "enum", "const", "$ref", "$defs"}
@@ -18,6 +36,122 @@ _STRICT_KEYWORDS: Final = frozenset(
 """The schema keywords that OpenAI's strict mode supports (see its guide to structured outputs)."""
 _NOT_CONVERTED: Final = frozenset({"allOf", "definitions", "patternProperties", "prefixItems"})
 _EXACT_FORMATS: Final = ("date", "email", "hostname", "ipv4", "ipv6", "uri", "uuid")
+_COMBINATIONS: Final = ("allOf", "anyOf", "oneOf")
+_NOT_AT_THE_TOP: Final = (*_COMBINATIONS, "enum", "const", "not")
+_STRUCTURE: Final = frozenset(
+    {"type", "properties", "required", "additionalProperties", "items", "anyOf", "enum", "const"}
+    | {"$ref", "$defs", "definitions", "title", "description", "default"}
+)
+_ANY_VALUE: Final = {"description": "Any value."}  # llama.cpp takes an empty schema for an object
+_ANY_OBJECT: Final = {"type": "object", "properties": {}, "additionalProperties": True}
+_MAX_DESCRIPTION: Final = 1_024  # of a function, at Azure
+
+
+# -- what vendors accept
+
+
+def portable(schema: Schema) -> Schema:
+    """Return a valid schema with the same values, in which each array has `items` and no part is empty."""
+    try:
+        return mapped(repaired(schema), _explicit)
+    except RecursionError:
+        return dict(_ANY_OBJECT)
+
+
+def portable_tool(tool: ToolSpec) -> ToolSpec:
+    """Return `tool` as all vendors accept it: its parameters are one object, and alternatives are described in it."""
+    schema = portable(tool.parameters)
+    parameters = _flat(schema, schema, set()) | {"type": "object"}
+    if "properties" not in parameters:
+        parameters = _ANY_OBJECT | parameters
+    return evolve(tool, description=tool.description.encode(errors="replace").decode(), parameters=parameters)
+
+
+def with_property_names(parameters: Schema, allowed: re.Pattern[str]) -> Schema:
+    """Return the parameters of a `portable_tool` with a pattern in place of each name that is not `allowed`."""
+    properties = parameters["properties"]
+    others = [name for name in properties if not allowed.fullmatch(name)]
+    if not others:
+        return parameters
+    patterns = {"^" + re.sub(r"[\\^$.*+?()\[\]{}|]", r"\\\g<0>", name) + "$": properties[name] for name in others}
+    return _described(parameters, "Further properties:", others) | {
+        "properties": {name: part for name, part in properties.items() if name not in others},
+        "patternProperties": parameters.get("patternProperties", {}) | patterns,
+    }
+
+
+def loose(schema: Schema) -> Schema:
+    """Return a `portable` schema with only its structure. Other constraints become part of the descriptions."""
+    return mapped(schema, _loose_part)
+
+
+def without_schema(tool: ToolSpec) -> ToolSpec:
+    """Return `tool` with any object as its parameters, and their schema as text."""
+    rest = {"description": tool.description} if len(tool.description) > _MAX_DESCRIPTION else {}
+    parameters = _described(_ANY_OBJECT | rest, "Must match:", tool.parameters)
+    return evolve(tool, description=tool.description[:_MAX_DESCRIPTION], parameters=parameters)
+
+
+def _explicit(part: Schema) -> Schema:
+    if part.get("items") is False:  # the end of a tuple
+        length = len(part.get("prefixItems", ()))
+        part["maxItems"] = min(part.get("maxItems", length), length)
+        part["items"] = {"anyOf": part["prefixItems"]} if length else True
+    elif "array" in part.get("type", ()) and "items" not in part:
+        is_tuple = 0 < part.get("maxItems", 0) <= len(part.get("prefixItems", ()))
+        part["items"] = {"anyOf": part["prefixItems"]} if is_tuple else True
+    if part.get("items") is True:
+        part["items"] = {}
+    return part or dict(_ANY_VALUE)
+
+
+def _flat(part: Schema, root: Schema, seen: set[str]) -> Schema:
+    """Return `part` with the properties of the schemas that it refers to or combines, which vendors want in one."""
+    flat = {key: value for key, value in part.items() if key not in (*_NOT_AT_THE_TOP, "$ref")}
+    if (reference := part.get("$ref")) and reference not in seen:
+        target = _flat(resolved(root, reference) or {}, root, seen | {reference})
+        flat = target | _with_properties_of(flat, [target])
+    for key in _COMBINATIONS:
+        if options := [_flat(each, root, seen) for each in part.get(key, ())]:
+            flat = _with_properties_of(flat, options, are_all_required=key == "allOf")
+    if combined := {key: part[key] for key in _NOT_AT_THE_TOP if key in part}:
+        flat.pop("unevaluatedProperties", None)  # what it has left to the parts is no longer evaluated
+        return _described(flat, "Must also match:", combined)
+    return flat
+
+
+def _with_properties_of(schema: Schema, others: list[Schema], *, are_all_required: bool = True) -> Schema:
+    options: dict[str, list[Schema]] = {}
+    for other in others:
+        for name, part in other.get("properties", {}).items():
+            if part not in options.setdefault(name, []):
+                options[name].append(part)
+    properties = {name: parts[0] if len(parts) == 1 else {"anyOf": parts} for name, parts in options.items()}
+    properties |= schema.get("properties", {})
+    lists = [other.get("required", ()) for other in others]
+    required = [name for names in lists for name in names if are_all_required or all(name in each for each in lists)]
+    merged = {"properties": properties, "required": [*dict.fromkeys([*schema.get("required", ()), *required])]}
+    return schema | {key: value for key, value in merged.items() if value}
+
+
+def _loose_part(part: Schema) -> Schema:
+    if "oneOf" in part and "anyOf" not in part:
+        part["anyOf"] = part.pop("oneOf")
+    if "prefixItems" in part and "items" in part:
+        part["items"] = {"anyOf": [*part["prefixItems"], part["items"]]}
+    if "patternProperties" in part:
+        part["additionalProperties"] = True
+    constraints = {key: value for key, value in part.items() if key not in _STRUCTURE}
+    kept = {key: value for key, value in part.items() if key in _STRUCTURE}
+    return _described(kept, "Must also match:", constraints) if constraints else kept
+
+
+def _described(schema: Schema, words: str, value: object) -> Schema:
+    text = f"{schema.get('description', '')} {words} {json.dumps(value, ensure_ascii=False, separators=(',', ':'))}"
+    return schema | {"description": text.lstrip()}
+
+
+# -- what vendors enforce
 
 
 def schema_format(schema: dict[str, Any]) -> dict[str, Any]:

@@ -18,9 +18,17 @@ from urllib.parse import urlsplit
 
 from attrs import asdict, evolve, field, frozen, validators
 
-from converge.extensions.llm._providers.base import Provider
+from converge.extensions.llm._providers.base import _ATTACHMENT_TOKENS, Provider
 from converge.extensions.llm._providers.blocking import blocking_loop, wait_for
-from converge.extensions.llm._providers.context import BYTES_PER_TOKEN, caller_shortens, fit_messages, size_of
+from converge.extensions.llm._providers.context import (
+    BYTES_PER_TOKEN,
+    caller_shortens,
+    fit_attachments,
+    fit_messages,
+    size_of,
+)
+from converge.extensions.llm._providers.fitting import Fitting, Refusals
+from converge.extensions.llm._providers.schemas import loose, portable
 from converge.extensions.llm._providers.turns import turns_at
 from converge.extensions.llm._providers.vendor_errors import (
     SCHEMA_ARGUMENTS,
@@ -38,12 +46,13 @@ from converge.plugins import Secret
 
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Mapping
+    from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
     from contextlib import AbstractAsyncContextManager
 
     from httpx2 import Response
 
     from converge.extensions.llm._providers.base import Request
+    from converge.extensions.llm.chat import Attachment, ChatMessage
 
 __all__ = [
     "MAX_RESPONSE_BYTES",
@@ -62,6 +71,7 @@ MAX_RESPONSE_BYTES = 64 * 1024 * 1024
 _Result = TypeVar("_Result")
 _AT_ONCE_ON_LOOPBACK: Final = 2  # one in progress and one queued behind it
 _END: Final = object()
+_OF_THE_REQUEST: Final = (400, 413, 422, 500)  # llama.cpp answers 500 to some schemas
 _log = logging.getLogger(__name__)
 
 
@@ -127,6 +137,8 @@ class VendorProvider(Provider):
     """The environment variable with another `base_url`."""
     _preload: ClassVar[tuple[str, ...]] = ()
     """Modules that the library would otherwise import in the first call, on the event loop."""
+    _max_request_bytes: ClassVar[int | None] = None
+    """The size of the largest request, if the vendor has one limit for all models."""
 
     def __init__(
         self,
@@ -163,6 +175,7 @@ class VendorProvider(Provider):
         at_once = max_concurrent or (_AT_ONCE_ON_LOOPBACK if is_on_loopback(base_url) else None)
         self._turns = None if at_once is None else turns_at(base_url or self.vendor, at_once)
         self._refused: frozenset[str] = frozenset()
+        self._refusals = Refusals()
         self._given_key = Secret(api_key) if isinstance(api_key, str) else api_key
         self._clients: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, Any] = weakref.WeakKeyDictionary()
         self._lock = threading.Lock()
@@ -259,7 +272,8 @@ class VendorProvider(Provider):
 
     async def _ask(self, request: Request) -> Reply:
         if not self._stops_only_streams:
-            return self._with_server(request, self._parse(self._body(await self._send(request, stream=False))))
+            response, sent = await self._send(request, stream=False)
+            return self._with_server(sent, self._parse(self._body(response)))
         async with aclosing(self._pieces(request)) as pieces:
             async for piece in pieces:
                 if isinstance(piece, Reply):
@@ -267,16 +281,17 @@ class VendorProvider(Provider):
         raise BadReply(f"{self._asked}: the stream has no reply")
 
     async def _pieces(self, request: Request) -> AsyncGenerator[str | Reply, None]:
-        """Yield the text and then the reply. A schema that the server fails on before any text is left out."""
+        """Yield the text and then the reply. A schema that the server fails on before any text is simplified."""
         has_text, needs_retry = False, False
-        async with await self._send(request, stream=True) as events:
+        response, sent = await self._send(request, stream=True)
+        async with response as events:
             parser = self._stream_parser()  # only now, as sending may have changed the API
             whole = await _unstreamed(events)
             if whole is not None:
                 reply = self._parse(self._body(whole))
                 if reply.text:
                     yield reply.text
-                yield self._with_server(request, reply)
+                yield self._with_server(sent, reply)
                 return
             try:
                 async for event in events:
@@ -289,50 +304,77 @@ class VendorProvider(Provider):
                 if not needs_retry:
                     raise
         if not needs_retry:
-            yield self._with_server(request, parser.reply())
+            yield self._with_server(sent, parser.reply())
             return
-        _log.info("%s does not follow the schema; asking without it", self._asked)
-        async with aclosing(self._pieces(evolve(request, schema=None))) as pieces:
+        simpler = loose(portable(request.schema or {}))
+        schema = None if simpler == sent.schema else simpler
+        _log.info("%s does not follow the schema; asking %s", self._asked, "with less" if schema else "without it")
+        async with aclosing(self._pieces(evolve(request, schema=schema))) as pieces:
             async for again in pieces:
                 yield again
 
-    async def _send(self, request: Request, *, stream: bool) -> Any:  # noqa: ANN401  # a response of the library
-        """Send `request` and return the response. Options that the server rejects are dropped, now and later."""
-        refused = self._refused
+    async def _send(self, request: Request, *, stream: bool) -> tuple[Any, Request]:
+        """Return the library's response, and the request as the server has accepted it.
+
+        What the server rejects is simplified or dropped, now and later.
+        """
+        refused, fitting = self._refused, Fitting(request, self._refusals)
         while True:
-            arguments = without_refused(self._arguments(request, stream=stream), refused)
+            arguments = without_refused(self._arguments(fitting.request, stream=stream), refused)
             try:
                 response = await self._call(self._client(), arguments, stream=stream)
             except Exception as error:
+                problem = provider_error(error, asked=self._asked, key=self._key_or_none())
+                is_refusal = problem.status in _OF_THE_REQUEST
+                if is_refusal and fitting.fit(problem):
+                    continue
                 name = refused_argument(error, arguments)
-                if name is None or name in refused:
+                if name is not None and name not in refused:
+                    refused |= {name}
+                elif not (is_refusal and fitting.drop_schemas(problem)):
                     raise
-                refused |= {name}
             else:
+                fitting.accepted()
                 if refused != self._refused:
                     _log.info("%s does not accept %s", self._asked, ", ".join(sorted(refused)))
                     self._refused = refused - SCHEMA_ARGUMENTS  # another schema may be accepted
-                return response
+                return response, fitting.request
 
     def _prepared(self, request: Request) -> Request:
-        """Return `request` with this provider's limits, and without the `extra` data of other vendors."""
+        """Return `request` with this provider's limits, and without the `extra` data that its server cannot read."""
         limit = self.max_output_tokens if request.max_output_tokens is None else request.max_output_tokens
         messages = request.messages
+        others = sum(len(str(tool)) for tool in request.tools)
+        if self._max_request_bytes is not None:
+            room = self._max_request_bytes * 19 // 20 - others  # JSON and reasoning take the rest
+            messages = self._with_fewer_files(messages, room, _encoded_size, "the largest request")
         if self.context_tokens is not None:
             tokens = self.context_tokens - min(limit or self.context_tokens // 4, self.context_tokens // 2)
-            others = sum(len(str(tool)) for tool in request.tools)
-            if size_of(messages) > (room := tokens * BYTES_PER_TOKEN - others):
+            room = tokens * BYTES_PER_TOKEN - others
+            messages = self._with_fewer_files(messages, room, _size_in_context, "context_tokens")
+            if size_of(messages) > room:
                 problem = f"{self._asked}: {size_of(messages)} bytes exceed context_tokens = {self.context_tokens}"
                 if caller_shortens.get():
                     raise ContextFull(problem, context_tokens=self.context_tokens)
                 _log.warning("%s; the conversation is shortened", problem)
                 messages = fit_messages(messages, room)
-        if any(message.extra for message in messages):
-            messages = tuple(
-                message if (message.extra or {}).get("server") == self._server else evolve(message, extra=None)
-                for message in messages
-            )
+        messages = tuple(
+            evolve(message, extra=None) if message.extra and not self._can_read(message.extra) else message
+            for message in messages
+        )
         return evolve(request, messages=messages, max_output_tokens=limit)
+
+    def _with_fewer_files(
+        self, messages: tuple[ChatMessage, ...], room: int, size: Callable[[Attachment], int], limit: str
+    ) -> tuple[ChatMessage, ...]:
+        kept = fit_attachments(messages, room, size)
+        if kept != messages:
+            _log.warning("%s: the conversation exceeds %s; its oldest attachments are left out", self._asked, limit)
+        return kept
+
+    def _can_read(self, extra: Mapping[str, Any]) -> bool:
+        """Whether the server can use the `extra` data of a reply."""
+        return extra.get("server") == self._server
 
     def _with_server(self, request: Request, reply: Reply) -> Reply:
         """Return `reply` with the originating server recorded in `extra`."""
@@ -423,6 +465,14 @@ class VendorProvider(Provider):
             f"{type(self).__name__} needs the vendor's library. "
             f"Install it from a clone of Converge: pip install ./converge-core './converge-llm[{extra}]'"
         )
+
+
+def _encoded_size(attachment: Attachment) -> int:
+    return len(attachment.data) * 4 // 3  # in base64
+
+
+def _size_in_context(_: Attachment) -> int:
+    return _ATTACHMENT_TOKENS * BYTES_PER_TOKEN
 
 
 def _check_url(url: str) -> None:
