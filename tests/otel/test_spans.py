@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import gc
+import re
 import resource
 import threading
 import time
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from opentelemetry.semconv._incubating.attributes import gen_ai_attributes
 
+from converge.extensions.llm import OpenAIProvider
 from converge.extensions.otel import OpenTelemetry
 from converge.observability import tracing
 from converge.observability.tracing import Span, SpanContext, end_span, start_span, trace
+from converge.testing.llm import Answer
+from tests.llm.providers.loopback import LoopbackVendor
 from tests.otel.collector import garbage, refusing, silent, wait_until
 
 if TYPE_CHECKING:
@@ -60,6 +65,21 @@ def test_a_span_arrives_as_it_was(collector: Collector) -> None:
     assert spans["outer"].resource["service.instance.id"] == "one"
     assert spans["outer"].scope == "converge"
     assert telemetry.counters == {"spans_exported": 3}
+
+
+def test_a_model_call_has_the_names_and_types_of_the_conventions(collector):
+    with OpenTelemetry(collector.uri), LoopbackVendor("openai") as vendor:
+        provider = OpenAIProvider("key", base_url=vendor.url)
+        vendor.will(Answer(), Answer(input_tokens=0, output_tokens=0))
+        for _ in range(2):
+            provider.chat([{"role": "user", "content": "Hello"}], temperature=0, max_output_tokens=5)
+        provider.close()
+    call, unreported = (span.attributes for span in collector.spans)
+    assert call.keys() <= {value for name, value in vars(gen_ai_attributes).items() if name.startswith("GEN_AI_")}
+    assert [each.string_value for each in call.pop("gen_ai.response.finish_reasons").values] == ["stop"]
+    for name, value in call.items():
+        assert type(value) is {"tokens": int, "temperature": float}.get(re.split("[._]", name)[-1], str), name
+    assert "gen_ai.usage.input_tokens" not in unreported
 
 
 def test_what_otlp_cannot_take_is_shown_as_well_as_can_be_and_costs_no_other_span(collector: Collector) -> None:

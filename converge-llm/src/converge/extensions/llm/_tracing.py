@@ -29,16 +29,19 @@ def request_attributes(
     if max_output_tokens is not None:
         attributes["gen_ai.request.max_tokens"] = max_output_tokens
     if temperature is not None:
-        attributes["gen_ai.request.temperature"] = temperature
+        attributes["gen_ai.request.temperature"] = float(temperature)
     return attributes
 
 
 def add_reply(span: Span, reply: Reply) -> None:
-    """Add the model, the finish reason and the tokens of `reply` to `span`."""
-    span.set_attribute("gen_ai.response.model", reply.model)
-    span.set_attribute("gen_ai.response.finish_reasons", reply.finish)
-    span.set_attribute("gen_ai.usage.input_tokens", reply.usage.input_tokens)
-    span.set_attribute("gen_ai.usage.output_tokens", reply.usage.output_tokens)
+    """Add the model, the finish reason and the tokens of `reply` to `span`, as far as they are known."""
+    if reply.model:
+        span.set_attribute("gen_ai.response.model", reply.model)
+    if reply.finish:
+        span.set_attribute("gen_ai.response.finish_reasons", reply.finish)  # converge-otel exports it as an array
+    if reply.usage.input_tokens or reply.usage.output_tokens:
+        span.set_attribute("gen_ai.usage.input_tokens", reply.usage.input_tokens)
+        span.set_attribute("gen_ai.usage.output_tokens", reply.usage.output_tokens)
 
 
 class ChatSpan:
@@ -52,7 +55,7 @@ class ChatSpan:
     def __init__(
         self, vendor: str, model: str, max_output_tokens: int | None = None, temperature: float | None = None
     ) -> None:
-        self._name = f"chat {model}"
+        self._name = f"chat {model}".strip()
         self._attributes = request_attributes(vendor, model, max_output_tokens, temperature)
         self._span: Span | None = None
         self._is_own = False

@@ -36,7 +36,8 @@ if TYPE_CHECKING:
     from converge.observability.tracing import Span
 
 
-Value: TypeAlias = str | bool | int | float
+Value: TypeAlias = str | bool | int | float | tuple[str]
+_ARRAYS = frozenset({"gen_ai.response.finish_reasons"})  # in the semantic conventions; our spans have single values
 _INT64 = 2**63
 
 
@@ -49,7 +50,8 @@ def clean(attributes: Mapping[str, object], most: int | None, longest: int | Non
     items = list(attributes.items())
     if most is not None and len(items) > most:
         items = items[len(items) - most :]
-    return {text(str(name)): _value(value, longest) for name, value in items}
+    cleaned = {text(str(name)): _value(value, longest) for name, value in items}
+    return cleaned | {name: (value,) for name in _ARRAYS if isinstance(value := cleaned.get(name), str)}
 
 
 def text(value: str, longest: int | None = None) -> str:
