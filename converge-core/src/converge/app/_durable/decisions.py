@@ -33,6 +33,8 @@ _RANDOM_ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f-]{21}")
 class _StandIn:
     """The tool of one call. It keeps what `body` raises, of which an outcome has only the text."""
 
+    _is_stand_in = True
+
     def __init__(self, decision: InvokeTool, body: Callable[[], Awaitable[Plain]]) -> None:
         self.name, self._params, self._body = decision.tool_name, decision.params, body
         self.error: Exception | None = None
