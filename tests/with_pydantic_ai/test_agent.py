@@ -1,18 +1,20 @@
 """An unchanged agent as a worker: its results, budgets, sessions and streams."""
 
+import asyncio
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
 
 import pytest
 from pydantic import BaseModel
-from pydantic_ai import Agent, ModelHTTPError, ModelRetry, RunContext, TextOutput
-from pydantic_ai.capabilities import ModelFallback
-from pydantic_ai.models.function import FunctionModel
+from pydantic_ai import Agent, ModelHTTPError, ModelRetry, RunContext, RunUsage
+from pydantic_ai.capabilities import Hooks, ModelFallback
+from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
 from converge.app import App, TaskFailed
 from converge.extensions.llm import MemoryWindow
 from converge.inspection._conversation import describe_conversation, total_usage
+from converge.plugins import PluginError
 from converge.pydantic_ai import PydanticAIAgent, durable
 from converge.runtime.errors import ConfigError
 from tests.with_pydantic_ai.shop import JOB, Shop, app_in, record_of
@@ -27,13 +29,9 @@ class Delivery:
     day: date
 
 
-def split(text: str) -> list[str]:
-    return text.split()
-
-
-def ask_within(shop, **budget):
+def ask_within(shop, options=(), **budget):
     app = App("memory")
-    support = app.add("support", shop.agent)
+    support = app.add("support", shop.agent, **dict(options))
 
     @app.task(budget=budget)
     async def order() -> str:
@@ -74,16 +72,66 @@ def test_a_budget_of_tokens_limits_the_output():
     assert [each["max_tokens"] for each in shop.settings] == [400, 390, 280]
 
 
-def test_an_agent_in_a_tool_is_charged_if_it_shares_the_usage():
-    shop, inner = Shop([[("delegate", {})], "Done."]), Shop()
+async def directly(agent):
+    return (await agent.run("Order.")).output
 
-    @shop.agent.tool
-    async def delegate(ctx: RunContext) -> str:
-        return (await inner.agent.run("Order.", usage=ctx.usage)).output
 
+async def in_a_thread(agent):
+    return (await asyncio.to_thread(lambda: asyncio.run(agent.run("Order.")))).output
+
+
+async def as_a_stream(agent):
+    async def reply(messages, info):
+        response = await agent.model.function(messages, info)
+        yield response.text or {0: DeltaToolCall("look_up", '{"item": "tea"}')}
+
+    async with agent.run_stream("Order.", model=FunctionModel(stream_function=reply)) as run:
+        return await run.get_output()
+
+
+@pytest.mark.parametrize("place", ["tool", "output function", "hook"])
+@pytest.mark.parametrize("run", [directly, in_a_thread, as_a_stream])
+def test_each_call_of_an_inner_agent_is_guarded(place, run):
+    inner, hooks = Shop(), Hooks()
+
+    async def delegate() -> str:
+        return await run(inner.agent)
+
+    @hooks.on.after_run
+    async def review(ctx, *, result):
+        await delegate()
+        return result
+
+    shop = {
+        "tool": Shop([[("delegate", {})], "Done."], tools=[delegate]),
+        "output function": Shop([[("final_result", {})]], output_type=delegate),
+        "hook": Shop(["Done."], capabilities=[hooks]),
+    }[place]
     with pytest.raises(TaskFailed, match="is used up"):
-        ask_within(shop, requests=4)
-    assert (len(shop.asked), len(inner.asked)) == (1, 3)
+        ask_within(shop, requests=3)
+    assert (len(shop.asked), len(inner.asked)) == (1, 2)
+
+
+def test_a_budget_replaces_the_default_limit_of_requests_but_not_a_given_one():
+    assert ask_within(Shop(), {"run": {"usage": RunUsage(requests=49)}}, requests=60) == "Paid."
+    shop, run = Shop(), {"usage_limits": {"request_limit": 2}, "model_settings": {"seed": 1}}
+    with pytest.raises(TaskFailed, match="request_limit of 2"):
+        ask_within(shop, {"run": run}, requests=60)
+    assert shop.settings == [{"seed": 1}] * 2
+    with pytest.raises(PluginError, match=r"run cannot have usage_limit; it takes .*usage_limits"):
+        ask_within(shop, {"run": {"usage_limit": 1}}, requests=60)
+
+
+def test_only_the_last_model_of_a_fallback_waits_out_a_rate_limit():
+    async def limited():
+        if len(spare.asked) < 2:
+            raise ModelHTTPError(429, "m", headers={"retry-after": "0"})
+        return "Spare."
+
+    spare = Shop([limited])
+    first = Shop([limited], capabilities=[ModelFallback(spare.model)])
+    assert ask_within(first, requests=1) == "Spare."
+    assert (len(first.asked), len(spare.asked)) == (1, 2)
 
 
 def test_its_own_output_type_keeps_its_validators():
@@ -178,7 +226,6 @@ def test_a_replay_falls_back_as_the_first_attempt_did_and_a_rejected_call_is_fre
     [
         ("", {"agent": len}, "is not a Pydantic AI agent"),
         ("", {"agent": Agent("test", deps_type=Invoice)}, "needs deps of the type Invoice; add the option deps"),
-        ("", {"agent": Agent("test", output_type=[int, TextOutput(split)])}, "function split .* make it a tool"),
         ('[run]\nexecutor = "process"', {}, 'the executor "process" cannot be enforced'),
         ('[run]\nexecutor = { use = "standard", tool_isolation = "process" }', {}, "tool_isolation .* cannot be"),
         ('[run]\nexecutor = { use = "standard", tool_limits = {} }', {}, "tool_limits cannot be enforced"),

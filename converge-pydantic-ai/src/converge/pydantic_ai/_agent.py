@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import inspect
+from abc import ABCMeta
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar, get_args
+from types import NoneType, UnionType
+from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar, Union, get_args, get_origin
+from uuid import uuid4
 
 from attrs import asdict, field, frozen, validators
 
@@ -29,28 +33,44 @@ __all__ = ["PydanticAIAgent", "PydanticAIOptions", "durable"]
 Deps = TypeVar("Deps")
 Output = TypeVar("Output")
 
+_SET_BY_THE_TASK = {"self", "user_prompt", "output_type", "deps", "message_history", "conversation", "infer_name"}
+
 
 def durable(agent: AbstractAgent[Deps, Output]) -> DurableAgent[Deps, Output]:
     """Return `agent` for the body of a durable task, where each of its model calls and tool calls is a step.
 
     A run is identified by the agent's name and its prompt, or by `.options(key=…)`. It raises `RuntimeError` outside
-    such a body, and `TaskFailed` if a tool has raised. Raises `TypeError` for an agent with an output function.
+    such a body, and `TaskFailed` if a tool has raised.
     """
     from converge.pydantic_ai._durable import DurableAgent
 
     return DurableAgent(agent)
 
 
+def _run_arguments(given: dict[str, Any]) -> dict[str, Any]:
+    from pydantic_ai import Agent, UsageLimits
+
+    known = inspect.signature(Agent.run).parameters.keys() - _SET_BY_THE_TASK
+    if unknown := given.keys() - known:
+        raise ValueError(f"run cannot have {', '.join(sorted(unknown))}; it takes {', '.join(sorted(known))}")
+    limits = given.get("usage_limits")
+    return given | {"usage_limits": UsageLimits(**limits)} if isinstance(limits, dict) else given
+
+
 @frozen(kw_only=True)
 class PydanticAIOptions:
     """A Pydantic AI `agent`, as an object or as `module:name`.
 
-    `deps`, given the same way, are its dependencies, or a function that makes them from the task. It works on
-    `concurrency` tasks at once. `memory` limits the history of a session. Turn off `stream` for a server without it.
+    `deps`, given the same way, are its dependencies, or a callable that makes them, or a context manager for them,
+    from the task. `run` has more arguments for `Agent.run`, such as `usage_limits`. The model is not shown the inputs
+    that `hidden` names. The agent works on `concurrency` tasks at once. `memory` limits the history of a session.
+    Turn off `stream` for a server without it.
     """
 
     agent: Any
     deps: Any = None
+    run: dict[str, Any] = field(factory=dict, converter=_run_arguments)
+    hidden: list[str] = field(factory=list, validator=validators.instance_of((list, tuple)))
     concurrency: int = field(default=1, validator=validators.ge(1))
     memory: MemoryWindow = field(factory=MemoryWindow)
     stream: bool = True
@@ -72,11 +92,12 @@ class PydanticAIAgent(Worker):
         return cls(identity, config_folder=config_folder, **asdict(options, recurse=False))
 
     def __init__(self, identity: Identity, *, config_folder: Path = Path(), **options: Any) -> None:
-        from converge.pydantic_ai._reading import can_answer, tool_names
+        from converge.pydantic_ai._reading import can_answer, tools_of
 
         super().__init__(identity)
         self.options = given = PydanticAIOptions(**options)
         self.concurrency = given.concurrency
+        self._deps_owner = uuid4().hex
         agent, self._deps = (
             import_object(each, config_folder) if isinstance(each, str) else each for each in (given.agent, given.deps)
         )
@@ -89,7 +110,7 @@ class PydanticAIAgent(Worker):
         if self._deps is None and needed not in (object, type(None)) and type(None) not in get_args(needed):
             name = getattr(needed, "__name__", needed)
             raise ConfigError(where, f'the agent needs deps of the type {name}; add the option deps = "module:name"')
-        self.foreign_tools = [name for toolset in self._agent.toolsets for name in tool_names(toolset)]
+        self.foreign_tools = [name for toolset in self._agent.toolsets for name in tools_of(toolset)]
         kinds = {Vote: "vote", SubmitBid: "bid"}
         self.answers_by_task = [each for each in self.answers_by_task if can_answer(self._agent, kinds[each])]
 
@@ -97,6 +118,40 @@ class PydanticAIAgent(Worker):
         """Run the agent on `task`, and return its output as plain data."""
         from converge.pydantic_ai._task import run_task
 
-        deps = self._deps(task) if inspect.isroutine(self._deps) else self._deps
+        async with AsyncExitStack() as stack:
+            deps = await self._deps_for(task, stack)
+            return await run_task(
+                self._agent, task, self.options, deps, self._deps_owner if deps is self._deps else None
+            )
+
+    async def _deps_for(self, task: Task, stack: AsyncExitStack) -> object:
+        deps: Any = self._deps
+        kind = self._agent.deps_type
+        if hasattr(type(deps), "_recreate_cm"):  # a context manager from a generator can be entered only once
+            deps = deps._recreate_cm()
+        elif inspect.isroutine(deps) or (callable(deps) and not _is_deps(deps, kind)):
+            deps = deps(task)
         deps = await deps if inspect.iscoroutine(deps) else deps
-        return await run_task(self._agent, task, deps, self.options)
+        if isinstance(deps, AbstractAsyncContextManager) and not _is_deps(deps, kind):
+            return await stack.enter_async_context(deps)
+        if isinstance(deps, AbstractContextManager) and not _is_deps(deps, kind):
+            return stack.enter_context(deps)
+        return deps
+
+
+def _is_deps(given: object, kind: object) -> bool:
+    """Return whether `given` is itself deps of that `kind`, although it can be called or entered, as clients can."""
+    if get_origin(kind) in (Union, UnionType):
+        return any(_is_deps(given, each) for each in get_args(kind) if each is not NoneType)
+    kind = get_origin(kind) or kind
+    if isinstance(given, type):
+        with suppress(TypeError):
+            inspect.signature(given).bind()
+            return True  # it needs no argument, so it is not made from a task
+        return kind is type
+    if kind in (object, NoneType, Any) or not isinstance(kind, type):
+        return type(given).__module__ not in ("functools", "contextlib")
+    names = {name for name in (*dir(kind), *getattr(kind, "__annotations__", ())) if not name.startswith("_")}
+    if isinstance(kind, ABCMeta):  # such as Callable, or a protocol
+        names |= {"__call__"} & {*dir(kind)}
+    return kind in type(given).__mro__ or any(hasattr(given, name) for name in names)  # a fake has another class

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-import pydantic_core
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 from pydantic_ai import exceptions as errors
 from pydantic_ai import messages as parts
 from pydantic_ai.direct import model_request, model_request_stream
@@ -30,21 +28,16 @@ from converge.extensions.llm import (
     Rejected,
     Reply,
     SDKMissing,
-    ToolCall,
     ToolSpec,
-    Usage,
     provider_error,
 )
+from converge.pydantic_ai._model import FINISH, checked, raw_finish, read, reply_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from pydantic_ai.settings import ModelSettings
 
-_DEFAULT_OUTPUT_TOKENS: Final = 4096  # the estimates are those of Converge's other providers
-_BYTES_PER_TOKEN: Final = 4
-_ATTACHMENT_TOKENS: Final = 1_500
-_FINISH: Final = {"length": "length", "content_filter": "refused", "error": "invalid"}
 _PLAIN_KEYWORDS: Final = frozenset(
     {"type", "properties", "required", "additionalProperties", "items", "anyOf", "enum", "const", "$ref", "$defs"}
     | {"title", "description", "default"}
@@ -96,17 +89,6 @@ class Request:
     max_output_tokens: int | None
     temperature: float | None
 
-    def most_usage(self) -> Usage:
-        """Estimate the most that the call can use."""
-        sent = "".join([*(each.content for each in self.messages), *map(str, self.tools)])
-        attached = _ATTACHMENT_TOKENS * sum(len(each.attachments) for each in self.messages)
-        limit = self.max_output_tokens or (self.model.settings or {}).get("max_tokens") or _DEFAULT_OUTPUT_TOKENS
-        return Usage(_tokens(sent) + attached, limit)
-
-    def usage_of(self, reply: Reply) -> Usage:
-        """Return what the call has used: an estimate if the vendor does not say."""
-        return Usage(self.most_usage().input_tokens, _tokens(reply.text)) if reply.usage == Usage() else reply.usage
-
     async def send(self, timeout_sec: float, on_text: Callable[[str], None] | None) -> Reply:
         """Return the reply, streamed if there is `on_text`. Errors are not chained, because they hold the key."""
         try:
@@ -120,18 +102,8 @@ class Request:
 
     async def _stream(self, on_text: Callable[[str], None]) -> parts.ModelResponse:
         async with model_request_stream(self.model, self._history(), **self._options()) as stream:
-            async for event in stream:
-                match event:
-                    case (
-                        parts.PartStartEvent(part=parts.TextPart(content=text))
-                        | parts.PartDeltaEvent(delta=parts.TextPartDelta(content_delta=text))
-                    ) if text:
-                        on_text(text)
-            response = stream.get()
-        # Pydantic AI takes some streams that end early as complete. They lack what a vendor sends last.
-        if response.finish_reason in (None, "stop") and not (_raw_finish(response) or response.usage.output_tokens):
-            return replace(response, state="incomplete")
-        return response
+            await read(stream, on_text)
+        return checked(stream.get())
 
     def _options(self) -> dict[str, Any]:
         settings: ModelSettings = {}
@@ -181,10 +153,6 @@ class Request:
         return history
 
 
-def _tokens(text: str) -> int:
-    return -(-len(text.encode(errors="replace")) // _BYTES_PER_TOKEN)
-
-
 def _is_plain(schema: object) -> bool:
     """Whether any vendor can enforce `schema` without excluding a value, as it would the keys of a dict."""
     if not isinstance(schema, dict) or not schema.keys() <= _PLAIN_KEYWORDS:
@@ -227,45 +195,18 @@ def _response(message: ChatMessage, model: Model) -> parts.ModelResponse:
 
 
 def _reply(response: parts.ModelResponse, model: Model) -> Reply:
-    if response.state in ("incomplete", "interrupted"):
+    reply, reason = reply_of(response), response.finish_reason
+    if not reply.finish:
         raise BadReply("the reply broke off")
-    text = "".join(part.content for part in response.parts if isinstance(part, parts.TextPart))
-    calls = tuple(_tool_call(part) for part in response.parts if isinstance(part, parts.ToolCallPart))
-    used = response.usage
-    usage = Usage(
-        used.input_tokens,
-        used.output_tokens,
-        cached_tokens=used.cache_read_tokens,
-        cache_write_tokens=used.cache_write_tokens,
-    )
+    is_unknown = reason is None and raw_finish(response)
+    is_invalid = is_unknown or response.state != "complete" or (reason == "tool_call" and not reply.tool_calls)
+    finish = FINISH.get(reason or "", "invalid" if is_invalid else reply.finish)
     extra = None
     if any(
         not isinstance(part, parts.TextPart | parts.ToolCallPart) or part.provider_details for part in response.parts
     ):
         extra = {"server": _server(model), "response": parts.ModelMessagesTypeAdapter.dump_json([response]).decode()}
-    return Reply(text, calls, usage, response.model_name or model.model_name, _finish(response, calls), extra)
-
-
-def _tool_call(part: parts.ToolCallPart) -> ToolCall:
-    raw = part.args if isinstance(part.args, str) else json.dumps(part.args or {})
-    arguments = None
-    with suppress(ValueError):
-        arguments = pydantic_core.from_json(raw.strip() or "{}", allow_inf_nan=False)
-    return ToolCall(part.tool_call_id, part.tool_name, arguments if isinstance(arguments, dict) else None, raw)
-
-
-def _finish(response: parts.ModelResponse, calls: Sequence[ToolCall]) -> str:
-    reason = response.finish_reason
-    if reason in _FINISH:
-        return _FINISH[reason]
-    is_unknown = reason is None and _raw_finish(response)
-    if is_unknown or response.state != "complete" or (reason == "tool_call" and not calls):
-        return "invalid"
-    return "tool_calls" if calls else "stop"
-
-
-def _raw_finish(response: parts.ModelResponse) -> object:
-    return (response.provider_details or {}).get("finish_reason")
+    return evolve(reply, model=reply.model or model.model_name, finish=finish, extra=extra)
 
 
 def _server(model: Model) -> str:

@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
 
+from pydantic import TypeAdapter
 from pydantic_ai import DeferredToolResults
 from pydantic_ai.agent import AbstractAgent, WrapperAgent
 from pydantic_ai.durable_exec import JSON_CODEC, BaseDurabilityCapability, DurabilityEngineSpec
 from pydantic_ai.toolsets import AbstractToolset, FunctionToolset, WrapperToolset
-from pydantic_core import to_json
+from pydantic_core import to_json, to_jsonable_python
 
-from converge.app import GiveUp, current_journal
+from converge.app import GiveUp, current_journal, emit, receive
 from converge.core.plain import check_text
 from converge.core.tools import current_call
+from converge.extensions.llm import Guard
+from converge.pydantic_ai._inner import guard_all_runs
 from converge.pydantic_ai._mcp import connected
-from converge.pydantic_ai._model import StreamingModel
-from converge.pydantic_ai._reading import output_types
-from converge.pydantic_ai._steps import Steps
+from converge.pydantic_ai._reading import outputs, result_type, tools_of
+from converge.pydantic_ai._steps import Steps, StreamingModel
 from converge.pydantic_ai._tools import PendingCall, sent_arguments
 
 if TYPE_CHECKING:
@@ -28,9 +31,8 @@ if TYPE_CHECKING:
     from pydantic_ai import AgentRun, DeferredToolRequests, ModelResponse, RunContext, ToolCallPart, ToolDefinition
     from pydantic_ai.capabilities import AbstractCapability, WrapModelRequestHandler
     from pydantic_ai.models import Model, ModelRequestContext
+    from pydantic_ai.output import OutputContext
     from pydantic_ai.toolsets import ToolsetTool
-
-__all__ = ["Durability", "DurableAgent"]
 
 Deps = TypeVar("Deps")
 Output = TypeVar("Output")
@@ -44,7 +46,7 @@ class DurableAgent(WrapperAgent[Deps, Output]):
             raise TypeError(f"{wrapped!r:.80} is not a Pydantic AI agent; give the object that Agent(…) returns")
         if BaseDurabilityCapability.from_agent(wrapped) is not None or isinstance(wrapped, DurableAgent):
             raise TypeError("the agent is durable already; give it without its other durability")
-        output_types(wrapped.output_type)
+        guard_all_runs()
         super().__init__(wrapped)
         self._key = key
 
@@ -69,21 +71,22 @@ class DurableAgent(WrapperAgent[Deps, Output]):
             journal = current_journal()
         except RuntimeError as error:
             raise RuntimeError(f"durable(agent): {error}") from None
-        output_types(options.get("output_type"))
 
         async def identify() -> str:
             return current_call().once_key
 
         about = sha256(to_json([self.name, user_prompt], bytes_mode="hex")).hexdigest()
         run_id = await journal.step("durable(agent)", {"about": about}, identify, key=self._key)
-        durability = Durability(Steps(journal, str(run_id)), options.get("model"))
-        options |= {"capabilities": [*(options.get("capabilities") or ()), durability], "infer_name": False}
-        async with self.wrapped.iter(user_prompt, **options) as run:
-            yield run
+        with Guard() as guard:
+            output_type = options.get("output_type") or self.output_type
+            durability = Durability(Steps(guard, str(run_id)), options.get("model"), output_type)
+            options |= {"capabilities": [*(options.get("capabilities") or ()), durability], "infer_name": False}
+            async with self.wrapped.iter(user_prompt, **options) as run:
+                yield run
 
 
 class Durability(BaseDurabilityCapability[Any]):
-    """Makes `steps` of one run. `model` is that of the run, if it is not the agent's."""
+    """Makes `steps` of one run, and of the functions in `output_type`. `model` is the run's, if not the agent's."""
 
     engine_spec: ClassVar[DurabilityEngineSpec] = DurabilityEngineSpec(
         engine_name="Converge",
@@ -93,8 +96,9 @@ class Durability(BaseDurabilityCapability[Any]):
         serialization_failure=lambda error: GiveUp(f"its result cannot be stored: {error}"),
     )
 
-    def __init__(self, steps: Steps, model: Model | str | None = None) -> None:
+    def __init__(self, steps: Steps, model: Model | str | None, output_type: object) -> None:
         super().__init__(name="agent")
+        self._output_kinds = [result_type(each) for each in outputs(output_type or [])]
         self._steps, self._run_model, self._runner = steps, model, _Runner(id="converge")
 
     @property
@@ -116,7 +120,7 @@ class Durability(BaseDurabilityCapability[Any]):
         return _Recorded(toolset, recorder, self._steps)
 
     def get_wrapper_model(self, model: Model) -> Model | None:
-        return StreamingModel.around(model, self._steps.on_text) if self._steps.streams else None
+        return StreamingModel(model, self._steps) if self._steps.streams and StreamingModel.fits(model) else None
 
     # A step runs in this process, so it can use any model object that a hook or an override has chosen.
 
@@ -137,15 +141,37 @@ class Durability(BaseDurabilityCapability[Any]):
 
     def _known(self, request: ModelRequestContext) -> ModelRequestContext:
         self.register_model(str(id(request.model)), request.model)
+        self._steps.model = request.model
         return request
 
     async def handle_deferred_tool_calls(
         self, ctx: RunContext[Any], *, requests: DeferredToolRequests
     ) -> DeferredToolResults | None:
-        """Pass on the calls that need approval: their steps ask for it, unless the tool is not allowed anyway."""
+        """Pass on the calls that need approval: their steps ask for it, unless the tool is not allowed anyway.
+
+        A worker also waits for the result of each deferred call, as an event. The caller of `durable` gets those calls.
+        """
         ids = [call.tool_call_id for call in requests.approvals]
         self._steps.tools.to_approve.update((ctx.run_step, each) for each in ids)
-        return DeferredToolResults(approvals=dict.fromkeys(ids, True)) if ids else None
+        calls = [] if self._steps.run_id else requests.calls
+        for call in calls:
+            about = {"arguments": call.args_as_dict(), "metadata": requests.metadata.get(call.tool_call_id)}
+            item = {"type": "deferred", "name": call.tool_name, "event": call.tool_call_id}
+            await emit(item | to_jsonable_python(about))
+        results = {call.tool_call_id: await receive(call.tool_call_id) for call in calls}
+        return DeferredToolResults(approvals=dict.fromkeys(ids, True), calls=results) if ids or results else None
+
+    async def wrap_output_process(
+        self,
+        ctx: RunContext[Any],
+        *,
+        output_context: OutputContext,
+        output: object,
+        handler: Callable[[object], Awaitable[object]],
+    ) -> object:
+        if output_context.has_function and self._output_kinds and not ctx.partial_output:
+            return await self._steps.output(ctx, partial(handler, output), self._output_kinds)
+        return await handler(output)
 
     async def wrap_tool_execute(
         self,
@@ -225,4 +251,10 @@ class _Recorded(WrapperToolset[Any]):
                 return await tool.run(ctx)
             return await self.wrapped.call_tool(name, tool_args, ctx, tool)
 
-        return await self.recorder.call_tool(name, tool_args, ctx, PendingCall.of(self, tool.tool_def, run))
+        result = await self.recorder.call_tool(name, tool_args, ctx, PendingCall.of(self, tool.tool_def, run))
+        with suppress(Exception):  # the journal has JSON, but hooks and validators expect what the tool returned
+            adapter = TypeAdapter(result_type(tools_of(self.wrapped)[name].function))
+            typed = adapter.validate_python(result, by_name=True)
+            if to_json(typed, by_alias=False) == to_json(result):
+                return typed
+        return result

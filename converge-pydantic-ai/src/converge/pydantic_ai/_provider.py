@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 
 from attrs import evolve, field, frozen, validators
 
-from converge.extensions.llm import BlockingChat, KeyMissing, Reply, Reservation
+from converge.extensions.llm import BadReply, BlockingChat, Guard, KeyMissing, OverBudget, Reply
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Sequence
@@ -122,20 +122,21 @@ class PydanticAIProvider(BlockingChat):
         return self._models[loop]
 
     async def _call(self, request: Request, on_text: Callable[[str], None] | None = None) -> Reply:
-        most = request.most_usage()
-        async with Reservation(self.model, most, timeout_sec=self.timeout_sec) as reservation:
-            if reservation.max_output_tokens < most.output_tokens:
-                request = evolve(request, max_output_tokens=reservation.max_output_tokens)
+        from converge.pydantic_ai._model import call_of
 
-            def pass_on(text: str) -> None:
-                reservation.used = evolve(most)  # from now on, no error makes the call free
-                if on_text is not None:
-                    on_text(text)
+        call = call_of(Guard(), request.model, request.messages, request.max_output_tokens, tools=request.tools)
 
-            reply = await request.send(self.timeout_sec, None if on_text is None else pass_on)
-            reservation.model = reply.model
-            reservation.used = request.usage_of(reply)
-            return reply
+        def pass_on(text: str) -> None:
+            call.add_text(text)
+            if on_text is not None:
+                on_text(text)
+
+        async with call:
+            request = evolve(request, max_output_tokens=call.max_tokens)
+            reply = await request.send(self.timeout_sec, on_text and pass_on)
+            with suppress(BadReply, OverBudget):  # a provider leaves it to its caller to read `reply.finish`
+                call.finish(reply)
+        return reply
 
 
 async def _close(model: Model) -> None:

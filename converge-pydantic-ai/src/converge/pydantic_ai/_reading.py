@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import inspect
 from contextlib import suppress
-from typing import Any
+from typing import Any, get_type_hints
 
-from pydantic_ai import NativeOutput, PromptedOutput, TextOutput, ToolOutput
+from pydantic_ai import DeferredToolRequests, NativeOutput, PromptedOutput, TextOutput, Tool, ToolOutput
 from pydantic_ai.agent import WrapperAgent
 from pydantic_ai.toolsets import (
     AbstractToolset,
@@ -18,8 +18,6 @@ from pydantic_ai.toolsets import (
 )
 
 from converge.core.tools import value_schema
-
-__all__ = ["can_answer", "has_validators", "output_types", "tool_names"]
 
 
 def has_validators(agent: object) -> bool:
@@ -33,38 +31,43 @@ def can_answer(agent: WrapperAgent[Any, Any], kind: str) -> bool:
     """Return False if `agent` is bound to an output type that has no place for a "vote" or a "bid"."""
     with suppress(TypeError):  # a type without a schema may be anything
         if has_validators(agent):
-            fields: list[Any] = [value_schema(each).get("properties") for each in output_types(agent.output_type)]
+            fields: list[Any] = [
+                value_schema(each).get("properties") for each in map(result_type, outputs(agent.output_type))
+            ]
             return any(names is None or names.keys() & {kind, "answer", "result"} for names in fields)
     return True
 
 
-def tool_names(toolset: AbstractToolset[Any]) -> list[str]:
-    """Return the names that the model sees, except those of MCP servers and other tools that are listed in a run."""
+def tools_of(toolset: AbstractToolset[Any]) -> dict[str, Tool[Any]]:
+    """Return the tools by the names that the model sees, except those of MCP servers and others that a run lists."""
     if isinstance(toolset, FunctionToolset):
-        return [*toolset.tools]
+        return toolset.tools
     if isinstance(toolset, CombinedToolset):
-        return [name for each in toolset.toolsets for name in tool_names(each)]
-    names = tool_names(toolset.wrapped) if isinstance(toolset, WrapperToolset) else []
+        return {name: tool for each in toolset.toolsets for name, tool in tools_of(each).items()}
+    tools = tools_of(toolset.wrapped) if isinstance(toolset, WrapperToolset) else {}
     if isinstance(toolset, PrefixedToolset):
-        return [f"{toolset.prefix}_{name}" for name in names]
+        return {f"{toolset.prefix}_{name}": tool for name, tool in tools.items()}
     if isinstance(toolset, RenamedToolset):
         new_names = {old: new for new, old in toolset.name_map.items()}
-        return [new_names.get(name, name) for name in names]
-    return names
+        return {new_names.get(name, name): tool for name, tool in tools.items()}
+    return tools
 
 
-def output_types(spec: object) -> list[Any]:
-    """Return the types in an `output_type`. Raises `TypeError` for an output function."""
+def outputs(spec: object) -> list[Any]:
+    """Return the types and the functions in an `output_type`."""
     if isinstance(spec, list | tuple):
-        return [kind for each in spec for kind in output_types(each)]
+        return [each for part in spec for each in outputs(part)]
     if isinstance(spec, ToolOutput):
-        return output_types(spec.output)
+        return outputs(spec.output)
     if isinstance(spec, NativeOutput | PromptedOutput):
-        return output_types(spec.outputs)
-    function = spec.output_function if isinstance(spec, TextOutput) else spec
-    if isinstance(spec, TextOutput) or inspect.isroutine(function):
-        raise TypeError(
-            f"the output function {getattr(function, '__name__', function)} would run again in each replay; make it a "
-            "tool, or let the agent return its arguments, and call it in a step"
-        )
-    return [spec]
+        return outputs(spec.outputs)
+    if isinstance(spec, TextOutput):
+        return [spec.output_function]
+    return [] if spec is DeferredToolRequests else [spec]
+
+
+def result_type(source: object) -> Any:  # noqa: ANN401  # an annotation
+    """Return the type that a function is annotated to return, or `source` itself if it is a type."""
+    with suppress(NameError):
+        return get_type_hints(source).get("return", Any) if inspect.isroutine(source) else source
+    return Any

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
+from pydantic import ValidationError
+from pydantic_ai import ModelAPIError, ModelHTTPError, ModelRetry, exceptions
 from pydantic_ai.durable_exec import (
     DurableOperation,
     DurableOperationBackend,
@@ -16,34 +20,49 @@ from pydantic_ai.durable_exec import (
     ToolsetCallToolId,
     durable_unit_scope,
 )
+from pydantic_ai.models import Model
+from pydantic_ai.models.fallback import FallbackModel
+from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.models.wrapper import WrapperModel
 
-from converge.app import TaskFailed, emit
-from converge.pydantic_ai._model import charged, described, model_error, response_in
+from converge.app import GiveUp, TaskFailed, current_journal
+from converge.core.tools import as_plain
+from converge.pydantic_ai._deps import dumped, loaded
+from converge.pydantic_ai._model import call_in_run, checked, layers, limited, read, reply_of
+from converge.pydantic_ai._session import shorten
 from converge.pydantic_ai._tools import ToolSteps
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
+    from pydantic_ai import ModelMessage, ModelResponse, ModelSettings, RunContext
     from pydantic_ai.durable_exec import BoundDurableOperation, ModelRequestParams
+    from pydantic_ai.models import ModelRequestParameters
 
-    from converge.app import Journal
     from converge.core.plain import Plain
+    from converge.extensions.llm import Guard, ModelCall
 
-__all__ = ["Steps"]
-
-_PIECE_CHARS = 16_384
 _Operation = DurableOperation[Any, Any, Any]
 
 
 class Steps(DurableOperationBackend[None]):
-    """Records the run `run_id`. If it `emits`, it writes to the task's stream, and if it `streams`, text comes live."""
+    """Records the run `run_id`, which is empty for the run that does a worker's task.
 
-    def __init__(self, journal: Journal, run_id: str, *, emits: bool = False, streams: bool = False) -> None:
-        self.run_id, self.streams = run_id, streams
-        self.tools = ToolSteps(journal, self._key, self._emit)
-        self._journal, self._emits = journal, emits
+    If it `streams`, text comes live. `deps_owner` is as for `DepsChanges`.
+    """
+
+    model: Model
+    """The model of the present request."""
+    call: ModelCall
+    """The present model call."""
+
+    def __init__(self, guard: Guard, run_id: str = "", *, streams: bool = False, deps_owner: str | None = None) -> None:
+        self.run_id = run_id
+        self.streams = streams
+        self._guard = guard
+        self._journal = current_journal()
         self._counts: Counter[str] = Counter()
-        self._has_text = False  # of the present model call
+        self.tools = ToolSteps(self._journal, self._key, guard.emit, deps_owner)
 
     def bind(self, operation: _Operation) -> BoundDurableOperation[Any, Any, Any]:
         return cast("BoundDurableOperation[Any, Any, Any]", _Bound(operation, partial(self._dispatch, operation)))
@@ -54,15 +73,28 @@ class Steps(DurableOperationBackend[None]):
     def registrations(self) -> Sequence[Callable[..., object]]:
         return ()
 
-    async def on_text(self, text: str) -> None:
-        """Emit a part of the model's reply."""
-        self._has_text = True
-        for start in range(0, len(text), _PIECE_CHARS):
-            await self._emit({"type": "text", "text": text[start : start + _PIECE_CHARS]})
+    async def output(self, ctx: RunContext[Any], process: Callable[[], Awaitable[object]], kinds: list[Any]) -> object:
+        """Return the result of `process`, which calls an output function that returns one of `kinds`."""
 
-    async def _emit(self, item: Plain) -> None:
-        if self._emits:
-            await emit(item)
+        async def body() -> Plain:
+            try:
+                with durable_unit_scope():
+                    value = await process()
+            except exceptions.ToolRetryError as error:
+                return {"retry": str(error.tool_retry.content)}
+            except (ModelRetry, ValidationError) as error:
+                return {"retry": str(error)}
+            if (typed := dumped(value, kinds)) is not None:
+                return {"typed": [*typed]}
+            if self.run_id:
+                raise GiveUp(f"annotate the output function with its return type, {type(value).__name__}")
+            return {"plain": as_plain(value, "the output of the agent")}
+
+        key = self._key("output", ctx.run_step)
+        stored = await self.tools.deps.keep(ctx, lambda run: self._journal.step("output", {}, run, key=key), body)
+        if "retry" in stored:
+            raise ModelRetry(stored["retry"])
+        return loaded(stored["typed"], kinds) if "typed" in stored else stored["plain"]
 
     def _key(self, *parts: object) -> str:
         """Return the key of the next step that has these `parts`. A turn may repeat one, in another asyncio task."""
@@ -73,45 +105,87 @@ class Steps(DurableOperationBackend[None]):
     async def _dispatch(self, operation: _Operation, params: Any) -> object:  # noqa: ANN401  # depends on the operation
         kind = operation.operation_id
         if isinstance(kind, ModelRequestId):
-            stored = await self._model(operation, kind.model_name, params)
+            stored = await self._model(operation, kind, params)
         elif isinstance(kind, ToolsetCallToolId):
             stored = await self.tools.call(params, partial(_perform, operation))
         else:
             name = JournalOperationNamer("agent").operation_name(kind).removeprefix("agent__")
-            body = partial(_compact if isinstance(kind, ModelCompactMessagesId) else _perform, operation, params)
+            body = partial(self._compact if isinstance(kind, ModelCompactMessagesId) else _perform, operation, params)
             call_id = getattr(getattr(params, "run_context", None), "tool_call_id", None)
             stored = await self._journal.step(name, {}, body, key=self._key(name, call_id))
         return operation.result_codec.load(stored)
 
-    async def _model(self, operation: _Operation, model: str, params: ModelRequestParams) -> Plain:
-        ctx, raised = params.run_context, list[Exception]()
+    async def _model(self, operation: _Operation, kind: ModelRequestId, params: ModelRequestParams) -> Plain:
+        ctx, messages, raised = params.run_context, [*params.messages], list[Exception]()
+
+        async def send(call: ModelCall) -> dict[str, Any]:
+            self.call = call
+            settings = limited(params.model_settings, call)
+            with durable_unit_scope():
+                result = await operation.handler(replace(params, messages=messages, model_settings=settings))
+            response: Any = getattr(result, "response", result)  # that of a streamed operation may be enclosed
+            call.finish(reply_of(checked(response) if kind.streaming else response))
+            return {"response": operation.result_codec.dump(result), "tools": self.tools.schemas(response)}
 
         async def ask() -> dict[str, Any]:
-            self._has_text = False
-            await self._emit({"type": "turn", "turn": ctx.run_step})
+            call = call_in_run(self._guard, ctx, self.model, params, emits=True)
+            drop_turns = None if self.run_id else partial(shorten, messages, ctx.run_id)
             try:
-                async with charged(model, params.messages, params.model_settings) as call:
-                    with durable_unit_scope():
-                        result = await operation.handler(replace(params, model_settings=call.settings))
-                    call.settle(response := response_in(result))
+                return await call.run(partial(send, call), shorten=drop_turns) | call.described()
             except Exception as error:
                 raised.append(error)
                 raise
-            if not self._has_text:
-                await self.on_text(response.text or "")
-            return described(params.messages, response, call) | {
-                "response": operation.result_codec.dump(result),
-                "tools": self.tools.schemas(response),
-            }
 
         try:
             stored: Any = await self._journal.step("model", {}, ask, key=self._key(ctx.run_step))
         except TaskFailed as failed:  # fallbacks and hooks go by the type of the error
-            if (error := raised[0] if raised else model_error(model, failed.reason)) is None:
+            if (error := raised[0] if raised else _model_error(kind.model_name, failed.reason)) is None:
                 raise
             raise error from failed
         await self.tools.restore_changed(ctx, stored["tools"], stored["tool_calls"])
         return stored["response"]  # type: ignore[no-any-return]  # from `ask`
+
+    async def _compact(self, operation: _Operation, params: Any) -> Plain:  # noqa: ANN401  # ModelCompactMessagesParams
+        call = call_in_run(self._guard, params.run_context, params.request_context.model, params.request_context)
+
+        async def send() -> Plain:
+            stored: Plain = await _perform(operation, params)
+            call.finish(reply_of(operation.result_codec.load(stored)))
+            return stored
+
+        return await call.run(send)
+
+
+class StreamingModel(WrapperModel):
+    """Makes a plain request as a streamed one, and passes its text to the present call of `steps`."""
+
+    def __init__(self, wrapped: Model, steps: Steps) -> None:
+        super().__init__(wrapped)
+        self._steps = steps
+
+    @staticmethod
+    def fits(model: Model) -> bool:
+        """Return whether `model` can stream, and would behave the same."""
+        *wrappers, inner = layers(model)
+        if isinstance(inner, FallbackModel) or (isinstance(inner, FunctionModel) and inner.stream_function is None):
+            return False  # there is no fallback from a stream that has begun
+        return type(inner).request_stream is not Model.request_stream and all(
+            type(each).request is WrapperModel.request or type(each).request_stream is not WrapperModel.request_stream
+            for each in wrappers
+        )
+
+    async def request(
+        self,
+        messages: list[ModelMessage],
+        model_settings: ModelSettings | None,
+        model_request_parameters: ModelRequestParameters,
+    ) -> ModelResponse:
+        async with self.wrapped.request_stream(messages, model_settings, model_request_parameters) as stream:
+            await read(stream, self._steps.call.add_text)
+        response = checked(stream.get())
+        if response.state == "incomplete":  # some servers end each stream that way, so the run goes on without
+            self._steps.streams = False
+        return response
 
 
 @dataclass
@@ -128,9 +202,14 @@ async def _perform(operation: _Operation, params: object) -> Any:  # noqa: ANN40
         return operation.result_codec.dump(await operation.handler(params))
 
 
-async def _compact(operation: _Operation, params: Any) -> Plain:  # noqa: ANN401  # ModelCompactMessagesParams
-    request = params.request_context
-    async with charged(request.model.model_name, request.messages, request.model_settings) as call:
-        stored: Plain = await _perform(operation, params)
-        call.settle(operation.result_codec.load(stored))
-    return stored
+def _model_error(model: str, reason: str) -> ModelAPIError | None:
+    """Return the error of a vendor that a replay finds as text, so that a fallback takes over as it did before."""
+    name, _, message = reason.removeprefix("model failed: ").partition(": ")
+    if status := re.match(r"status_code: (\d+)", message):
+        return ModelHTTPError(int(status[1]), model, message)
+    kind = getattr(exceptions, name, None)
+    if isinstance(kind, type) and issubclass(kind, ModelAPIError):
+        with suppress(TypeError):  # it has other parameters
+            return kind(model, message)
+        return ModelAPIError(model, message)
+    return None

@@ -2,35 +2,25 @@
 
 from __future__ import annotations
 
+import inspect
 import json
-import logging
 import operator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Any
 
-from pydantic_ai import (
-    BinaryContent,
-    ModelMessage,
-    ModelRequest,
-    ModelResponse,
-    ModelRetry,
-    RunContext,
-    StructuredDict,
-    TextPart,
-    ToolCallPart,
-    ToolOutput,
-)
+from pydantic_ai import BinaryContent, ModelResponse, ModelRetry, RunContext, StructuredDict, ToolCallPart, ToolOutput
 from pydantic_ai.capabilities import AbstractCapability, ReinjectSystemPrompt
 from pydantic_ai.durable_exec import is_non_retryable
 
 from converge.app import GiveUp, answer_validator, current_journal
 from converge.core.plain import parse_json, to_json
 from converge.core.tools import as_plain, value_schema
-from converge.extensions.llm import result_validator, task_message
+from converge.extensions.llm import Guard, result_validator, task_message
 from converge.pydantic_ai._durable import Durability, DurableAgent
-from converge.pydantic_ai._reading import has_validators, output_types
+from converge.pydantic_ai._reading import has_validators, outputs, result_type
+from converge.pydantic_ai._session import history_of, latest, turn_of
 from converge.pydantic_ai._steps import Steps
 
 if TYPE_CHECKING:
@@ -40,41 +30,36 @@ if TYPE_CHECKING:
 
     from converge.core.plain import Plain
     from converge.core.task import Task
-    from converge.extensions.llm import MemoryWindow
     from converge.pydantic_ai._agent import PydanticAIOptions
 
-__all__ = ["run_task"]
-
 _REPORT = "final_result"
-_log = logging.getLogger(__name__)
 
 
-async def run_task(agent: DurableAgent[Any, Any], task: Task, deps: object, options: PydanticAIOptions) -> Plain:
+async def run_task(
+    agent: DurableAgent[Any, Any], task: Task, options: PydanticAIOptions, deps: object, deps_owner: str | None
+) -> Plain:
     """Return the result of `task`. Raises `GiveUp` for what Pydantic AI says that no retry can change."""
-    journal, request = current_journal(), task_message(task)
+    journal, request = current_journal(), task_message(task, hidden=options.hidden)
     files = [BinaryContent(each.data, media_type=each.media_type) for each in request.attachments]
-    pairs: Any = await journal.load_session() or []  # as LLMAgent stores them, so that a pool can have both
-    history: list[ModelMessage] = []
-    for question, answer in _latest(pairs, options.memory):
-        history += [ModelRequest.user_text_prompt(question), ModelResponse([TextPart(answer)])]
-    schema = None if task.outputs in (None, _schema_of(agent.output_type)) else task.outputs
-    capabilities: list[AbstractCapability[Any]] = [ReinjectSystemPrompt()] if history else []
-    if (read_answer := answer_validator(task)) is not None:
-        if has_validators(agent):  # they take only the agent's own type
-            schema = None
-        else:
-            capabilities.append(_AnswerInText(read_answer))
-    steps = Steps(journal, "", emits=True, streams=options.stream)
+    stored: Any = await journal.load_session() or []
+    turns = latest(stored, options.memory)
+    capabilities: list[Any] = [*options.run.get("capabilities", ()), *([ReinjectSystemPrompt()] if turns else [])]
+    read_answer = answer_validator(task)
+    schema = _schema_to_report(agent, task, is_answer=read_answer is not None)
+    if read_answer is not None and not has_validators(agent):
+        capabilities.append(_AnswerInText(read_answer))
     try:
-        output_type: Any = None if schema is None else _output_type(schema, read_answer)
-        run = await agent.wrapped.run(
-            [request.content, *files] if files else request.content,
-            output_type=output_type,
-            message_history=history,
-            deps=deps,
-            capabilities=[*capabilities, Durability(steps)],
-            infer_name=False,
-        )
+        with Guard(emits=True) as guard:
+            steps = Steps(guard, streams=options.stream, deps_owner=deps_owner)
+            durability = Durability(steps, options.run.get("model"), agent.output_type if schema is None else None)
+            arguments: dict[str, Any] = options.run | {
+                "output_type": None if schema is None else _output_type(schema, read_answer),
+                "message_history": history_of(turns),
+                "capabilities": [*capabilities, durability],
+                "infer_name": False,
+            }
+            prompt: Any = [request.content, *files] if files else request.content
+            run = await agent.wrapped.run(prompt, deps=deps, **arguments)
     except Exception as error:
         if is_non_retryable(error):
             raise GiveUp(f"{type(error).__name__}: {error}") from error
@@ -85,7 +70,9 @@ async def run_task(agent: DurableAgent[Any, Any], task: Task, deps: object, opti
     except ValueError as error:
         raise GiveUp(f"the output of the agent is no {task.evaluator}: {error}") from None
     answer = result if isinstance(result, str) else json.dumps(to_json(result), ensure_ascii=False)
-    await journal.save_session(_latest([*pairs, [request.content, answer]], options.memory))
+    if "session" in task.constraints:
+        turn = turn_of(request.content, answer, run.new_messages())
+        await journal.save_session(latest([*turns, turn], options.memory))
     return result
 
 
@@ -105,21 +92,20 @@ class _AnswerInText(AbstractCapability[Any]):
         return response
 
 
-def _latest(pairs: list[Any], window: MemoryWindow) -> list[Any]:
-    """Return the last questions and answers that fit into `window`."""
-    kept = pairs[max(0, len(pairs) - window.messages // 2) :]
-    while sum(len(text.encode()) for pair in kept for text in pair) > window.bytes:
-        del kept[0]
-    if dropped := 2 * (len(pairs) - len(kept)):
-        _log.warning("a session drops its %d oldest messages; raise the option memory to keep more", dropped)
-    return kept
-
-
-def _schema_of(output_type: object) -> Plain:
-    """Return what `returning` asks for if it names the agent's own type, whose validators then stay in force."""
-    with suppress(TypeError):
-        return value_schema(reduce(operator.or_, output_types(output_type)))
-    return None
+def _schema_to_report(agent: DurableAgent[Any, Any], task: Task, *, is_answer: bool) -> object:
+    """Return the schema that replaces the agent's output type for `task`, or None if the agent keeps its own."""
+    own = outputs(agent.output_type)
+    with suppress(TypeError):  # it has no schema
+        if task.outputs is None or task.outputs == value_schema(reduce(operator.or_, map(result_type, own))):
+            return None
+    if any(map(inspect.isroutine, own)) and not is_answer:  # another type would leave out what they do
+        return None
+    if task.outputs is not None and has_validators(agent) and not is_answer:
+        raise GiveUp(
+            "the agent has output validators, which take only its own output type; name that type in returning(…), "
+            "or leave returning out"
+        )
+    return None if has_validators(agent) else task.outputs
 
 
 def _as_written(ctx: RunContext[Any], arguments: Any) -> Any:  # noqa: ANN401  # JSON

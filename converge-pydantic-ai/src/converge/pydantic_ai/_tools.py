@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from contextvars import ContextVar
-from copy import copy
 from dataclasses import dataclass, replace
+from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Self
 
@@ -16,7 +16,7 @@ from pydantic_core import SchemaValidator, core_schema, to_json, to_jsonable_pyt
 
 from converge.app import TaskFailed
 from converge.core.decisions import InvokeTool
-from converge.pydantic_ai._model import charge_nested
+from converge.pydantic_ai._deps import DepsChanges
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
 
     from converge.app import Journal
     from converge.core.plain import Plain
-
-__all__ = ["PendingCall", "ToolSteps", "sent_arguments"]
 
 sent_arguments: ContextVar[dict[str, Any]] = ContextVar("converge_sent_arguments")
 """As the model wrote them. An approval covers these, because validation may add defaults that vary."""
@@ -55,7 +53,9 @@ class PendingCall(ToolsetTool[Any]):
 class ToolSteps:
     """Executes each call as a step, under the `key` of its turn and its id."""
 
-    def __init__(self, journal: Journal, key: Callable[..., str], emit: Callable[[Plain], Awaitable[None]]) -> None:
+    def __init__(
+        self, journal: Journal, key: Callable[..., str], emit: Callable[[Plain], None], deps_owner: str | None
+    ) -> None:
         self._journal, self._key, self._emit = journal, key, emit
         self.to_approve: set[tuple[int, str | None]] = set()
         """The turns and ids of the calls for which the agent itself wants approval."""
@@ -63,6 +63,7 @@ class ToolSteps:
         """The tools of this turn whose results are recorded."""
         self._changed: set[tuple[int, str]] = set()  # by turn and name
         self._running: set[asyncio.Future[None]] = set()
+        self.deps = DepsChanges(deps_owner)
 
     async def call(
         self, params: ToolsetCallToolParams, perform: Callable[[ToolsetCallToolParams], Awaitable[Plain]]
@@ -70,16 +71,10 @@ class ToolSteps:
         """Return the encoded result of `perform`. Raises `ToolFailed`, which the model is told, if it is refused."""
         ctx = params.ctx
 
-        async def body(is_approved: bool) -> Plain:
-            before, usage = copy(ctx.usage), copy(ctx.usage)  # its own, to tell what agents inside it have used
-            own = replace(ctx, usage=usage, tool_call_approved=is_approved or ctx.tool_call_approved)
-            try:
-                return await perform(replace(params, ctx=own))
-            finally:
-                ctx.usage.incr(nested := usage - before)
-                await charge_nested(ctx.model.model_name, nested)
+        def body(is_approved: bool) -> Awaitable[Plain]:
+            return perform(replace(params, ctx=replace(ctx, tool_call_approved=is_approved or ctx.tool_call_approved)))
 
-        return await self._execute(ctx, params.name, body)
+        return await self.deps.keep(ctx, partial(self._execute, ctx, params.name), body)
 
     async def permit(self, ctx: RunContext[Any], name: str) -> None:
         """Like `call`, for a tool that runs afterwards, outside of its step."""
@@ -93,7 +88,7 @@ class ToolSteps:
             self._running.add(ended)
             return body(is_approved)
 
-        await self._emit({"type": "tool_call", "name": name, "arguments": decision.params})
+        self._emit({"type": "tool_call", "name": name, "arguments": decision.params})
         try:
             try:
                 key = self._key(*call)
@@ -102,11 +97,11 @@ class ToolSteps:
                 self._running.discard(ended)
                 ended.set_result(None)
         except TaskFailed:
-            await self._emit({"type": "tool_result", "name": name, "status": "failed"})
+            self._emit({"type": "tool_result", "name": name, "status": "failed"})
             while self._running:  # the error cancels the calls beside this one, and a retry would repeat them
                 await asyncio.wait(self._running)
             raise
-        await self._emit({"type": "tool_result", "name": name, "status": outcome.status})
+        self._emit({"type": "tool_result", "name": name, "status": outcome.status})
         if outcome.status != "done":
             raise ToolFailed(f"The call was refused: {outcome.error}")
         return outcome.value  # type: ignore[return-value]  # that of a step is plain data

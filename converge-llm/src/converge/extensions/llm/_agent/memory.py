@@ -126,6 +126,8 @@ class Memory:
 
         Other data raises `ValueError`.
         """
+        if isinstance(data, list):  # in a session, another kind of agent may add its tool calls to a pair
+            data = [each[:2] if isinstance(each, list) and dict in map(type, each[2:]) else each for each in data]
         try:
             pairs = msgspec.convert(data, list[tuple[str, str]])
         except msgspec.ValidationError as error:

@@ -1,0 +1,205 @@
+"""What steps change in `deps`, as plain data, so that a replay changes it too."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass, is_dataclass
+from datetime import date, time, timedelta
+from enum import Enum
+from functools import cached_property
+from hashlib import sha256
+from numbers import Number
+from operator import delitem, setitem
+from pathlib import PurePath
+from types import NoneType, SimpleNamespace
+from typing import TYPE_CHECKING, Any, get_args, get_type_hints
+from uuid import UUID
+
+from pydantic import BaseModel, TypeAdapter
+
+from converge.app import GiveUp
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator
+
+    from pydantic_ai import RunContext
+
+_SCALARS = (NoneType, str, bytes, bytearray, Number, date, time, timedelta, UUID, Enum, PurePath)
+_CONTAINERS = (dict, list, tuple, set, frozenset, deque)
+_MAX_CHARS = 2**20  # of one stored value
+_MAX_ITEMS = 10_000  # beyond this, only a change of length is noticed: each step reads all of `deps`
+_log = logging.getLogger(__name__)
+
+
+class DepsChanges:
+    """Stores what the steps of a run change in its deps, and restores it in a replay.
+
+    Deps that all tasks share have an `owner`, which is unique to the object. It still has the changes that it has seen.
+    """
+
+    def __init__(self, owner: str | None) -> None:
+        self._owner = owner
+        self._root: dict[str, object] = {}
+        self._root_kind: object = None
+        self._start = self._known = _state(self._root)  # before the first step, and when last compared
+        self._running = 0
+
+    async def keep(
+        self, ctx: RunContext[Any], step: Callable[..., Awaitable[Any]], body: Callable[..., Awaitable[Any]]
+    ) -> dict[str, Any]:
+        """Return `step(body)`, a dict. Raises `GiveUp` in a replay if `body` made a change that could not be stored."""
+        if not self._root:
+            self._root = {"deps": ctx.deps}
+            self._root_kind = dict[str, ctx.agent.deps_type if ctx.agent else Any]  # type: ignore[misc]  # known only now
+            self._start = _state(self._root)
+        has_run = False
+
+        async def watched(*args: object) -> Any:  # noqa: ANN401  # JSON
+            nonlocal has_run
+            has_run = True
+            if not self._running:  # what has changed between steps does so again in each replay
+                self._known = _state(self._root)
+            self._running += 1
+            try:
+                result = await body(*args)
+            finally:
+                self._running -= 1
+            before, self._known = self._known, _state(self._root)
+            changes = [*self._changes(before, self._known, self._root_kind, [])]
+            return result | {"deps": [self._owner, changes]} if changes else result
+
+        stored = {**await step(watched)}
+        owner, changes = stored.pop("deps", (None, ()))
+        if not has_run and (owner is None or owner != self._owner):
+            for change in changes:
+                self._restore(change)
+        return stored
+
+    def _changes(self, old: _State, new: _State, kind: object, path: list[str]) -> Iterator[object]:
+        for name in {**(old.fields or {}), **(new.fields or {})}:
+            before, after, at = old.at([name]), new.at([name]), [*path, name]
+            if after.digest == before.digest or (after.value is not before.value and _is_connection(after.value)):
+                continue  # a tool that opens a connection if there is none does so again
+            change = {"path": at, "start": self._start.at(at).digest}
+            own_kind, is_same = _kind_of(new.value, kind, name, before.value), after.value is before.value
+            if after is _ABSENT:
+                yield change
+            elif is_same and after.fields is not None and before.fields is not None:
+                yield from self._changes(before, after, own_kind, at)
+            else:
+                yield change | {"value": dumped(after.value, [own_kind]), "in_place": is_same}
+
+    def _restore(self, change: dict[str, Any]) -> None:
+        where = ".".join(change["path"])
+        if change["start"] != self._start.at(change["path"]).digest:
+            _log.warning("%s is not restored: it began with another value this time, as if tasks shared it", where)
+            return
+        if change.get("value", True) is None:
+            raise GiveUp(
+                f"a tool has changed {where}, and the task cannot resume without it; annotate it with a type that "
+                "pydantic can store in 1 MiB of JSON, or keep it outside of deps"
+            )
+        value: Any = self._root
+        kind = self._root_kind
+        for name in change["path"]:
+            holder, value = value, (_fields(value) or {}).get(name)
+            kind = _kind_of(holder, kind, name, value)
+        if "value" not in change:
+            (delitem if isinstance(holder, dict) else delattr)(holder, name)
+        elif change["in_place"] and hasattr(value, "clear"):  # others may refer to it
+            new: Any = loaded(change["value"], [kind])
+            value.clear()
+            (value.update if isinstance(value, dict | set) else value.extend)(new)
+        else:
+            (setitem if isinstance(holder, dict) else setattr)(holder, name, loaded(change["value"], [kind]))
+
+
+def dumped(value: object, kinds: list[Any]) -> list[str] | None:
+    """Return `value` as JSON, with the name of the type that brings it back unchanged; None if there is none."""
+    for kind in (Any, *kinds):
+        with suppress(Exception):  # validators and serializers may raise anything
+            adapter: TypeAdapter[object] = TypeAdapter(kind)
+            text = adapter.dump_json(value, by_alias=True, round_trip=True, warnings=False).decode()
+            if len(text) <= _MAX_CHARS and _state(adapter.validate_json(text)).digest == _state(value).digest:
+                return [repr(kind), text]
+    return None
+
+
+def loaded(stored: list[str], kinds: list[Any]) -> object:
+    """Return the value that `dumped` was given. If a deploy has renamed its type, the last of `kinds` is tried."""
+    name, text = stored
+    return TypeAdapter(next((each for each in (Any, *kinds) if repr(each) == name), kinds[-1])).validate_json(text)
+
+
+@dataclass
+class _State:
+    """An object, a digest of what it held at one time, and the states of its attributes or keys, if it has any."""
+
+    value: object
+    digest: str
+    fields: dict[str, _State] | None = None
+
+    def at(self, path: list[str]) -> _State:
+        return (self.fields or {}).get(path[0], _ABSENT).at(path[1:]) if path else self
+
+
+_ABSENT = _State(None, "")
+
+
+def _state(value: Any, holders: tuple[int, ...] = ()) -> _State:  # noqa: ANN401  # anything
+    inner, fields = (*holders, id(value)), None
+    if isinstance(value, _SCALARS):
+        content: object = value
+    elif id(value) in holders or (len(holders) > 1 and _is_connection(value)):
+        content = None
+    elif isinstance(value, _CONTAINERS) and len(value) > _MAX_ITEMS:
+        content = len(value)
+    elif (values := _fields(value)) is not None:
+        fields = {name: _state(each, inner) for name, each in values.items()}
+        content = [(name, each.digest) for name, each in fields.items()]
+    elif isinstance(value, _CONTAINERS):
+        digests = [_state(each, inner).digest for each in [*(value.items() if isinstance(value, dict) else value)]]
+        content = sorted(digests) if isinstance(value, set | frozenset) else digests
+    else:
+        content = id(value)
+    return _State(value, sha256(ascii((type(value).__name__, content)).encode()).hexdigest()[:16], fields)
+
+
+def _fields(value: object) -> dict[str, Any] | None:
+    if isinstance(value, dict):
+        return {**value} if all(isinstance(key, str) for key in [*value]) else None
+    if isinstance(value, tuple):
+        return dict(zip(getattr(value, "_fields", map(str, range(len(value)))), value, strict=True))
+    if isinstance(value, _CONTAINERS) or not _is_data(type(value)):
+        return None
+    places = ("__dict__", "__slots__", "__pydantic_private__", "__pydantic_extra__")
+    return {
+        name: getattr(value, name, None)
+        for name in [name for place in places for name in getattr(value, place, None) or ()]
+        if not name.startswith("__") and not isinstance(getattr(type(value), name, None), cached_property)
+    }
+
+
+def _is_data(kind: type) -> bool:
+    """Return whether the attributes of a `kind` are the program's data, and not the inner workings of a library."""
+    package = kind.__module__.partition(".")[0]
+    if package in ("converge", "pydantic_ai", *sys.stdlib_module_names):
+        return kind is SimpleNamespace
+    files = [getattr(sys.modules.get(each.__module__), "__file__", None) or "" for each in kind.__mro__]
+    return is_dataclass(kind) or issubclass(kind, BaseModel) or not any("-packages" in each for each in files)
+
+
+def _is_connection(value: object) -> bool:
+    return any(callable(getattr(type(value), name, None)) for name in ("close", "aclose", "__enter__", "__aenter__"))
+
+
+def _kind_of(holder: object, kind: object, name: str, present: object) -> object:
+    """Return the annotation of a field of `holder`, which is a `kind`, or else the type of its `present` value."""
+    if isinstance(holder, dict) and len(get_args(kind)) == 2 and get_args(kind)[0] is str:
+        return get_args(kind)[1]
+    with suppress(NameError, TypeError, KeyError):
+        return get_type_hints(kind if isinstance(holder, dict) else type(holder))[name]
+    return type(present)

@@ -1,0 +1,103 @@
+"""Guards the agents that a run starts in its tools, output functions and capabilities.
+
+Pydantic AI has no hook for the runs of all agents, so this module wraps `Agent.iter`, which each of them goes through.
+"""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager, suppress
+from functools import cache, wraps
+from typing import TYPE_CHECKING, Any
+
+from pydantic_ai import Agent, UsageLimits
+from pydantic_ai.capabilities import AbstractCapability
+from pydantic_ai.durable_exec import BaseDurabilityCapability
+from pydantic_ai.models import ModelRequestContext
+from pydantic_ai.models.wrapper import WrapperModel
+
+from converge.core.tools import current_call
+from converge.extensions.llm import Guard
+from converge.pydantic_ai._model import call_in_run, checked, limited, reply_of
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from pydantic_ai import ModelMessage, ModelResponse, ModelSettings, RunContext
+    from pydantic_ai.models import Model, ModelRequestParameters, StreamedResponse
+
+    from converge.extensions.llm import ModelCall
+
+
+@cache
+def guard_all_runs() -> None:
+    """From now on, guard the runs that begin inside a `Guard`. All others stay as they are."""
+    original = Agent.iter
+
+    @wraps(original)
+    def guarded_iter(*args: Any, **options: Any) -> object:
+        if (guard := Guard.current()) is not None:
+            capabilities = options.get("capabilities") or ()
+            if not any(isinstance(each, BaseDurabilityCapability) for each in capabilities):  # whose steps are guarded
+                options["capabilities"] = [*capabilities, _Guarding(guard)]
+            with suppress(RuntimeError):  # no task runs
+                if options.get("usage_limits") is None and current_call().budgets:  # in place of the default of 50
+                    options["usage_limits"] = UsageLimits(request_limit=None)
+        return original(*args, **options)
+
+    Agent.iter = guarded_iter  # type: ignore[assignment,method-assign]  # see above
+
+
+class _Guarding(AbstractCapability[Any]):
+    def __init__(self, guard: Guard) -> None:
+        self._guard = guard
+
+    async def before_run(self, ctx: RunContext[Any]) -> None:
+        self._ctx = ctx
+
+    def get_wrapper_model(self, model: Model) -> Model:
+        return _GuardedModel(model, self._guard, self._ctx)
+
+
+class _GuardedModel(WrapperModel):
+    def __init__(self, wrapped: Model, guard: Guard, ctx: RunContext[Any]) -> None:
+        super().__init__(wrapped)
+        self._guard = guard
+        self._ctx = ctx
+
+    async def request(
+        self,
+        messages: list[ModelMessage],
+        model_settings: ModelSettings | None,
+        model_request_parameters: ModelRequestParameters,
+    ) -> ModelResponse:
+        call = self._call(messages, model_settings, model_request_parameters)
+
+        async def send() -> ModelResponse:
+            response = await self.wrapped.request(messages, limited(model_settings, call), model_request_parameters)
+            call.finish(reply_of(response))
+            return response
+
+        return await call.run(send)
+
+    @asynccontextmanager
+    async def request_stream(
+        self,
+        messages: list[ModelMessage],
+        model_settings: ModelSettings | None,
+        model_request_parameters: ModelRequestParameters,
+        run_context: RunContext[Any] | None = None,
+    ) -> AsyncIterator[StreamedResponse]:
+        async with self._call(messages, model_settings, model_request_parameters) as call:
+            settings = limited(model_settings, call)
+            async with self.wrapped.request_stream(messages, settings, model_request_parameters, run_context) as stream:
+                yield stream
+            if stream.get().state in ("complete", "suspended"):  # its reader may have left early
+                call.finish(reply_of(checked(stream.get())))
+
+    def _call(
+        self, messages: list[ModelMessage], settings: ModelSettings | None, parameters: ModelRequestParameters
+    ) -> ModelCall:
+        request = ModelRequestContext(
+            model=self.wrapped, messages=messages, model_settings=settings, model_request_parameters=parameters
+        )
+        return call_in_run(self._guard, self._ctx, self.wrapped, request)
