@@ -70,7 +70,7 @@ class TestCareless(AgentContract):
 
 FINDINGS = {
     "a_worker_sends_the_same_requests_as_the_agent_alone": "temperature",
-    "a_cut_stream_is_requested_again": "JSONDecodeError",
+    "a_cut_stream_is_charged_and_requested_again": "JSONDecodeError",
     "a_reply_that_the_server_limits_is_no_result_and_calls_no_tool": "should have failed, but its result is 'Job text",
     "a_rate_limit_is_waited_out_and_costs_nothing": "429",
     "a_session_remembers_its_tool_calls": "offer-for-tea",
