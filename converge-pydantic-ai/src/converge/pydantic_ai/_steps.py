@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from converge.core.plain import Plain
     from converge.extensions.llm import Guard, ModelCall
 
+_MAX_CUTS = 3  # some servers give no stream an ending, so the run then goes on with plain requests
 _Operation = DurableOperation[Any, Any, Any]
 
 
@@ -59,6 +60,7 @@ class Steps(DurableOperationBackend[None]):
     def __init__(self, guard: Guard, run_id: str = "", *, streams: bool = False, deps_owner: str | None = None) -> None:
         self.run_id = run_id
         self.streams = streams
+        self.cuts = 0  # streams in a row that had no ending
         self._guard = guard
         self._journal = current_journal()
         self._counts: Counter[str] = Counter()
@@ -183,8 +185,8 @@ class StreamingModel(WrapperModel):
         async with self.wrapped.request_stream(messages, model_settings, model_request_parameters) as stream:
             await read(stream, self._steps.call.add_text)
         response = checked(stream.get())
-        if response.state == "incomplete":  # some servers end each stream that way, so the run goes on without
-            self._steps.streams = False
+        self._steps.cuts = self._steps.cuts + 1 if response.state == "incomplete" else 0
+        self._steps.streams = self._steps.cuts < _MAX_CUTS
         return response
 
 
