@@ -184,3 +184,17 @@ async def test_a_replay_has_the_details_of_replies_and_errors(tmp_path: Path) ->
         assert caught.value.context_tokens == 4096
     with pytest.raises(ReplayMismatch, match="schema"):
         await RecordingProvider(None, path).complete(HELLO)
+
+
+async def test_an_earlier_recording_replays_although_definitions_have_other_names(tmp_path):
+    def schema(name):
+        return {"properties": {"a": {"$ref": f"#/$defs/{name}"}}, "$defs": {name: {"type": "string"}}}
+
+    path, messages = tmp_path / "talk.jsonl", [ChatMessage("user", "Hello")]
+    await RecordingProvider(ScriptedProvider(["{}"]), path).complete(messages, schema=schema("Id"))
+    with pytest.raises(ReplayMismatch, match="Id2"):
+        await RecordingProvider(None, path).complete(messages, schema=schema("Id2"))
+    path.write_text(path.read_text().replace(',"exact_definitions":true', ""))
+    assert (await RecordingProvider(None, path).complete(messages, schema=schema("Id2"))).text == "{}"
+    with pytest.raises(ReplayMismatch, match="required"):
+        await RecordingProvider(None, path).complete(messages, schema=schema("Id") | {"required": ["a"]})

@@ -22,6 +22,7 @@ from converge.extensions.llm import errors
 from converge.extensions.llm._providers.base import Provider, as_chat_provider, check_ready, takes_schema
 from converge.extensions.llm._providers.blocking import close
 from converge.extensions.llm._providers.completions import message_dicts
+from converge.extensions.llm._providers.schema_parts import mapped
 from converge.extensions.llm.chat import Reply, ToolCall, Usage
 from converge.extensions.llm.errors import ProviderError, ReplayMismatch
 from converge.plugins import plugin_field
@@ -39,6 +40,7 @@ RecordingMode: TypeAlias = Literal["record", "replay", "auto"]
 
 _VERSION: Final = 1
 _VERSION_KEY: Final = "converge_recording"
+_DEFINITIONS_KEY: Final = "exact_definitions"  # releases without it merged the definitions that had one name
 _MAX_FILE_BYTES: Final = 256 * 1024 * 1024
 _MAX_DIFFERENCE_LINES: Final = 60
 _ERROR_DETAILS: Final = ("retry_after", "context_tokens")
@@ -177,7 +179,8 @@ class RecordingProvider(Provider):
                     "again"
                 )
             recorded = self._entries[self._next]
-            if recorded.request != made:
+            is_exact = _DEFINITIONS_KEY in self._header
+            if recorded.request != made and (is_exact or _unreferenced(recorded.request) != _unreferenced(made)):
                 shown = _difference(recorded.request, made)
                 raise ReplayMismatch(
                     f"{self.path}: request {self._next + 1} is not the recorded one; undo the change, or record "
@@ -202,7 +205,8 @@ class RecordingProvider(Provider):
         self.path.unlink(missing_ok=True)
         descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "wb") as file:
-            file.write(_line({_VERSION_KEY: _VERSION, "model": self.model, "takes_schema": self.takes_schema}))
+            header = {_VERSION_KEY: _VERSION, "model": self.model, "takes_schema": self.takes_schema}
+            file.write(_line(header | {_DEFINITIONS_KEY: True}))
         self._is_begun = True
         _log.info("recording the replies of %s to %s", self.model, self.path)
 
@@ -230,6 +234,21 @@ def _request_data(model: str, request: Request) -> Any:  # noqa: ANN401  # JSON
     if request.schema is not None:
         data["schema"] = request.schema
     return msgspec.json.decode(msgspec.json.encode(data))  # so that it equals what is read from a file
+
+
+def _unreferenced(request: dict[str, Any]) -> dict[str, Any]:
+    """Return the data of a request without definitions and references in the schemas that an agent combines."""
+
+    def stripped(schema: object) -> object:
+        if not isinstance(schema, dict):
+            return schema
+        return mapped(schema, lambda part: {key: part[key] for key in part.keys() - {"$ref", "$defs", "definitions"}})
+
+    data = request | {"schema": stripped(request.get("schema"))}
+    match request.get("tools"):
+        case [*others, {"name": "report", "parameters": parameters} as report]:
+            data["tools"] = [*others, report | {"parameters": stripped(parameters)}]
+    return data
 
 
 def _error_data(error: ProviderError) -> dict[str, Any]:

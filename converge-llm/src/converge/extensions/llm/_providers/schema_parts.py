@@ -201,7 +201,7 @@ def _translate_older_drafts(part: Schema) -> None:
 
 
 def _is_valid(key: str, value: Any) -> bool:  # noqa: ANN401  # JSON
-    if not isinstance(value, _KINDS.get(key, object)):
+    if key in _KINDS and not issubclass(type(value), _KINDS[key]):
         return False
     if key in _BY_NAME or key in _LISTS:
         return key in _BY_NAME or bool(value)
