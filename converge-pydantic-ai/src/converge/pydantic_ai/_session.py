@@ -1,22 +1,13 @@
-"""The history of a session.
-
-Each turn is a question and its answer, as `LLMAgent` stores them, so that a pool can have both kinds of agents. A turn
-with tool calls has its messages as a third item.
-"""
+"""The history of a session, in the form of `latest_turns`."""
 
 from __future__ import annotations
 
-import logging
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic_ai import ModelMessage, ModelMessagesTypeAdapter, ModelRequest, ModelResponse, TextPart
 
-if TYPE_CHECKING:
-    from converge.extensions.llm import MemoryWindow
-
 _KEY = "pydantic-ai"
-_log = logging.getLogger(__name__)
 
 
 def history_of(turns: list[Any]) -> list[ModelMessage]:
@@ -41,22 +32,6 @@ def turn_of(question: str, answer: str, messages: list[ModelMessage]) -> list[An
         for each in messages
     ]
     return [question, answer, {_KEY: ModelMessagesTypeAdapter.dump_json(kept).decode()}]
-
-
-def latest(turns: list[Any], window: MemoryWindow) -> list[Any]:
-    """Return the last questions and answers that fit into `window`, and as many of their tool calls as fit too."""
-    kept = turns[max(0, len(turns) - window.messages // 2) :]
-    while (room := window.bytes - sum(len(text.encode()) for turn in kept for text in turn[:2])) < 0:
-        del kept[0]
-    if dropped := 2 * (len(turns) - len(kept)):
-        _log.warning("a session drops its %d oldest messages; raise the option memory to keep more", dropped)
-    for at in reversed(range(len(kept))):
-        if (size := sum(len(str(each).encode()) for each in kept[at][2:])) <= room:
-            room -= size
-        else:
-            kept[at] = kept[at][:2]
-            _log.warning("a session drops the tool calls of a turn; raise the option memory to keep more")
-    return kept
 
 
 def shorten(messages: list[ModelMessage], run_id: str | None) -> bool:

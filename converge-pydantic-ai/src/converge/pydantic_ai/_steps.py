@@ -27,7 +27,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 
 from converge.app import GiveUp, TaskFailed, current_journal
 from converge.core.tools import as_plain
-from converge.pydantic_ai._deps import dumped, loaded
+from converge.extensions.llm import StateChanges
 from converge.pydantic_ai._model import call_in_run, checked, layers, limited, read, reply_of
 from converge.pydantic_ai._session import shorten
 from converge.pydantic_ai._tools import ToolSteps
@@ -49,7 +49,7 @@ _Operation = DurableOperation[Any, Any, Any]
 class Steps(DurableOperationBackend[None]):
     """Records the run `run_id`, which is empty for the run that does a worker's task.
 
-    If it `streams`, text comes live. `deps_owner` is as for `DepsChanges`.
+    If it `streams`, text comes live. `deps_owner` is the `owner` of `StateChanges`.
     """
 
     model: Model
@@ -78,7 +78,7 @@ class Steps(DurableOperationBackend[None]):
     async def output(self, ctx: RunContext[Any], process: Callable[[], Awaitable[object]], kinds: list[Any]) -> object:
         """Return the result of `process`, which calls an output function that returns one of `kinds`."""
 
-        async def body() -> Plain:
+        async def body() -> dict[str, Any]:
             try:
                 with durable_unit_scope():
                     value = await process()
@@ -86,17 +86,18 @@ class Steps(DurableOperationBackend[None]):
                 return {"retry": str(error.tool_retry.content)}
             except (ModelRetry, ValidationError) as error:
                 return {"retry": str(error)}
-            if (typed := dumped(value, kinds)) is not None:
+            if (typed := StateChanges.dump(value, kinds)) is not None:
                 return {"typed": [*typed]}
             if self.run_id:
                 raise GiveUp(f"annotate the output function with its return type, {type(value).__name__}")
             return {"plain": as_plain(value, "the output of the agent")}
 
-        key = self._key("output", ctx.run_step)
-        stored = await self.tools.deps.keep(ctx, lambda run: self._journal.step("output", {}, run, key=key), body)
+        changes, key = self.tools.changes(ctx), self._key("output", ctx.run_step)
+        stored: Any = await self._journal.step("output", {}, changes.recording(body), key=key)
+        changes.restore(stored)
         if "retry" in stored:
             raise ModelRetry(stored["retry"])
-        return loaded(stored["typed"], kinds) if "typed" in stored else stored["plain"]
+        return StateChanges.load(stored["typed"], kinds) if "typed" in stored else stored["plain"]
 
     def _key(self, *parts: object) -> str:
         """Return the key of the next step that has these `parts`. A turn may repeat one, in another asyncio task."""

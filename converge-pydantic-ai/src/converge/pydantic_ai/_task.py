@@ -17,10 +17,10 @@ from pydantic_ai.durable_exec import is_non_retryable
 from converge.app import GiveUp, answer_validator, current_journal
 from converge.core.plain import parse_json, to_json
 from converge.core.tools import as_plain, value_schema
-from converge.extensions.llm import Guard, result_validator, task_message
+from converge.extensions.llm import Guard, latest_turns, result_validator, task_message
 from converge.pydantic_ai._durable import Durability, DurableAgent
 from converge.pydantic_ai._reading import has_validators, outputs, result_type
-from converge.pydantic_ai._session import history_of, latest, turn_of
+from converge.pydantic_ai._session import history_of, turn_of
 from converge.pydantic_ai._steps import Steps
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ async def run_task(
     journal, request = current_journal(), task_message(task, hidden=options.hidden)
     files = [BinaryContent(each.data, media_type=each.media_type) for each in request.attachments]
     stored: Any = await journal.load_session() or []
-    turns = latest(stored, options.memory)
+    turns = latest_turns(stored, options.memory)
     capabilities: list[Any] = [*options.run.get("capabilities", ()), *([ReinjectSystemPrompt()] if turns else [])]
     read_answer = answer_validator(task)
     schema = _schema_to_report(agent, task, is_answer=read_answer is not None)
@@ -72,7 +72,7 @@ async def run_task(
     answer = result if isinstance(result, str) else json.dumps(to_json(result), ensure_ascii=False)
     if "session" in task.constraints:
         turn = turn_of(request.content, answer, run.new_messages())
-        await journal.save_session(latest([*turns, turn], options.memory))
+        await journal.save_session(latest_turns([*turns, turn], options.memory))
     return result
 
 

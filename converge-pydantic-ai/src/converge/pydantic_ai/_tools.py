@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Self
 
@@ -16,7 +15,7 @@ from pydantic_core import SchemaValidator, core_schema, to_json, to_jsonable_pyt
 
 from converge.app import TaskFailed
 from converge.core.decisions import InvokeTool
-from converge.pydantic_ai._deps import DepsChanges
+from converge.extensions.llm import StateChanges
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -63,7 +62,8 @@ class ToolSteps:
         """The tools of this turn whose results are recorded."""
         self._changed: set[tuple[int, str]] = set()  # by turn and name
         self._running: set[asyncio.Future[None]] = set()
-        self.deps = DepsChanges(deps_owner)
+        self._deps_owner = deps_owner
+        self._changes: StateChanges | None = None
 
     async def call(
         self, params: ToolsetCallToolParams, perform: Callable[[ToolsetCallToolParams], Awaitable[Plain]]
@@ -71,10 +71,19 @@ class ToolSteps:
         """Return the encoded result of `perform`. Raises `ToolFailed`, which the model is told, if it is refused."""
         ctx = params.ctx
 
-        def body(is_approved: bool) -> Awaitable[Plain]:
+        def body(is_approved: bool) -> Awaitable[Any]:
             return perform(replace(params, ctx=replace(ctx, tool_call_approved=is_approved or ctx.tool_call_approved)))
 
-        return await self.deps.keep(ctx, partial(self._execute, ctx, params.name), body)
+        changes = self.changes(ctx)
+        stored: Any = await self._execute(ctx, params.name, changes.recording(body))
+        return changes.restore(stored)
+
+    def changes(self, ctx: RunContext[Any]) -> StateChanges:
+        """Return what keeps the changes that steps make to the deps."""
+        if self._changes is None:
+            kind = ctx.agent.deps_type if ctx.agent else Any
+            self._changes = StateChanges(ctx.deps, kind, "deps", owner=self._deps_owner)
+        return self._changes
 
     async def permit(self, ctx: RunContext[Any], name: str) -> None:
         """Like `call`, for a tool that runs afterwards, outside of its step."""

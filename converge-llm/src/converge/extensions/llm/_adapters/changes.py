@@ -7,11 +7,13 @@ import os
 import sys
 from collections import deque
 from contextlib import suppress
-from dataclasses import dataclass, field, is_dataclass
+from dataclasses import dataclass, is_dataclass
 from datetime import date, time, timedelta
 from enum import Enum
+from functools import cached_property
 from hashlib import sha256
 from numbers import Number
+from operator import delitem, setitem
 from pathlib import PurePath
 from types import NoneType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, ParamSpec, get_args, get_type_hints
@@ -26,6 +28,7 @@ __all__ = ["StateChanges"]
 
 _P = ParamSpec("_P")
 _SCALARS = (NoneType, str, bytes, bytearray, Number, date, time, timedelta, UUID, Enum, PurePath)
+_CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 _MAX_CHARS = 2**20  # of one stored value
 _MAX_ITEMS = 10_000  # beyond this, only a change of length is noticed: each step reads the whole state
 _log = logging.getLogger(__name__)
@@ -35,15 +38,16 @@ class StateChanges:
     """Keeps what steps change in the `state` of a run, such as its deps or context; for authors of adapters.
 
     Make one for each attempt. `kind` is the annotation of `state`, and `name` is what errors call it. Connections
-    and the objects of libraries are left out.
+    and the objects of libraries are left out. A state that all tasks share has an `owner`, which is unique to that
+    object, since it still has the changes of earlier attempts.
     """
 
-    def __init__(self, state: object, kind: object, name: str) -> None:
+    def __init__(self, state: object, kind: object, name: str, *, owner: str | None = None) -> None:
         self._root = {name: state}
         self._root_kind = dict[str, kind]  # type: ignore[valid-type]  # known only now
         self._start = _state(self._root)
         self._known = self._start  # as it was when the last changes were taken
-        self._id = os.urandom(8).hex()
+        self._id = owner or os.urandom(8).hex()
         self._running = 0  # steps that may be changing it
 
     def recording(self, body: Callable[_P, Awaitable[dict[str, Any]]]) -> Callable[_P, Awaitable[dict[str, Any]]]:
@@ -63,52 +67,54 @@ class StateChanges:
 
         return watched
 
-    def restore(self, result: dict[str, Any]) -> None:
-        """Apply the changes of a step that an earlier attempt has run. Raises `GiveUp` if one could not be stored."""
-        changes = () if result.get("by") == self._id else result.get("changes", ())
-        for change in changes:
-            path = change["path"]
-            name = ".".join(path)
-            if change["start"] != self._start.digest_at(path):
-                _log.warning("%s is not restored: it began with another value this time, as if tasks shared it", name)
-            elif change.get("value", True) is None:
-                raise GiveUp(
-                    f"a tool has changed {name}, and the task cannot resume without it; annotate it with a type that "
-                    f"pydantic can store in 1 MiB of JSON, or keep it outside of {path[0]}"
-                )
-            else:
-                self._apply(change)
+    def restore(self, result: dict[str, Any]) -> dict[str, Any]:
+        """Apply the changes of a step that an earlier attempt has run, and return its result without them.
+
+        Raises `GiveUp` if one could not be stored.
+        """
+        result = {**result}
+        owner, changes = result.pop("by", None), result.pop("changes", ())
+        for change in () if owner == self._id else changes:
+            self._restore(change)
+        return result
 
     def _changes(self, old: _State, new: _State, kind: object, path: list[str]) -> Iterator[object]:
-        for name in old.fields | new.fields:
-            before, after = old.fields.get(name), new.fields.get(name)
-            if after is not None and before is not None and after.digest == before.digest:
-                continue
-            change: dict[str, Any] = {"path": [*path, name], "start": self._start.digest_at([*path, name])}
-            own_kind = _kind_of(new.value, kind, name, before and before.value)
-            is_same = after is not None and before is not None and after.value is before.value
-            if after is None:
+        for name in {**(old.fields or {}), **(new.fields or {})}:
+            before, after, at = old.at([name]), new.at([name]), [*path, name]
+            if after.digest == before.digest or (after.value is not before.value and _is_connection(after.value)):
+                continue  # a tool that opens a connection if there is none does so again
+            change = {"path": at, "start": self._start.at(at).digest}
+            own_kind, is_same = _kind_of(new.value, kind, name, before.value), after.value is before.value
+            if after is _ABSENT:
                 yield change
-            elif before is not None and is_same and (after.fields or before.fields):
-                yield from self._changes(before, after, own_kind, [*path, name])
-            elif not _is_connection(after.value):  # a tool that opens one if there is none does so again
+            elif is_same and after.fields is not None and before.fields is not None:
+                yield from self._changes(before, after, own_kind, at)
+            else:
                 yield change | {"value": self.dump(after.value, [own_kind]), "in_place": is_same}
 
-    def _apply(self, change: dict[str, Any]) -> None:
+    def _restore(self, change: dict[str, Any]) -> None:
+        where = ".".join(change["path"])
+        if change["start"] != self._start.at(change["path"]).digest:
+            _log.warning("%s is not restored: it began with another value this time, as if tasks shared it", where)
+            return
+        if change.get("value", True) is None:
+            raise GiveUp(
+                f"a tool has changed {where}, and the task cannot resume without it; annotate it with a type that "
+                f"pydantic can store in 1 MiB of JSON, or keep it outside of {change['path'][0]}"
+            )
         value: Any = self._root
         kind: object = self._root_kind
         for name in change["path"]:
-            holder, value = value, _fields(value).get(name)
+            holder, value = value, (_fields(value) or {}).get(name)
             kind = _kind_of(holder, kind, name, value)
-        is_dict = isinstance(holder, dict)
         if "value" not in change:
-            (dict.__delitem__ if is_dict else object.__delattr__)(holder, name)
-        elif change["in_place"]:  # others may refer to it
+            (delitem if isinstance(holder, dict) else object.__delattr__)(holder, name)
+        elif change["in_place"] and hasattr(value, "clear"):  # others may refer to it
             new: Any = self.load(change["value"], [kind])
             value.clear()
             (value.update if isinstance(value, dict | set) else value.extend)(new)
         else:
-            (type(holder).__setitem__ if is_dict else object.__setattr__)(
+            (setitem if isinstance(holder, dict) else object.__setattr__)(
                 holder, name, self.load(change["value"], [kind])
             )
 
@@ -136,43 +142,51 @@ class StateChanges:
 
 @dataclass
 class _State:
-    """An object, a digest of what it held at one time, and the states of its attributes or keys."""
+    """An object, a digest of what it held at one time, and the states of its attributes or keys, if it has any."""
 
     value: object
     digest: str
-    fields: dict[str, _State] = field(default_factory=dict)
+    fields: dict[str, _State] | None = None
 
-    def digest_at(self, path: list[str]) -> str | None:
-        if not path:
-            return self.digest
-        return self.fields[path[0]].digest_at(path[1:]) if path[0] in self.fields else None
+    def at(self, path: list[str]) -> _State:
+        return (self.fields or {}).get(path[0], _ABSENT).at(path[1:]) if path else self
+
+
+_ABSENT = _State(None, "")
 
 
 def _state(value: Any, holders: tuple[int, ...] = ()) -> _State:  # noqa: ANN401  # anything
-    inner, fields = (*holders, id(value)), {}
+    inner, fields = (*holders, id(value)), None
     if isinstance(value, _SCALARS):
         content: object = value
     elif id(value) in holders or (len(holders) > 1 and _is_connection(value)):
         content = None
-    elif isinstance(value, dict | list | tuple | set | frozenset | deque) and len(value) > _MAX_ITEMS:
+    elif isinstance(value, _CONTAINERS) and len(value) > _MAX_ITEMS:
         content = len(value)
-    elif fields := {name: _state(each, inner) for name, each in _fields(value).items()}:
+    elif (values := _fields(value)) is not None:
+        fields = {name: _state(each, inner) for name, each in values.items()}
         content = [(name, each.digest) for name, each in fields.items()]
-    elif isinstance(value, dict | list | tuple | set | frozenset | deque):
+    elif isinstance(value, _CONTAINERS):
         digests = [_state(each, inner).digest for each in [*(value.items() if isinstance(value, dict) else value)]]
         content = sorted(digests) if isinstance(value, set | frozenset) else digests
     else:
-        content = None if _is_data(type(value)) else id(value)
+        content = id(value)
     return _State(value, sha256(ascii((type(value).__name__, content)).encode()).hexdigest()[:16], fields)
 
 
-def _fields(value: object) -> dict[str, Any]:
+def _fields(value: object) -> dict[str, Any] | None:
     if isinstance(value, dict):
-        return {**value} if all(isinstance(key, str) for key in [*value]) else {}
-    if isinstance(value, list | tuple | set) or not _is_data(type(value)):
-        return {}
-    names = [*getattr(value, "__dict__", ()), *getattr(value, "__slots__", ())]
-    return {name: getattr(value, name, None) for name in names if not name.startswith("__")}
+        return {**value} if all(isinstance(key, str) for key in [*value]) else None
+    if isinstance(value, tuple):
+        return dict(zip(getattr(value, "_fields", map(str, range(len(value)))), value, strict=True))
+    if isinstance(value, _CONTAINERS) or not _is_data(type(value)):
+        return None
+    places = ("__dict__", "__slots__", "__pydantic_private__", "__pydantic_extra__")
+    return {
+        name: getattr(value, name, None)
+        for name in [name for place in places for name in getattr(value, place, None) or ()]
+        if not name.startswith("__") and not isinstance(getattr(type(value), name, None), cached_property)
+    }
 
 
 def _is_data(kind: type) -> bool:
