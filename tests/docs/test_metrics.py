@@ -10,7 +10,19 @@ from converge.extensions.otel._plugin import SpanResult
 from converge.network.transport.websocket._command import _GAUGES
 from docs.generate import METRICS, SOURCES
 
-NOT_METRICS = {"api", "fields", "find_{kind}", "impl", "options", "plugin_kind", "recording"}
+NOT_METRICS = {
+    "api",
+    "fields",
+    "find_{kind}",
+    "guarded",
+    "impl",
+    "inline",
+    "options",
+    "plugin_kind",
+    "probe",
+    "recording",
+    "wraps",
+}
 """Any other string in the code that starts with `converge_` counts as a metric, unless it names a context variable."""
 
 

@@ -37,6 +37,7 @@ _OURS: Final = {
     ("agent", "a2a"): "converge-a2a",
     ("command", "a2a"): "converge-a2a",
     ("agent", "langgraph"): "converge-langgraph",
+    ("agent", "openai-agents"): "converge-openai-agents",
     ("agent", "pydantic-ai"): "converge-pydantic-ai",
     ("llm_provider", "pydantic-ai"): "converge-pydantic-ai",
     ("agent", "llm"): "converge-llm",
@@ -53,6 +54,7 @@ _OURS: Final = {
 _NEEDS: Final = {
     "converge-dashboard": ["converge-cli"],
     "converge-langgraph": ["converge-llm"],
+    "converge-openai-agents": ["converge-llm"],
     "converge-pydantic-ai": ["converge-llm"],
 }
 
