@@ -18,6 +18,9 @@ from converge.core.decisions import (
     SubmitTask,
 )
 from converge.core.plain import fit_numbers, split_digits
+from converge.core.tools import FunctionTool
+from converge.extensions.llm._agent.arguments import ArgumentChecks
+from converge.extensions.llm._agent.audience import running_agents, with_hidden_inputs
 from converge.extensions.llm._agent.decisions import DECISIONS, Refused, read_decision
 from converge.extensions.llm._agent.memory import Call, Talk, key_of
 from converge.extensions.llm._agent.prompt import (
@@ -27,12 +30,13 @@ from converge.extensions.llm._agent.prompt import (
 )
 from converge.extensions.llm._agent.reply import calls_in, json_in, remembered
 from converge.extensions.llm._agent.requests import NEED_PEERS, Requests
-from converge.extensions.llm.chat import Reply, ToolCall
+from converge.extensions.llm.chat import ChatMessage, Reply, ToolCall
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
     from converge.extensions.llm._agent.host import Host
+    from converge.network.discovery import AgentDescriptor
 
 __all__ = ["ENDINGS", "ReplyReader"]
 
@@ -62,6 +66,7 @@ class ReplyReader:
     ) -> None:
         self._agent, self._requests, self._max_output = agent, requests, max_output_tokens or 0
         self._corrections, self._calls_in_a_row = corrections, calls_in_a_row
+        self._checks = ArgumentChecks()
         self.to_ask: deque[Decision] = deque(maxlen=_MAX_TO_ASK)
         """The latest decisions for which the judge wants a person's approval."""
 
@@ -69,18 +74,42 @@ class ReplyReader:
         """Return the tools that the model is offered now, by the names of their functions."""
         return dict(self._requests.offer(talk).tools)
 
-    async def read(self, talk: Talk, reply: Reply, tools: dict[str, str] | None = None) -> list[Decision] | str | None:
+    def mismatches(self, talk: Talk, reply: Reply) -> dict[str, str]:
+        """Return what is invalid in the arguments of each call of a tool, by the position of the call."""
+        offer, native = self._requests.offer(talk), self._requests.native
+        try:
+            calls = self._calls_in(talk, reply, remembered(reply, native=native), offer)
+        except Refused:  # `read` tells the model
+            return {}
+        typed = {tool.name for tool in self._requests.tools() if isinstance(tool, FunctionTool)}  # they check their own
+        specs = {offer.tools[spec.name]: spec for spec in offer.specs if spec.name in offer.tools}
+        found = {}
+        for place, call in enumerate(calls.values()):
+            name, arguments = offer.tools.get(str(call.name)), call.arguments
+            if call.name == "InvokeTool" and isinstance(arguments, dict):
+                name, arguments = str(arguments.get("tool_name")), arguments.get("params", {})
+            spec = None if name in typed else specs.get(name or "")
+            if spec is not None and isinstance(arguments, dict) and (problem := self._checks.problem(spec, arguments)):
+                found[str(place)] = problem
+        return found
+
+    async def read(
+        self, talk: Talk, reply: Reply, tools: dict[str, str] | None = None, mismatches: dict[str, str] | None = None
+    ) -> list[Decision] | str | None:
         """Return the decisions in `reply`, None if the model has to correct it, or the reason to give up.
 
-        A recorded reply is read with the `tools` of its time. Otherwise a deploy that renames a tool would turn a
-        finished call into a refused one, and the model would make it again.
+        A recorded reply is read with the `tools` and `mismatches` of its time. Otherwise a deploy that changes a tool
+        would turn a finished call into a refused one, and the model would make it again.
         """
         offer = self._requests.offer(talk)
+        mismatches = self.mismatches(talk, reply) if mismatches is None else mismatches
         try:
-            decisions = await self._read(talk, reply, offer if tools is None else evolve(offer, tools=tools))
+            decisions = await self._read(
+                talk, reply, offer if tools is None else evolve(offer, tools=tools), mismatches
+            )
         except Refused as refused:
             self._agent.counts.add("bad_replies", reason=refused.reason)
-            talk.useless += 1
+            talk.useless += refused.reason != "arguments"  # as when the tool rejects them, only a repeat counts
             if talk.useless <= self._corrections:
                 return None
             problem = str(refused).replace("your reply", "the reply").partition("; give it to")[0]
@@ -100,7 +129,7 @@ class ReplyReader:
         if talk.memory is not None:
             self._agent._note_trimmed(talk.memory.add(talk.request, answer), "the limits of its memory")
 
-    async def _read(self, talk: Talk, reply: Reply, offer: Offer) -> list[Decision]:
+    async def _read(self, talk: Talk, reply: Reply, offer: Offer, mismatches: Mapping[str, str]) -> list[Decision]:
         """Return the decisions in a reply. If it is unusable, tell the model why and raise `Refused`."""
         kept = Reply(reply.text) if reply.finish in ("length", "refused", "invalid") else reply
         if reply.finish == "length":  # it is void, and would cost max_output_tokens in each later prompt
@@ -116,22 +145,28 @@ class ReplyReader:
                 return self._take_text(talk, reply)
             if reply.finish == "length":
                 raise Refused("cut_off", "your reply was too long, and was cut off; be brief")
-            names = {*offer.tools, *DECISIONS, REPORT}
-            calls = calls_in(reply, message, names, native=self._requests.native, may_be_result=talk.task is not None)
-            return await self._take_calls(talk, calls, offer) if calls else self._take_text(talk, reply)
+            calls = self._calls_in(talk, reply, message, offer)
+            return await self._take_calls(talk, calls, offer, mismatches) if calls else self._take_text(talk, reply)
         except Refused as refused:
             if not talk.calls:
                 talk.tell(str(refused))
             raise
 
-    async def _take_calls(self, talk: Talk, calls: Mapping[str, ToolCall], offer: Offer) -> list[Decision]:
+    def _calls_in(self, talk: Talk, reply: Reply, message: ChatMessage, offer: Offer) -> dict[str, ToolCall]:
+        names = {*offer.tools, *DECISIONS, REPORT}
+        return calls_in(reply, message, names, native=self._requests.native, may_be_result=talk.task is not None)
+
+    async def _take_calls(
+        self, talk: Talk, calls: Mapping[str, ToolCall], offer: Offer, mismatches: Mapping[str, str]
+    ) -> list[Decision]:
         """Convert the model's calls to decisions. A refused call gets the reason as its result."""
         known = await self._requests.peers() if any(one.name in NEED_PEERS for one in calls.values()) else {}
+        running = await running_agents(self._agent) if any(one.name == "SubmitTask" for one in calls.values()) else None
         reasons = list[Refused]()
-        for call_id, one in calls.items():
+        for place, (call_id, one) in enumerate(calls.items()):
             made = talk.calls[call_id] = Call(str(one.name)[:64])
             try:
-                made.decision = self._decision(talk, one, offer, known)
+                made.decision = self._decision(talk, one, offer, known, mismatches.get(str(place)), running or [])
             except Refused as refused:
                 self._agent.counts.add("refused", reason=refused.reason)
                 made.result = to_json({"error": str(refused)})
@@ -149,7 +184,15 @@ class ReplyReader:
         talk.has_ended = any(isinstance(one, ENDINGS) for one in decisions)
         return decisions
 
-    def _decision(self, talk: Talk, call: ToolCall, offer: Offer, known: Mapping[str, object]) -> Decision:
+    def _decision(
+        self,
+        talk: Talk,
+        call: ToolCall,
+        offer: Offer,
+        known: Mapping[str, object],
+        mismatch: str | None,
+        running: list[AgentDescriptor],
+    ) -> Decision:
         """Convert a call to a decision. Raises `Refused` if it is not allowed."""
         name, fields = call.name, call.arguments
         if not isinstance(fields, dict):
@@ -164,8 +207,12 @@ class ReplyReader:
         elif name in _OF_A_TASK:
             fields = self._without_a_task(name, fields)
         decision = self._read_decision(name, fields, offer)
+        decision = with_hidden_inputs(decision, self._agent.hidden, talk.task, offer, running)
         if isinstance(decision, InvokeTool) and (failure := talk.failed_calls.get(key_of(decision))) is not None:
             raise Refused("repeated", f"the same call has failed before, with {failure}; do something else")
+        if isinstance(decision, InvokeTool) and mismatch is not None:
+            talk.failed_calls[key_of(decision)] = to_json({"error": mismatch})
+            raise Refused("arguments", mismatch)
         if isinstance(decision, SendMessage) and (asked := talk.message) and decision.message.recipient == asked.sender:
             decision = SendMessage(decision.message.evolve(headers={"in_reply_to": asked.id}))
         if isinstance(decision, SubmitTask) and talk.task is not None:

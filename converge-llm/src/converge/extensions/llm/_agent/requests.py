@@ -79,12 +79,16 @@ class Requests:
         can_follow, insist = takes_schema(self._agent.provider), talk.useless > 0
         return task_form(offer, result, native=self.native, takes_schema=can_follow, insist=insist)
 
+    def tools(self) -> list[Tool]:
+        """Return the tools that the agent has now."""
+        if self._agent._context is None:
+            return [*self._agent.tools]
+        registry = self._agent._context.tools
+        return [tool for name in registry.list_names() if (tool := registry.get(name)) is not None]
+
     def offer(self, talk: Talk) -> Offer:
         """Return the functions for `talk`: tools, and decisions that were asked for."""
-        tools: list[Tool] = [*self._agent.tools]
-        if self._agent._context is not None:
-            registry = self._agent._context.tools
-            tools = [tool for name in registry.list_names() if (tool := registry.get(name)) is not None]
+        tools = self.tools()
         before, offers = self._offers
         if len(tools) != len(before) or any(one is not other for one, other in zip(tools, before, strict=True)):
             offers = {}
@@ -92,7 +96,7 @@ class Requests:
         is_task = talk.task is not None
         if is_task not in offers:
             decisions = self._agent.rules.offered - ({"ClaimTask"} if is_task else {"ReleaseTask"})
-            offer = offers[is_task] = make_offer(decisions, tools, self.max_bytes * 3 // 4)
+            offer = offers[is_task] = make_offer(decisions, tools, self.max_bytes * 3 // 4, self._agent.hidden)
             self._agent.counts.add("tools_left_out", len(offer.left_out))
             if offer.left_out:
                 names = ", ".join(offer.left_out)[:500]
