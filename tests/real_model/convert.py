@@ -1,4 +1,4 @@
-"""Fetch SmolLM2 from its publisher, and write it in the format of llama.cpp: `python convert.py FILE.gguf`."""
+"""Fetch SmolLM2 from its publisher, and write it in the format of llama.cpp: `python convert.py SIZE FILE.gguf`."""
 
 import json
 import sys
@@ -9,12 +9,11 @@ import numpy as np
 import safetensors
 from huggingface_hub import hf_hub_download
 
-MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 EIGHT_BITS = gguf.GGMLQuantizationType.Q8_0
 
 
-def fetch(name):
-    return Path(hf_hub_download(MODEL, name)).read_bytes()
+def fetch(size, name):
+    return Path(hf_hub_download(f"HuggingFaceTB/SmolLM2-{size}-Instruct", name)).read_bytes()
 
 
 def add_sizes(writer, config):
@@ -28,8 +27,8 @@ def add_sizes(writer, config):
     writer.add_rope_freq_base(config["rope_theta"])
 
 
-def add_tokenizer(writer, config):
-    tokenizer = json.loads(fetch("tokenizer.json"))
+def add_tokenizer(writer, size, config):
+    tokenizer = json.loads(fetch(size, "tokenizer.json"))
     numbers = tokenizer["model"]["vocab"]
     tokens = sorted(numbers, key=numbers.get)
     special = {token["content"] for token in tokenizer["added_tokens"]}
@@ -41,13 +40,13 @@ def add_tokenizer(writer, config):
     writer.add_bos_token_id(config["bos_token_id"])
     writer.add_eos_token_id(config["eos_token_id"])
     writer.add_add_bos_token(False)
-    writer.add_chat_template(json.loads(fetch("tokenizer_config.json"))["chat_template"])
+    writer.add_chat_template(json.loads(fetch(size, "tokenizer_config.json"))["chat_template"])
 
 
-def add_weights(writer, config):
+def add_weights(writer, size, config):
     names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config["num_hidden_layers"])
     head_size = config["hidden_size"] // config["num_attention_heads"]
-    for name, tensor in safetensors.deserialize(fetch("model.safetensors")):
+    for name, tensor in safetensors.deserialize(fetch(size, "model.safetensors")):
         assert tensor["dtype"] == "BF16"
         stored = np.frombuffer(tensor["data"], np.uint8)
         values = gguf.dequantize(stored, gguf.GGMLQuantizationType.BF16).reshape(tensor["shape"])
@@ -62,12 +61,12 @@ def add_weights(writer, config):
             writer.add_tensor(known_as, gguf.quantize(values, EIGHT_BITS), raw_dtype=EIGHT_BITS)
 
 
-def convert(path):
-    config = json.loads(fetch("config.json"))
+def convert(size, path):
+    config = json.loads(fetch(size, "config.json"))
     writer = gguf.GGUFWriter(path, "llama")
     add_sizes(writer, config)
-    add_tokenizer(writer, config)
-    add_weights(writer, config)
+    add_tokenizer(writer, size, config)
+    add_weights(writer, size, config)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()
@@ -75,4 +74,4 @@ def convert(path):
 
 
 if __name__ == "__main__":
-    convert(sys.argv[1])
+    convert(*sys.argv[1:])

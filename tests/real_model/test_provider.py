@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import time
 from typing import TYPE_CHECKING
 
@@ -68,3 +69,10 @@ async def test_a_cancelled_call_does_not_keep_the_server_busy(provider: OpenAIPr
     started = time.monotonic()
     await provider.complete(QUESTION, max_output_tokens=1)
     assert time.monotonic() - started < 10  # five hundred numbers take a minute
+
+
+@pytest.mark.parametrize("constraint", [{"pattern": r"\S"}, {"pattern": r"^\w+$"}, {"maxLength": 65536}])
+async def test_a_constraint_without_a_grammar_does_not_cost_the_whole_schema(provider, constraint):
+    schema = CITY | {"properties": CITY["properties"] | {"note": {"type": "string", **constraint}}}
+    reply = await provider.complete(QUESTION, schema=schema, temperature=0.0, max_output_tokens=20)
+    assert re.search(r'"city": ?"(Paris|Oslo)"', reply.text)
