@@ -1,6 +1,7 @@
 """Contract tests for agents that work with a model. Subclass `AgentContract`, and say how to build and run yours.
 
-They need pytest and the SQLite store: in a clone, `pip install ./converge-storage-sqlite './converge-llm[testing]'`.
+They need pytest and the SQLite store. In a clone:
+`pip install ./converge-core ./converge-storage-sqlite './converge-llm[testing]'`.
 """
 
 import pytest

@@ -142,20 +142,21 @@ class AgentContract:
     # -- a reply is whole, or it is an error
 
     @_scenario
-    async def test_a_cut_stream_is_requested_again(self, scene: Scene, model: Model) -> None:
-        agent = scene.add(concurrency=4)
+    async def test_a_cut_stream_is_charged_and_requested_again(self, scene: Scene, model: Model) -> None:
+        agent = scene.add(concurrency=4).options(budget={"requests": 10})
 
-        async def check(fault: Fault, turn: int) -> None:
-            name = f"{fault}-in-{'text' if turn else 'call'}"
-            script = model.script(name, ("pay", name), faults={turn: [fault]})
+        async def check(turn: int, *faults: Fault) -> None:
+            name = f"{faults[0]}-in-{'text' if turn else 'call'}"
+            script = model.script(name, ("pay", name), faults={turn: faults})
             handle = agent.submit(script.prompt)
             assert await handle == script.answer
-            assert script.log == [*_WHOLE[:turn], (turn, fault), *_WHOLE[turn:2]]
+            assert script.log == [*_WHOLE[:turn], *((turn, fault) for fault in faults), *_WHOLE[turn:2]]
+            assert scene.spent(handle.id)[0] == len(script.log), script.log
             assert scene.effects.count(("pay", name)) == 1
             assert _streamed_text([item async for _, item in handle.stream()]) == script.answer
 
         async with scene.app:
-            await _all(check("cut", 0), check("cut", 1), check("broken", 0), check("broken", 1))
+            await _all(check(0, "cut", "broken"), check(0, "broken"), check(1, "cut", "cut"), check(1, "broken"))
         assert len(scene.effects) == 4
 
     @_scenario

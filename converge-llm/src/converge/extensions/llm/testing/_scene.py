@@ -86,7 +86,7 @@ class Scene:
             task = self.app.tasks.get_task(task_id)
             if task is not None and task.state.is_final:
                 assert condition(), f"the task has ended too early: {task.error or task.result!r}"
-            await asyncio.sleep(0.005)
+            await asyncio.sleep(0.01)
 
     async def failure(self, result: Awaitable[object]) -> TaskFailed:
         """Return the error of a task that must fail."""
