@@ -10,6 +10,7 @@ from tests.thorough import examples
 
 class TestLangGraph(AgentContract):
     combinations = examples(100)
+    streams_inner_agents = True
 
     def build(self, url, instructions, tools, needs_approval):
         model = ChatOpenAI(model="gpt-4o-mini", base_url=url, api_key="key")

@@ -66,6 +66,8 @@ class AgentContract:
     """The seed of the generated combinations of faults."""
     combinations: ClassVar[int] = 12
     """How many combinations are generated."""
+    streams_inner_agents: ClassVar[bool] = False
+    """Whether the replies of an agent inside a tool are part of the task's stream."""
 
     def build(
         self, url: str, instructions: str, tools: Sequence[Callable[..., Any]], needs_approval: Collection[str]
@@ -275,7 +277,8 @@ class AgentContract:
             handle = agent.options(budget={"requests": 4}).submit(outer.prompt)
             assert await handle == outer.answer
             assert scene.spent(handle.id) == (4, 4 * BILLED_TOKENS)
-            assert _streamed_text([item async for _, item in handle.stream()]).endswith(outer.answer)
+            streamed = inner.answer + outer.answer if self.streams_inner_agents else outer.answer
+            assert _streamed_text([item async for _, item in handle.stream()]) == streamed
         assert (outer.log, inner.log, scene.effects) == (_WHOLE[:2], _WHOLE[:2], [_LOOK_UP])
         assert inner.answer in outer.requests[-1].text
 
