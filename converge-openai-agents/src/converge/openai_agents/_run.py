@@ -172,6 +172,7 @@ class Run:
                 messages_of(request["system_instructions"], self.remembered(request["input"])),
                 tools=[ToolSpec(each.name, each.description, each.params_json_schema) for each in tools],
                 url=None if url is None else str(url),
+                vendor=None if url is None else "openai",
                 max_tokens=settings.max_tokens,
                 emits=not self._key,
                 turn=self._turn,

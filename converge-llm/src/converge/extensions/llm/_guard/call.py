@@ -274,7 +274,7 @@ class ModelCall:
         is_lowered = reservation.max_output_tokens < reservation._most.output_tokens
         self.max_tokens = reservation.max_output_tokens if is_lowered else self._request.max_output_tokens
         has_span = self._is_nested or target.account is not None  # LLMAgent's own span covers its shortened requests
-        span = nullcontext() if has_span else ChatSpan(target.vendor or "", target.model, self.max_tokens)
+        span = nullcontext() if has_span else ChatSpan(target.vendor or "unknown", target.model, self.max_tokens)
         self._span = self._entered.enter_context(span)
         self._exits_left = 1
         if self._replies is not None:

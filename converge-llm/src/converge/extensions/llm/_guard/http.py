@@ -67,7 +67,9 @@ class _Exchange:
         self._reader: EventReader | None = None  # while a stream has not ended
         guard = Guard(prices=prices) if prices is not None else Guard.current() or Guard()
         url = str(request.url.copy_with(query=None))  # a query may hold the key
-        self.call = guard.call(wire.model, wire.messages, url=url, max_tokens=wire.max_tokens, emits=False)
+        self.call = guard.call(
+            wire.model, wire.messages, url=url, vendor=wire.vendor, max_tokens=wire.max_tokens, emits=False
+        )
 
     @staticmethod
     def may_apply(request: Request) -> bool:

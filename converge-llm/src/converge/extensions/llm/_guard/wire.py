@@ -69,6 +69,11 @@ class WireRequest:
         return cls(found.lastgroup, model, body, bool(body.get("stream")) or path.endswith("streamGenerateContent"))
 
     @property
+    def vendor(self) -> str:
+        """The vendor whose API this is, as OpenTelemetry's conventions name it."""
+        return {"messages": "anthropic", "gemini": "gcp.gemini"}.get(self.api, "openai")
+
+    @property
     def messages(self) -> list[ChatMessage]:
         """The whole request as one message, for an estimate of its size."""
         text, files = _BASE64.subn("", json.dumps(self.body, ensure_ascii=False))
