@@ -7,7 +7,7 @@ import json
 
 from converge.core.clock import SystemClock
 from converge.core.tools import tool
-from converge.extensions.llm import ChatMessage, LLMAgent, OpenAIProvider, RetryingProvider, ToolSpec
+from converge.extensions.llm import ChatMessage, LLMAgent, MemoryWindow, OpenAIProvider, RetryingProvider, ToolSpec
 from converge.extensions.llm.testing import AgentContract
 from tests.thorough import examples
 
@@ -30,6 +30,7 @@ class TestLLMAgent(AgentContract):
         class Clerk(LLMAgent):
             needs_approval = tuple(f"InvokeTool:{each}" for each in names)
 
+        options["memory"] = MemoryWindow(tool_calls=True)
         return app.add(name, Clerk, provider, instructions, tools=[*map(tool, tools)], clock=Hurried(), **options)
 
     async def run_alone(self, agent, prompt):

@@ -19,6 +19,8 @@ def latest_turns(turns: list[Any], window: MemoryWindow) -> list[Any]:
     A turn is `[question, answer]`, as `LLMAgent` stores it, and may have `{adapter: its messages}` as a third item.
     """
     kept = turns[max(0, len(turns) - window.messages // 2) :]
+    if window.tool_calls is False:
+        kept = [turn[:2] for turn in kept]
     while (room := window.bytes - sum(len(text.encode()) for turn in kept for text in turn[:2])) < 0:
         del kept[0]
     if dropped := 2 * (len(turns) - len(kept)):

@@ -41,11 +41,13 @@ class MemoryWindow:
 
     With `shared`, all senders of messages have one history, so each may learn what the others wrote. By default
     each has its own, which starts from the shared one if that was stored before; with False it starts empty.
+    `tool_calls` says whether the history has them and their results; by default only that of other frameworks does.
     """
 
     messages: int = 40
     bytes: int = 256 * 1024
     shared: bool | None = None
+    tool_calls: bool | None = None
 
     def __attrs_post_init__(self) -> None:
         for name, value in (("messages", self.messages), ("bytes", self.bytes)):

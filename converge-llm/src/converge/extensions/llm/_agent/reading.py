@@ -127,7 +127,8 @@ class ReplyReader:
     def remember(self, talk: Talk, answer: str) -> None:
         """Add the request of `talk` and its answer to the history, if it has one."""
         if talk.memory is not None:
-            self._agent._note_trimmed(talk.memory.add(talk.request, answer), "the limits of its memory")
+            request = _with_tool_calls(talk) if talk.memory.window.tool_calls else talk.request
+            self._agent._note_trimmed(talk.memory.add(request, answer), "the limits of its memory")
 
     async def _read(self, talk: Talk, reply: Reply, offer: Offer, mismatches: Mapping[str, str]) -> list[Decision]:
         """Return the decisions in a reply. If it is unusable, tell the model why and raise `Refused`."""
@@ -333,3 +334,13 @@ def _unwrapped(value: Any) -> Any:  # noqa: ANN401  # JSON
 def _reason_in(value: object) -> str | None:
     """Return why the model cannot do a task, if that is what it says."""
     return str(value["cannot"]) if isinstance(value, dict) and value.keys() == {"cannot"} else None
+
+
+def _with_tool_calls(talk: Talk) -> str:
+    """Return the request of `talk`, followed by what the model has called for it and the results."""
+    steps: list[object] = []
+    for message in talk.messages[1:]:
+        steps += [{"called": call.name, "with": call.arguments} for call in message.tool_calls if call.name != REPORT]
+        if message.role != "assistant" or (message.content and message is not talk.messages[-1]):
+            steps.append({message.role: message.content})
+    return f"{talk.request}\n\nYour calls and their results, as data:\n{to_json(steps)}" if steps else talk.request
