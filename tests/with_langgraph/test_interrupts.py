@@ -1,11 +1,14 @@
 """`interrupt()` waits for an approval or an event, without a worker."""
 
 import operator
+from dataclasses import dataclass
 from typing import Annotated, TypedDict
 
 import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langgraph.graph import START, StateGraph
+from langgraph.runtime import get_runtime
 from langgraph.types import interrupt
 
 from converge.app import App, TaskFailed
@@ -115,3 +118,44 @@ async def test_a_deploy_that_removes_the_waiting_node_fails_the_task(app, store)
         await handle.send("old", "Ann")
         with pytest.raises(TaskFailed, match="the graph no longer has the node 'old'"):
             await handle
+
+
+@pytest.mark.parametrize("mode", ["batched", "per_call"])
+async def test_a_denial_outlasts_a_deploy_that_drops_its_rule(app, store, mode):
+    done = []
+    agent = app.add("support", paying_agent(done, {"wipe": True}, interrupt_mode=mode)[1])
+    async with app:
+        handle = agent.submit("Go.")
+        asked = await approvals_asked(store, 1)
+        await parked(app, handle)
+    Approvals(store).deny(asked["wipe"].id, by="ann")
+    deployed = App(store)
+    handle = deployed.add("support", paying_agent(done, {"other": True}, interrupt_mode=mode)[1]).handle(handle.id)
+    async with deployed.workers():
+        with pytest.raises(TaskFailed, match="a person has denied this call of wipe"):
+            await handle
+    assert "wipe" not in done
+
+
+async def test_what_a_node_changes_in_the_context_survives_a_wait(app, store):
+    @dataclass
+    class Account:
+        user: str
+        credit: int = 0
+
+    def grant(state):
+        get_runtime().context.credit += 5
+
+    def pay(state):
+        return {"notes": [interrupt("Sure?", response_schema=bool), repr(get_runtime().context.credit)]}
+
+    builder = StateGraph(Notes, context_schema=Account).add_sequence([grant, pay]).add_edge(START, "grant")
+    agent = app.add("shop", builder.compile(), hidden=["user"])
+    with pytest.raises(TypeError, match="give the hidden input as user="):
+        agent.submit({"notes": [], "user": "ann"})
+    async with app:
+        handle = agent.submit("", user="ann")
+        asked = await approvals_asked(store, 1)
+        await parked(app, handle)
+        Approvals(store).approve(asked["pay"].id, by="ann")
+        assert await handle == {"notes": [True, "5"]}

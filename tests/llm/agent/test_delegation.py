@@ -465,3 +465,27 @@ def test_the_model_is_told_that_delegating_authority_starts_no_work():
         return done.result
 
     assert "it has not been asked to do anything" in run_in_virtual_time(main())
+
+
+@pytest.mark.parametrize("inputs", [{"user": "secret-77"}, {"user": 778899}, {}])
+def test_the_error_of_a_tool_does_not_show_a_hidden_input(inputs):
+    @tool
+    async def orders(user: str) -> str:
+        """List the orders."""
+        raise KeyError(user)
+
+    app, model = App("memory"), delegating("orders")
+    lead = app.add("lead", LLMAgent, model, tools=[orders], hidden=["user"])
+    told = run(app, lambda: lead.ask("List them.", **inputs))
+    assert ("KeyError: '<user>'" if inputs == {"user": "secret-77"} else "'user' is missing or invalid") in told
+    assert not any(str(value) in shown(model) for value in inputs.values())
+
+
+@pytest.mark.parametrize("way", ["tools", "handoffs"])
+def test_a_model_is_told_that_its_specialist_is_not_running(way):
+    store = MemoryStore()
+    app, gone = App(store), App().add("gone", LLMAgent, ScriptedProvider([]))
+    model = delegating("gone", request="Help.") if way == "tools" else delegating("transfer_to_gone")
+    lead = app.add("lead", LLMAgent, model, **{way: [gone]})
+    assert "gone was not asked, because it is not running" in run(app, lambda: lead.ask("Help."))
+    assert len(app.tasks.list_tasks()) == 1

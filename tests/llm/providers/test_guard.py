@@ -28,6 +28,7 @@ from converge.extensions.llm import (
     guarded,
 )
 from converge.extensions.llm._budgets.prices import url_of
+from converge.extensions.llm._guard.http import _warn_of_thread
 from converge.testing.llm import Answer, Failure
 from tests.core.app.test_durable import finish
 from tests.llm.providers.loopback import Cut, LoopbackVendor, Raw
@@ -274,3 +275,63 @@ def test_the_reply_of_a_fallback_is_priced_at_its_own_server():
     urls = {"gpt-4o": "http://127.0.0.1:1/v1", "gpt-4o-mini": "http://127.0.0.1:2/v1"}
     provider = FallbackProvider([OpenAIProvider("none", model, base_url=url) for model, url in urls.items()])
     assert [url_of(provider, model + "-2024") for model in urls] == [*urls.values()]
+
+
+async def test_a_caller_that_stops_at_the_finish_reason_is_charged_as_billed():
+    async def body():
+        async with openai.AsyncOpenAI(
+            base_url=vendor.url, api_key="none", http_client=client(httpx2.AsyncClient)
+        ) as sdk:
+            for _ in range(3):
+                async with await create(sdk, True, {}) as chunks:
+                    async for chunk in chunks:
+                        if chunk.choices[0].finish_reason:
+                            break
+
+    with LoopbackVendor("openai") as vendor:
+        vendor.will(*[Answer(TEXT, output_tokens=600)] * 3)
+        with pytest.raises(TaskFailed, match="used up"):
+            await in_a_task(body, budget={"tokens": 1_000})
+    assert len(vendor.seen) == 2
+
+
+@pytest.mark.parametrize(("budget", "outcome"), [({"tokens": 1_000}, "Yes."), ({"requests": 1}, "refused")])
+async def test_a_call_does_not_wait_for_a_stream_that_its_caller_has_open(budget, outcome):
+    provider = ScriptedProvider(lambda _: "Yes.")
+
+    async def body():
+        async with openai.AsyncOpenAI(
+            base_url=vendor.url, api_key="none", http_client=client(httpx2.AsyncClient)
+        ) as sdk:
+            async with await create(sdk, True, {}):
+                with suppress(OverBudget):
+                    return (await provider.complete([ChatMessage("user", "Hello")])).text
+            return "refused"
+
+    with LoopbackVendor("openai") as vendor:
+        vendor.will(Answer(TEXT))
+        assert await in_a_task(body, budget=budget, timeout=20) == outcome
+
+
+async def test_the_library_does_not_repeat_the_attempts_of_the_guard():
+    async def body():
+        async with openai.AsyncOpenAI(
+            base_url=vendor.url, api_key="none", http_client=client(httpx2.AsyncClient)
+        ) as sdk:
+            await create(sdk, False, {})
+
+    with LoopbackVendor("openai") as vendor:
+        vendor.will(*[Failure("overloaded", retry_after="0.001")] * 15)
+        with pytest.raises(TaskFailed, match="503"):
+            await in_a_task(body)
+    assert len(vendor.seen) == 5
+
+
+async def test_a_thread_without_the_context_of_its_task_is_reported(caplog):
+    _warn_of_thread.cache_clear()
+    with LoopbackVendor("openai") as vendor:
+        vendor.will(Answer(TEXT), Answer(TEXT))
+        await in_a_task(lambda: asyncio.to_thread(ask_blocking, vendor, False))
+        assert "belongs to no task" not in caplog.text
+        await in_a_task(lambda: asyncio.get_running_loop().run_in_executor(None, ask_blocking, vendor, False))
+    assert "belongs to no task" in caplog.text

@@ -308,6 +308,9 @@ class TypedAgent(Generic[R_co]):
     def submit(self, objective: Plain, /, **inputs: object) -> Handle[R_co]:
         """Submit a task."""
         agent = self._agent
+        for name in agent.hidden if isinstance(objective, dict) else ():
+            if name in cast("dict[str, Plain]", objective):
+                raise TypeError(f"{agent.name}: a model sees the objective, so give the hidden input as {name}=…")
         task = Task(
             objective=as_plain(objective, "the objective"),
             inputs={name: as_plain(value, f"the input {name!r}") for name, value in inputs.items()},

@@ -19,6 +19,7 @@ from langgraph.constants import START
 from langgraph.errors import GraphBubbleUp
 from langgraph.types import Command
 
+from converge.app import GiveUp
 from converge.langgraph._request import run_tags
 from converge.langgraph._values import shown_arguments
 
@@ -116,6 +117,11 @@ class Callbacks(BaseCallbackHandler):
     def on_tool_start(self, serialized: dict[str, Any], input_str: str, *, run_id: UUID, **details: Any) -> None:
         outer, name = self._scopes.get(details.get("parent_run_id"), self._root), serialized["name"]
         arguments = {"input": input_str} if details.get("inputs") is None else details["inputs"]
+        if (name, arguments) in self._guard.denied:
+            raise GiveUp(
+                f"a person has denied this call of {name}, but a deploy has changed which tools need approval; "
+                "if the call may run now, use `converge retry --fresh`"
+            )
         text = json.dumps(arguments, sort_keys=True, default=lambda value: re.sub(r" at 0x\w+", "", repr(value)))
         self._scopes[run_id] = outer.inner(name, f"{text}:{next(outer.made[name + text])}", outer.namespace)
         self._guard.emit({"type": "tool_call", "name": name, "arguments": shown_arguments(arguments)})

@@ -13,7 +13,7 @@ from converge.extensions.llm import result_validator
 if TYPE_CHECKING:
     from collections.abc import Coroutine
 
-__all__ = ["answers_to"]
+__all__ = ["answers_to", "denied_calls"]
 
 _log = logging.getLogger(__name__)
 
@@ -33,6 +33,22 @@ async def answers_to(interrupts: list[dict[str, Any]], key: str) -> dict[str, ob
     finally:
         for approval in approvals.values():
             approval.cancel()
+
+
+def denied_calls(interrupts: list[dict[str, Any]], answers: dict[str, Any]) -> list[object]:
+    """Return the name and arguments of each tool call that `answers` reject, unless they approve an equal one."""
+    calls: dict[bool, list[object]] = {True: [], False: []}
+    for each in interrupts:
+        match each["value"], answers[each["id"]]:
+            case {"action_requests": list(actions)}, {"decisions": list(decisions)}:
+                pairs = [*zip(actions, decisions, strict=False)]
+            case {"type": "tool_approval"} as action, dict(decision):
+                pairs = [(action, decision)]
+            case _:
+                continue
+        for action, decision in pairs:
+            calls[decision.get("type") == "reject"].append((action["name"], action["args"]))
+    return [call for call in calls[True] if call not in calls[False]]
 
 
 async def _event_for(interrupt: dict[str, Any]) -> object:

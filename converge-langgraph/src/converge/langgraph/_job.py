@@ -9,6 +9,7 @@ from __future__ import annotations
 from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final
+from uuid import uuid4
 
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.pregel import Pregel
@@ -16,7 +17,8 @@ from langgraph.types import Command
 
 from converge.app import GiveUp, current_journal
 from converge.core.tools import current_call
-from converge.langgraph._interrupts import answers_to
+from converge.extensions.llm import StateChanges
+from converge.langgraph._interrupts import answers_to, denied_calls
 from converge.langgraph._request import GraphGuard
 from converge.langgraph._run import Run, serde_of
 from converge.langgraph._thread import Record, Thread
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
 
 __all__ = ["checked_graph", "run_task"]
 
+_PROCESS: Final = uuid4().hex
 _TRIGGER: Final = "branch:to:"  # and the name of a node
 
 
@@ -67,14 +70,17 @@ async def run_task(
     records: list[Record] = await _session_records(task)
     seeded, turns = len(records), 0
     answers: dict[str, object] = {}
+    denied: list[object] = []  # the tool calls of the latest reply that a person has denied
     run: Run | None = None
+    owner = f"{_PROCESS} {id(context)}" if settings[1] is context else None
+    changes = StateChanges(settings[1], graph.context_schema, "context", owner=owner)
 
-    async def advance() -> Plain:
+    async def advance() -> Any:  # noqa: ANN401  # plain data
         nonlocal run
         if run is None:
             resume: object = Command(resume=answers) if answers else None
             _check_next_nodes(graph, thread := Thread(records))
-            guard = GraphGuard(prices, turns, unmetered, has_session="session" in task.constraints)
+            guard = GraphGuard(prices, turns, unmetered, denied, has_session="session" in task.constraints)
             run = Run(graph, thread, guard, name, is_draining)
             run.start(task, own_call, resume if len(records) > seeded else first_input, *settings)
         return await run.advance()
@@ -82,15 +88,18 @@ async def run_task(
     name = "input"
     try:
         for number in count(1):
-            step: Any = await journal.step(name, {}, advance, key=str(number))
+            step: Any = await journal.step(name, {}, changes.recording(advance, between_steps=True), key=str(number))
+            changes.restore(step)
             records += step["records"]
             for call in step["calls"]:  # views look for steps of this name
                 turns += 1
+                denied.clear()
                 await journal.step("model", {}, partial(_constant, call), key=str(turns))
             if "result" in step:
                 break
             if "interrupts" in step:
                 run, answers = None, await answers_to(step["interrupts"], str(number))
+                denied[:] = denied_calls(step["interrupts"], answers)
             name = step["next"]
     finally:
         if run is not None:

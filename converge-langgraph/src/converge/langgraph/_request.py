@@ -42,9 +42,12 @@ _FINISH: Final = {"length": "length", "max_tokens": "length", "content_filter": 
 class GraphGuard(Guard):
     """The guard of one run. The runs of an agent share `unmetered`, the models whose streams report no usage."""
 
-    def __init__(self, prices: Budget, turns: int, unmetered: set[object], *, has_session: bool) -> None:
+    def __init__(
+        self, prices: Budget, turns: int, unmetered: set[object], denied: list[object], *, has_session: bool
+    ) -> None:
         super().__init__(prices=prices, emits=True, turns=turns)
         self.unmetered = unmetered
+        self.denied = denied  # the names and arguments of tool calls
         self.has_session = has_session
         self.ended: deque[Plain] = deque()  # the calls that no step has stored yet
         self.refusals: dict[str, Exception] = {}  # of the latest call of a node, by its namespace

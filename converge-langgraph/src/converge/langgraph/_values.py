@@ -62,6 +62,8 @@ def settings_of(graph: Graph, task: Task, hidden: Collection[str], context: Any)
     elif context is None and schema is not None:
         with suppress(TypeError, ValueError):  # a field has no default
             context = schema()
+    if isinstance(context, dict) and (is_dataclass(schema) or hasattr(schema, "model_fields")):
+        context = schema(**context)  # as LangGraph would; a replay has to restore what nodes change in this object
     return configurable, _Context() if context == {} else context
 
 

@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Self
+from uuid import uuid4
 
 from attrs import asdict, evolve, field, frozen, validators
 
@@ -80,6 +81,7 @@ class OpenAIAgent(Worker):
             raise ConfigError(names.get("agent", "openai-agents"), str(error)) from None
         self.foreign_tools = tool_names(team)
         self._servers = [server for agent in team for server in agent.mcp_servers]
+        self._context_owner = uuid4().hex
         self._connections = AsyncExitStack()
 
     async def on_start(self) -> None:
@@ -107,4 +109,4 @@ class OpenAIAgent(Worker):
                 if type(context).__module__ == "contextlib":
                     is_async = hasattr(context, "__aenter__")
                     context = await stack.enter_async_context(context) if is_async else stack.enter_context(context)
-            return await run_task(task, context, self.options)
+            return await run_task(task, context, self.options, self._context_owner)

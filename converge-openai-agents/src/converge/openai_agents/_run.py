@@ -20,7 +20,7 @@ from pydantic_core import to_json
 
 from converge.app import GiveUp, TaskFailed, current_journal
 from converge.core.decisions import InvokeTool
-from converge.extensions.llm import BadReply, StateChanges, ToolSpec
+from converge.extensions.llm import BadReply, Guard, StateChanges, ToolSpec
 from converge.openai_agents._model import Attempt, can_stream, messages_of, parse_arguments
 from converge.openai_agents._reading import check_agent, inner_agent, target_of
 from converge.openai_agents._stored import completed_event, dump, dump_output, load, load_output
@@ -32,9 +32,8 @@ if TYPE_CHECKING:
 
     from converge.app import Journal
     from converge.core.plain import Plain
-    from converge.extensions.llm import Guard
 
-__all__ = ["Run"]
+__all__ = ["Run", "install"]
 
 _T = TypeVar("_T")
 
@@ -59,6 +58,8 @@ class Run:
         """How many exchanges of the session precede the task."""
         self.forgotten = 0
         """How many of those did not fit into the model's context."""
+        self.owners: dict[int, str] = {}
+        """The `owner` of the context that all tasks share, by its id."""
         self._guard = guard
         self._journal = journal
         self._key = key  # empty for the task's own run
@@ -73,9 +74,7 @@ class Run:
 
     async def main(self, agent: agents.Agent[Any], request: Any, **options: Any) -> agents.RunResult:  # noqa: ANN401  # input items
         """Run `agent` as `Runner.run` does."""
-        runner: Any = get_default_agent_runner()
-        if not isinstance(runner, _Runner):
-            set_default_agent_runner(runner := cast("Any", _Runner(runner)))
+        runner = install()
         token = _caller.set(_Caller(self, self._refusals))
         try:
             result: agents.RunResult = await runner.previous.run(self._agent(agent), request, **self._options(options))
@@ -96,6 +95,7 @@ class Run:
         run = Run(self._guard, journal, f"{about}:{self._inner_runs[about]}")
         run._refusals = caller.refusals
         run._changes = self._changes
+        run.owners = self.owners
         return run
 
     def _options(self, options: dict[str, Any]) -> dict[str, Any]:
@@ -313,7 +313,9 @@ class Run:
 
     def _changes_of(self, context: object) -> StateChanges:
         if id(context) not in self._changes:
-            self._changes[id(context)] = StateChanges(context, type(context), "context")
+            self._changes[id(context)] = StateChanges(
+                context, type(context), "context", owner=self.owners.get(id(context))
+            )
         return self._changes[id(context)]
 
     def _emit(self, item: Plain) -> None:
@@ -360,10 +362,21 @@ class _Runner:
         self.run_streamed = partial(_start, previous.run_streamed)
 
 
+def install() -> _Runner:
+    """Return the runner that sees the agents inside tools, after making it the SDK's default."""
+    runner: Any = get_default_agent_runner()
+    if not isinstance(runner, _Runner):
+        set_default_agent_runner(runner := cast("Any", _Runner(runner)))
+    return cast("_Runner", runner)
+
+
 def _start(start: Callable[..., object], agent: agents.Agent[Any], request: object, **options: Any) -> object:
-    if (caller := _caller.get()) is None:
+    if (caller := _caller.get()) is not None:
+        run = caller.run._inner(caller, agent, request)
+    elif (guard := Guard.current()) is not None:  # in a tool of another kind of agent
+        run = Run(guard, None, "inner")
+    else:
         return start(agent, request, **options)
-    run = caller.run._inner(caller, agent, request)
     return start(run._agent(agent), request, **run._options(options))
 
 

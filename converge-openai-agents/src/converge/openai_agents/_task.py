@@ -31,7 +31,7 @@ __all__ = ["run_task"]
 _KEY = "openai-agents"  # of the SDK's items in a stored turn
 
 
-async def run_task(task: Task, context: object, options: OpenAIAgentOptions) -> Plain:
+async def run_task(task: Task, context: object, options: OpenAIAgentOptions, owner: str) -> Plain:
     """Return the result of `task`. Raises `GiveUp` for an error of the SDK that a replay would only repeat."""
     journal, message = current_journal(), task_message(task, hidden=options.hidden)
     stored: Any = await journal.load_session() or []
@@ -41,6 +41,7 @@ async def run_task(task: Task, context: object, options: OpenAIAgentOptions) -> 
     limits = {} if options.max_turns is None else {"max_turns": options.max_turns}
     with Guard(emits=True) as guard:
         run = Run(guard, journal, streams=options.stream)
+        run.owners = {id(options.context): owner}
         run.earlier = len(turns)
         if wanted is not None and not _output_guardrails(options.run_config):
             run.output_type = wanted.for_agent

@@ -48,13 +48,19 @@ class StateChanges:
         self._start = _state(self._root)
         self._known = self._start  # as it was when the last changes were taken
         self._id = owner or os.urandom(8).hex()
+        self._is_shared = owner is not None
         self._running = 0  # steps that may be changing it
 
-    def recording(self, body: Callable[_P, Awaitable[dict[str, Any]]]) -> Callable[_P, Awaitable[dict[str, Any]]]:
-        """Return `body`, of a step, with its changes added to its result. Pass the step's result to `restore`."""
+    def recording(
+        self, body: Callable[_P, Awaitable[dict[str, Any]]], *, between_steps: bool = False
+    ) -> Callable[_P, Awaitable[dict[str, Any]]]:
+        """Return `body`, of a step, with its changes added to its result. Pass the step's result to `restore`.
+
+        With `between_steps`, changes since the step before count too: the code that made them is not replayed.
+        """
 
         async def watched(*args: _P.args, **kwargs: _P.kwargs) -> dict[str, Any]:
-            if not self._running:  # code outside of steps has made the changes so far, and does so in each replay
+            if not self._running and not between_steps:  # each replay makes the changes so far again
                 self._known = _state(self._root)
             self._running += 1
             try:
@@ -94,8 +100,10 @@ class StateChanges:
 
     def _restore(self, change: dict[str, Any]) -> None:
         where = ".".join(change["path"])
-        if change["start"] != self._start.at(change["path"]).digest:
-            _log.warning("%s is not restored: it began with another value this time, as if tasks shared it", where)
+        is_own = not self._is_shared and len(change["path"]) == 2 and not change.get("in_place")  # no task shares it
+        if not is_own and change["start"] != self._start.at(change["path"]).digest:
+            text = "%s is not restored, as other tasks may have changed it; let each task begin with the same value"
+            _log.warning(text, where)
             return
         if change.get("value", True) is None:
             raise GiveUp(

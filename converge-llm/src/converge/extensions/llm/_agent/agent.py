@@ -360,7 +360,7 @@ class LLMAgent(Host):
         talks = (*self._work.values(), *self._mail)
         taken: list[tuple[Talk, Outcome]] = []
         for outcome in self.outcomes:
-            talk = next((talk for talk in talks if talk.take_outcome(outcome)), None)
+            talk = next((talk for talk in talks if talk.take_outcome(outcome, self.hidden)), None)
             is_known = talk is not None
             taken += [] if talk is None else [(talk, outcome)]
             if isinstance(outcome.decision, InvokeTool) and outcome.status != "waiting" and not is_known:

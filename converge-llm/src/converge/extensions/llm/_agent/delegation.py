@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Any, Final
 
 from attrs import evolve
 
-from converge.app import AnswerFailed, GiveUp, TaskFailed, answer_validator, current_journal
+from converge.app import AgentFunction, AnswerFailed, GiveUp, TaskFailed, answer_validator, current_journal
 from converge.core.agent import Outcome
 from converge.core.decisions import Decision, InvokeTool, ReportTask
 from converge.core.tools import calling, current_call
+from converge.extensions.llm._agent.audience import running_agents
 from converge.extensions.llm._agent.prompt import to_json
 from converge.extensions.llm._agent.specialists import (
     AgentTool,
@@ -31,6 +34,8 @@ if TYPE_CHECKING:
 __all__ = ["Delegation"]
 
 _FAILURES = (TaskFailed, AnswerFailed, Undeliverable, TimeoutError, TypeError)  # the last: not what `returning` says
+_ABSENCE_SEC: Final = 30  # for which a specialist may be missing, as in a deploy
+_log = logging.getLogger(__name__)
 
 
 class Delegation:
@@ -82,6 +87,9 @@ class Delegation:
             return outcome
         if not isinstance(specialist, AgentTool):
             return Outcome(decision, "failed", error="this agent is no longer among your tools")
+        name = specialist._agent.name
+        if not isinstance(specialist._agent, AgentFunction) and not await self._is_running(name, key):
+            return Outcome(decision, "failed", error=f"{name} was not asked, because it is not running")
         try:
             if isinstance(specialist, Handoff):
                 await self._begin_handoff(specialist, key)
@@ -90,7 +98,21 @@ class Delegation:
                 return Outcome(decision, "done", await specialist._ask(params))
         except _FAILURES as error:
             reason = error.reason if isinstance(error, TaskFailed) else str(error)
-            return Outcome(decision, "failed", error=f"{specialist._agent.name} has failed: {reason}")
+            return Outcome(decision, "failed", error=f"{name} has failed: {reason}")
+
+    async def _is_running(self, name: str, key: str) -> bool:
+        """Return whether an agent takes tasks for `name`, or that is not known. A replay gets the same answer."""
+
+        async def look() -> bool:
+            for _ in range(_ABSENCE_SEC):
+                running = await running_agents(self._agent)
+                if running is None or any(offer.name == name for each in running for offer in each.capabilities):
+                    return True
+                await asyncio.sleep(1)
+            _log.warning("%s: its model is told that %s is not running; start a worker for it", self._agent.name, name)
+            return False
+
+        return bool(await self._journal.step("find agent", {}, look, key=key))
 
     async def _begin_handoff(self, handoff: Handoff, key: str) -> None:
         async def describe() -> Plain:
@@ -106,6 +128,9 @@ class Delegation:
         task, result_type = self._task, self._talk.result
         withheld = {*self._agent.hidden} - hidden_parameters(handoff, self._agent.hidden)
         inputs = {name: value for name, value in task.inputs.items() if name not in withheld}
+        if lost := sorted(withheld & task.inputs.keys()):
+            text = "%s does not get the inputs %s, and its model may make them up; add them to its `hidden`"
+            _log.warning(text, handoff._agent.name, ", ".join(lost))
         schema = None if result_type is None else result_type.declared
         with self._calling(handoff):
             result = await handoff.take_over(objective, inputs, session, schema)

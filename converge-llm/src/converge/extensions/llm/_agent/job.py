@@ -25,6 +25,7 @@ from converge.extensions.llm._agent.prompt import (
 )
 from converge.extensions.llm._agent.reading import ENDINGS, ReplyReader
 from converge.extensions.llm._agent.reply import has_digits, remembered
+from converge.extensions.llm._guard.guard import Guard
 from converge.extensions.llm.chat import Reply, ToolCall, Usage
 
 if TYPE_CHECKING:
@@ -70,7 +71,8 @@ class Job:
             talk.memory = Memory(self._records.window)
             self._reader.recall(talk, self._delegation.memory_in(await self._journal.load_session()))
         try:
-            ending = await self._converse()
+            with Guard():  # for the agents of other frameworks that its tools run
+                ending = await self._converse()
         except _NoReply as stopped:
             ending = stopped.ending
         if self._records.has_news:
@@ -157,7 +159,7 @@ class Job:
             outcome = await self._delegation.execute(decision, f"{self._turn}.{number}")
             if isinstance(decision, InvokeTool):
                 await emit({"type": "tool_result", "name": decision.tool_name, "status": outcome.status})
-            self._talk.take_outcome(outcome)
+            self._talk.take_outcome(outcome, self._agent.hidden)
             await explain(self._agent, self._talk, outcome)
 
 

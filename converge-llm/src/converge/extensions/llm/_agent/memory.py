@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import copy
 import json
+import logging
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
@@ -29,6 +30,7 @@ __all__ = ["Call", "Memory", "MemoryWindow", "Talk", "TooLong", "key_of"]
 _UNKNOWN: Final = '"the result was lost; check whether the call took effect before you repeat it"'
 # The error of an executor. It has crossed a process and the journal, so only its text is left.
 _TOO_LARGE: Final = re.compile(r"ValueError: the result takes (\d+) bytes, and at most (\d+) are allowed; store it")
+_log = logging.getLogger(__name__)
 
 
 class TooLong(ValueError):
@@ -218,7 +220,7 @@ class Talk:
         """Whether decisions that were just returned have no outcome yet, and the conversation goes on after it."""
         return not self.has_ended and any(one.result is None and not one.waits for one in self.calls.values())
 
-    def take_outcome(self, outcome: Outcome) -> bool:
+    def take_outcome(self, outcome: Outcome, hidden: Collection[str] = ()) -> bool:
         """Record a call's outcome and the result for the model; False if the last reply made no such call."""
         calls = (one for one in self.calls.values() if one.result is None and one.decision == outcome.decision)
         one = next(calls, None)
@@ -226,7 +228,8 @@ class Talk:
             return False
         one.waits = outcome.status == "waiting"
         value, known = outcome.value if isinstance(outcome.decision, InvokeTool) else outcome.status, len(self.files)
-        result = to_json(value if outcome.error is None else {"error": outcome.error}, self.files)
+        error = outcome.error and self._without_hidden(outcome.error, hidden)
+        result = to_json(value if error is None else {"error": error}, self.files)
         if not one.waits:
             one.result, one.files = result, tuple(self.files[known:])
             one.is_news = isinstance(outcome.decision, InvokeTool) or outcome.status != "done"
@@ -238,6 +241,17 @@ class Talk:
                     f"large; raise the executor's max_result_bytes ({sizes[2]}), or return less"
                 )
         return True
+
+    def _without_hidden(self, error: str, hidden: Collection[str]) -> str:
+        """Return the `error` of a call without the values of `hidden` inputs, which it may quote."""
+        inputs = {} if self.task is None else self.task.inputs
+        for name in hidden:
+            if re.search(rf"`(\$\.)?{re.escape(name)}[`.\[]", error):  # as a tool names an invalid parameter
+                _log.warning("the hidden input %r is missing or does not fit a tool: %s", name, error)
+                return f"the task's input {name!r} is missing or invalid, and you cannot set it"
+            for text in _texts_in(inputs.get(name)):
+                error = re.sub(rf"(?<!\w){re.escape(text)}(?!\w)", f"<{name}>", error)
+        return error
 
     def end_outcomes(self) -> None:
         """Mark the last reply's outcomes as complete. A message is finished if the model needs to see none of them."""
@@ -297,3 +311,12 @@ class Talk:
 def key_of(call: InvokeTool) -> str:
     """Return a key that is equal for identical tool calls."""
     return f"{call.tool_name} {json.dumps(call.params, sort_keys=True, default=repr)}"
+
+
+def _texts_in(value: object) -> list[str]:
+    """Return the texts and numbers in `value`, as an error may spell them."""
+    if isinstance(value, dict | list):
+        return [text for each in (value.values() if isinstance(value, dict) else value) for text in _texts_in(each)]
+    if isinstance(value, str) and value:
+        return [value, repr(value)[1:-1]]
+    return [str(value)] if isinstance(value, int | float) and not isinstance(value, bool) else []

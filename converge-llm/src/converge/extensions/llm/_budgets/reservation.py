@@ -7,7 +7,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from attrs import field, frozen
@@ -32,6 +32,7 @@ BUSY_PAUSE_SEC: Final = 0.25
 UNBILLED: Final = (KeyMissing, Overloaded, RateLimited, Rejected)
 """The errors after which a vendor bills nothing, unless a part of the reply had arrived."""
 _is_charged = ContextVar("converge_llm_is_charged", default=False)
+_made: ContextVar[tuple[Reservation, ...]] = ContextVar("converge_llm_reservations", default=())
 _log = logging.getLogger(__name__)
 
 
@@ -40,7 +41,7 @@ class Account:
     """The `budgets` that a call is charged to. `update` changes their records, in a thread that `run` provides."""
 
     budgets: Mapping[str, Plain]
-    update: Callable[..., None] = update_budget
+    update: Callable[..., None]
     clock: Clock = field(factory=SystemClock)
     run: Callable[..., Awaitable[Any]] = asyncio.to_thread
 
@@ -94,10 +95,13 @@ class Reservation:
         return cost_of(usage, self._prices, self.model, self._asked, url=self.url, vendor=self._vendor)
 
     def _new_share(self) -> Share | None:
-        account = self._account or Account(open_budgets())
+        context = copy_context()  # a stream may be closed from elsewhere
+        account = self._account or Account(open_budgets(), lambda *args: context.copy().run(update_budget, *args))
         if not account.budgets:
             return None
-        return Share(account.update, account.budgets, self._cost_of, account.clock)
+        outer = {each: each._share for each in _made.get() if each._share is not None}
+        _made.set((*outer, self))
+        return Share(account.update, account.budgets, self._cost_of, account.clock, outer.values())
 
     async def _reserve(self) -> None:
         run = asyncio.to_thread if self._account is None else self._account.run

@@ -52,10 +52,12 @@ class Share:
         budgets: Mapping[str, Any],
         price: Callable[[Usage], float | None],
         clock: Clock,
+        outer: Iterable[Share] = (),
     ) -> None:
+        self._outer_ids = {each._id for each in outer}  # streams that the caller has open, and cannot wait for
         self._update, self._budgets, self._price, self._clock = update, budgets, price, clock
         self._lock = threading.Lock()  # a cancelled caller settles while its thread still reserves
-        self._id = uuid.uuid4().hex
+        self._id: str = uuid.uuid4().hex
         self._task_ids: list[str] = []  # whose budgets have this reservation
         self._most = Usage()
 
@@ -88,10 +90,12 @@ class Share:
         if "money" in limits and self._price(self._most) is None:
             raise OverBudget(
                 f"the budget of task {task_id} limits money, and the model has no known price; "
-                "set input_price and output_price in the agent's budget, or in a Reservation"
+                "set input_price and output_price in the agent's budget, or give prices to guarded() or a Reservation"
             )
-        running = [amounts for until, amounts in record.reserved.values() if until > now]
-        spent = _sum([record.spent, *(amounts for until, amounts in record.reserved.values() if until <= now)])
+        others = [reserved for call, reserved in record.reserved.items() if call not in self._outer_ids]
+        running = [amounts for until, amounts in others if until > now]
+        outer = {"requests": float(len(record.reserved) - len(others))}
+        spent = _sum([record.spent, outer, *(amounts for until, amounts in others if until <= now)])
         for name, limit in limits.items():
             if spent[name] >= limit:
                 raise OverBudget(f"the budget of task {task_id} is used up ({name} = {limit})")

@@ -35,10 +35,6 @@ _CHECK_SEC: Final = 0.5  # how often a waiting thread looks whether its task has
 _log = logging.getLogger(__name__)
 
 
-class _Unfinished(BadReply):
-    """A limit or a filter has ended the reply, and would end the next one too."""
-
-
 @frozen
 class Target:
     """The model that is called, and what sets its price. `account` replaces the budgets of the current task."""
@@ -76,6 +72,7 @@ class ModelCall:
         self._is_nested = is_charged()
         self._replies: Replies | None = None
         self._turn = 0
+        self._is_final = False  # a limit or a filter has ended a reply, and would end the next one too
         # Of the latest attempt:
         self._reservation = self._new_reservation()
         self._reply: Reply | None = None
@@ -172,12 +169,13 @@ class ModelCall:
             return
         if reply.finish in ("", "invalid"):
             raise BadReply(f"{name}: the reply broke off after {len(reply.text)} characters")
+        self._is_final = reply.finish in ("refused", "length")
         if reply.finish == "refused":
-            raise _Unfinished(f"{name}: the vendor's content filter ended the reply: {reply.text!r:.200}")
+            raise BadReply(f"{name}: the vendor's content filter ended the reply: {reply.text!r:.200}")
         if reply.finish == "length" and self.max_tokens != self._request.max_output_tokens:
             raise OverBudget(f"the task's budget of tokens is used up; it cut off the reply of {name}")
         if reply.finish == "length" and self.max_tokens is None:
-            raise _Unfinished(
+            raise BadReply(
                 f"{name}: a limit of the model or its library cut off the reply after {len(reply.text)} characters; "
                 "set max_tokens to raise the limit, or to accept such replies"
             )
@@ -313,7 +311,7 @@ class ModelCall:
 
     def _pause_after(self, error: Exception, shorten: Callable[[], bool] | None) -> float | None:
         """Return the seconds to wait before the next attempt, or None if there is to be none."""
-        if self._is_nested or isinstance(error, _Unfinished):
+        if self._is_nested or self._is_final:
             return None
         failure = failure_behind(error, asked=self._target.model)
         if isinstance(failure, ContextFull) and shorten is not None and shorten():

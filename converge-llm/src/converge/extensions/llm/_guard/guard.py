@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Self
 
 from converge.extensions.llm._budgets.reservation import is_charged
 from converge.extensions.llm._guard.call import ModelCall, Target
+from converge.extensions.llm._guard.frameworks import install_hooks
 from converge.extensions.llm._guard.stream import Replies
 from converge.extensions.llm._providers.base import Request
 
@@ -47,6 +48,7 @@ class Guard:
         return None if is_charged() else _current.get()
 
     def __enter__(self) -> Self:
+        install_hooks()
         self._token = _current.set(self)
         return self
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import logging
+import threading
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from converge.app import GiveUp, attempt_state
+from converge.core.tools import current_call
 from converge.extensions.llm._budgets.reservation import is_charged
 from converge.extensions.llm._guard.guard import Guard
 from converge.extensions.llm._guard.wire import EventReader, WireRequest
@@ -25,7 +28,9 @@ __all__ = ["guarded"]
 
 _Client = TypeVar("_Client")
 _LIBRARIES: Final = ("httpx", "httpx2")
+_RETRIED: Final = (429, 503, 529)  # HTTP statuses with which the guard has dealt
 _BODY_HEADERS: Final = frozenset({"content-length", "content-encoding", "transfer-encoding"})
+_log = logging.getLogger(__name__)
 
 
 def guarded(client: _Client, *, prices: Budget | None = None) -> _Client:
@@ -65,6 +70,7 @@ class _Exchange:
         self._wire = wire
         self._asks_for_usage = wire.hides_usage
         self._reader: EventReader | None = None  # while a stream has not ended
+        self._held: list[bytes] = []  # the last events, since a caller that has them may not read on to the usage
         guard = Guard(prices=prices) if prices is not None else Guard.current() or Guard()
         url = str(request.url.copy_with(query=None))  # a query may hold the key
         self.call = guard.call(
@@ -75,7 +81,14 @@ class _Exchange:
     def may_apply(request: Request) -> bool:
         """Return whether `request` may be a model call that a task has yet to be charged for."""
         is_model_call = request.method == "POST" and WireRequest.is_model_path(request.url.path)
-        return is_model_call and attempt_state() is not None and not is_charged()
+        if not is_model_call or is_charged():
+            return False
+        if threading.current_thread() is not threading.main_thread():
+            try:
+                current_call()
+            except RuntimeError:
+                _warn_of_thread()
+        return attempt_state() is not None
 
     def request(self) -> Request:
         """Return the request of this attempt."""
@@ -101,7 +114,7 @@ class _Exchange:
             raise _Failed(response)
         if self.is_stream(response):  # which the caller reads in one piece
             reader = EventReader(self._wire, drops_usage=False)
-            reader.feed(response.content + b"\n\n")
+            list(reader.feed(response.content + b"\n\n"))
             self.call.finish(reader.reply())
         else:
             self.call.finish(self._wire.reply(response.content))
@@ -125,9 +138,16 @@ class _Exchange:
                 self._finish()
             else:
                 self.call.add_text(text)
-            yield event
+            self._held.append(event)
+            if self._reader is None or not reader.has_reason:
+                yield from self._release()
         if data is None:
             self._finish()
+            yield from self._release()
+
+    def _release(self) -> list[bytes]:
+        events, self._held = self._held, []
+        return events
 
     def _finish(self) -> None:
         reader, self._reader = self._reader, None
@@ -137,12 +157,22 @@ class _Exchange:
     def refused(self, error: Exception) -> Response:
         """Return `error` as a response. A library would retry an exception, and report a connection error."""
         if isinstance(error, _Failed):
+            if error.response.status_code in _RETRIED:
+                error.response.headers["x-should-retry"] = "false"
             return error.response
         status = 402 if isinstance(error, GiveUp) else getattr(error, "status", None) or 502
         body = {"error": {"type": type(error).__name__, "message": str(error)}}
         made: Response = self._httpx.Response(status, json=body, headers={"x-should-retry": "false"})
         made.request = self._request
         return made
+
+
+@cache  # once
+def _warn_of_thread() -> None:
+    _log.warning(
+        "a guarded client calls a model in a thread that belongs to no task, so no budget applies; "
+        "a task must start its threads with asyncio.to_thread or contextvars.copy_context().run"
+    )
 
 
 def _without_body_headers(message: Request | Response) -> list[tuple[str, str]]:

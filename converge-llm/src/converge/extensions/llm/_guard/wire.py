@@ -16,7 +16,7 @@ from converge.extensions.llm.chat import Attachment, ChatMessage, Reply, Usage
 from converge.extensions.llm.errors import BadReply
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
     from converge.extensions.llm._providers.vendor import StreamParser
 
@@ -148,12 +148,14 @@ class EventReader:
         self._parser = request.stream_parser()
         self._drops_usage = drops_usage
         self._unread = b""
+        self.has_reason = False
+        """Whether a chunk of Chat Completions has said why the reply ends. Its usage comes after that."""
         self._filtered = b""  # the event in which a content filter ended the reply
 
-    def feed(self, data: bytes) -> list[tuple[bytes, str | None]]:
-        """Return each event that `data` completes, with its text; None marks the end. Raises `ProviderError`."""
+    def feed(self, data: bytes) -> Iterator[tuple[bytes, str | None]]:
+        """Yield each event that `data` completes, with its text; None marks the end. Raises `ProviderError`."""
         *events, self._unread = _EVENT_END.split(self._unread + data)
-        return [read for event in events if (read := self._read(event)) is not None]
+        return filter(None, map(self._read, events))
 
     def reply(self) -> Reply:
         """Return the reply. Raises `BadReply` if the stream ended early."""
@@ -174,6 +176,7 @@ class EventReader:
         if chunk.get("error"):
             raise error_in_reply(chunk["error"], asked=self._model, key=None)
         text = self._parser.add(chunk)
+        self.has_reason |= any(each.get("finish_reason") for each in dicts_in(chunk.get("choices")))
         if _FILTERED.search(data):
             self._filtered = data
         if self._drops_usage and chunk.get("usage") and not chunk.get("choices"):
