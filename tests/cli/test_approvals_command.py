@@ -107,12 +107,12 @@ until = "clerk"
 [approvals]
 needed_for = ["SubmitTask"]
 [[agents]]
-class = "agents:Clerk"
+class = "clerks:Clerk"
 """
 
 
 def test_an_agent_of_a_run_waits_for_the_answer_of_another_process(converge: Converge, tmp_path: Path) -> None:
-    (tmp_path / "agents.py").write_text(AGENTS)
+    (tmp_path / "clerks.py").write_text(AGENTS)
     (tmp_path / "converge.toml").write_text(CONFIG)
     run = subprocess.Popen([sys.executable, "-m", "converge.cli", "run"], cwd=tmp_path)
     try:
@@ -132,7 +132,7 @@ def test_an_agent_of_a_run_waits_for_the_answer_of_another_process(converge: Con
 
 
 def test_a_policy_that_makes_no_sense_is_a_mistake_in_the_config(converge: Converge, tmp_path: Path) -> None:
-    (tmp_path / "agents.py").write_text(AGENTS)
+    (tmp_path / "clerks.py").write_text(AGENTS)
     (tmp_path / "converge.toml").write_text(CONFIG + 'approvals = { needed_for = ["SubmitTask:x"] }')
     told = converge("run")
     assert told.code == 2

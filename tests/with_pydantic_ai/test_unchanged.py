@@ -109,6 +109,11 @@ async def test_what_tasks_share_does_not_get_a_change_twice(is_whole):
     assert (cart.items, cart.counts) == ([TEA, TEA], {"tea": 2})
 
 
+async def test_a_field_whose_default_varies_keeps_what_a_tool_has_set():
+    cart = await across_a_wait(lambda cart: setattr(cart, "anything", "T-42"), lambda task: Cart(anything=task.attempt))
+    assert cart.anything == "T-42"
+
+
 async def test_a_change_that_cannot_be_stored_stops_the_replay():
     with pytest.raises(TaskFailed, match=r"changed deps\.anything, .* annotate it"):
         await across_a_wait(lambda cart: setattr(cart, "anything", Fraction(1, 3)), lambda task: Cart())
