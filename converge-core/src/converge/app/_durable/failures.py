@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, NamedTuple
 
-from converge.app._durable.undos import Begun, undone_by
+from converge.app._durable.undos import Begun, undone_by, with_left_out
 from converge.coordination._journal import IF_CANCELLED, MARK, WARNING
 
 if TYPE_CHECKING:
@@ -119,7 +119,10 @@ class Failures:
         self, reactions: Collection[int], later: Collection[int], changes: dict[str, Entry]
     ) -> dict[str, Entry]:
         """Add to `changes` that a retry need not make the `reactions` and `later` calls, and does what they undid."""
-        begun, entries = self._begun, self._entries
+        entries = self._entries
+        begun = with_left_out(self._begun, entries)
+        places = [at for at, each in enumerate(begun) if not each.is_left_out]
+        reactions, later = {places[at] for at in reactions}, {places[at] for at in later}
         after = [at for at in sorted({*reactions, *later}) if begun[at].call.slot in entries]
         undone, unsure = undone_by(after, begun, entries, {slot for slot, each in changes.items() if each.get("again")})
         for at in {*after, *range(min(undone, default=len(begun)), len(begun))}:

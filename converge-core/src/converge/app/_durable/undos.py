@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, NamedTuple
 
+from converge.app._durable.identity import Call
 from converge.app._endings import GiveUp
 from converge.core._exact_form import plain_part
 from converge.core._lineage import digest
@@ -12,10 +13,9 @@ from converge.core._lineage import digest
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Mapping, Sequence
 
-    from converge.app._durable.identity import Call
     from converge.coordination._journal import Entry
 
-__all__ = ["Begun", "undone_by"]
+__all__ = ["Begun", "undone_by", "with_left_out"]
 
 
 class Begun(NamedTuple):
@@ -24,6 +24,26 @@ class Begun(NamedTuple):
     call: Call
     handling: BaseException | None
     arguments: Mapping[str, str]
+    is_left_out: bool = False
+    """Whether only an earlier attempt has made it."""
+
+
+def with_left_out(begun: Sequence[Begun], entries: Mapping[str, Entry]) -> list[Begun]:
+    """Return `begun` with the recorded calls that an undo may have taken back, although this attempt left them out.
+
+    A deploy may have removed such a call, or moved it behind the one that failed. Its effect was there all the same.
+    """
+    undos = {name: each.call for each in begun if each.call.slot in entries for name in each.call.undoes or ()}
+    made, merged = {each.call.slot for each in begun}, [*begun]
+    numbers = {slot: number for number, slot in enumerate(entries)}  # in the order in which they were recorded
+    for slot, entry in entries.items():
+        undo = undos.get(entry["name"])
+        if undo is not None and slot not in made and not entry.get("undone") and numbers[slot] < numbers[undo.slot]:
+            is_guarded = bool(entry.get("guarded") or entry.get("loose"))
+            call = Call(slot, entry["kind"], entry["name"], is_guarded, undo.branch, None)
+            place = next(at for at, each in enumerate(merged) if numbers.get(each.call.slot, -1) > numbers[slot])
+            merged.insert(place, Begun(call, None, {}, is_left_out=True))
+    return merged
 
 
 def undone_by(
@@ -53,7 +73,8 @@ def undone_by(
                 del left[at]
                 takers |= {at: undo} if undo in undone else {}
     for at, undo in takers.items():
-        _check_target(begun[at].call, begun[undo].call, entries)
+        if not (begun[at].is_left_out and begun[at].call.kind == "step"):  # such a step ended with its attempt
+            _check_target(begun[at].call, begun[undo].call, entries)
     for undo in undone:
         _check_reach(begun[undo].call, [begun[at].call for at in effects if at < undo])
     undone |= takers.keys()
