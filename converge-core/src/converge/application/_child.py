@@ -24,7 +24,7 @@ from converge.application._health import answer_reports
 from converge.application._private import private
 from converge.application._program import is_config_file, load_target
 from converge.application._signals import signal_grace
-from converge.application.application import Application, check, log_as_configured
+from converge.application.application import Application, _choose_retention_log, check, log_as_configured
 from converge.application.config import load_config
 from converge.core.errors import ConvergeError
 from converge.plugins import PluginError
@@ -78,6 +78,7 @@ class ChildOptions:
     reports: int
     lifeline: int
     debug: bool
+    on_terminal: bool
     output_readers: list[int]
     """The read ends of its output pipes. While it holds them, `print` cannot fail a task when the parent is killed."""
 
@@ -92,6 +93,7 @@ def main(request: StopRequest) -> int:
     try:
         with private(options.lock, options.reports, options.lifeline, *options.output_readers):
             config = prepare(options.config, options.settings)
+            _choose_retention_log(config, on_terminal=options.on_terminal)
             request.allow_grace(config.run.grace_sec)
             asyncio.run(_run(options, config, request))
     except Exception as error:

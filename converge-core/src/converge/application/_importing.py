@@ -50,14 +50,20 @@ def import_object(reference: str, folder: Path) -> object:
     return getattr(module, name)
 
 
-def import_programs(target: str) -> tuple[ModuleType, list[Program]]:
-    """Import `shop/tasks.py`, `shop.tasks` or `shop.tasks:app`, and return the module with its apps."""
+def import_programs(target: str, config: Path | None = None) -> tuple[ModuleType, list[Program]]:
+    """Import `shop/tasks.py`, `shop.tasks` or `shop.tasks:app`, and return the module with its apps.
+
+    `config` is the file whose `[run] app` names it.
+    """
     source, colon, name = target.rpartition(":")
     if not colon or not name.isidentifier():
         source, name = target, ""
-    where = Path(source).name
+    where = Path(source).name if config is None else f"{config.name} [run] app"
     try:
-        module = _import_file(Path(source)) if source.endswith(".py") else _import_name(source)
+        if config is not None:
+            module = _import_beside(config, source, where)
+        else:
+            module = _import_file(Path(source)) if source.endswith(".py") else _import_name(source)
     except ConfigError as error:
         if not isinstance(error.__cause__, MissingMainGuard):
             raise
@@ -85,6 +91,16 @@ def registered_in(module: ModuleType | None, name: str) -> Registered | None:
         if made is not None and (found is None or made.__module__ == scope["__name__"]):
             return made
     return None
+
+
+def _import_beside(config: Path, source: str, where: str) -> ModuleType:
+    if source.endswith(".py"):
+        if not (file := config.parent / source).exists():
+            raise ConfigError(where, _not_found(file))
+        return _import_file(file)
+    if not all(part.isidentifier() for part in source.split(".")):
+        raise ConfigError(where, f'write "module", "module:app" or "folder/module.py", not {source!r}')
+    return import_from(config.parent, source, where)
 
 
 def _import_file(file: Path) -> ModuleType:

@@ -21,7 +21,7 @@ from converge.core.store import Store
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Container, Iterable, Mapping, Sequence
 
 __all__ = ["config_of_programs", "config_of_target", "is_config_file", "load_target"]
 
@@ -77,9 +77,13 @@ def config_of_programs(
     merge = _Merge(file, data, programs)
     merge.select_registered()
     if isinstance(run := data.setdefault("run", {}), dict):
+        run.pop("app", None)  # the program that was started takes its place
         state = script.parent / ".converge" / script.stem  # 0.1 kept it there for a package, too
         run.setdefault("state", str(state if state.exists() else merge.state / module_of(script)[1]))
-    return merge.config(settings, environment, store)
+    config = merge.config(settings, environment, store)
+    if config.run.app is not None:
+        config.notes.append(f"[run] app is not applied: {script.name} runs in its place")
+    return config
 
 
 def _config_of_file(
@@ -94,10 +98,13 @@ def _config_of_file(
         if agent.kind == "function":
             source = registered_in(import_from(plain.folder, module, f"{agent.place} function"), name)
             sources |= {} if source is None else {agent.driver: source}
-    programs = [*dict.fromkeys(source._program for source in sources.values())]
+    apps = [] if plain.run.app is None else import_programs(plain.run.app, plain.file)[1]
+    programs = [*dict.fromkeys([*apps, *(source._program for source in sources.values())])]
     merge = _Merge(plain.file, _read(plain.file, path), programs)
     merge.sources = sources
     listed = {*sources.values(), *(_already_imported(each.driver, programs) for each in plain.agents_elsewhere)}
+    merge.add_unlisted([source for each in apps for source in each._registered.values()], listed)
+    listed.update(merge.sources.values())
     if left_out := [name for each in programs for name, source in each._registered.items() if source not in listed]:
         merge.notes.append(f"not started, because {path.name} has no [[agents]] entry for them: {', '.join(left_out)}")
     return merge.config(settings, environment, None), programs
@@ -127,14 +134,19 @@ class _Merge:
             else:
                 left_out.append(str(entry.get("name", driver.rpartition(":")[2].lower())))
                 self._unused_tables.append(entry.get("options"))
-        listed = {*self.sources.values()}
-        for number, source in enumerate(own):
-            if source not in listed:
-                self.sources[driver := f"app:agent_{number}"] = source
-                entries.append({"name": re.sub(r"[/\\\0]", "_", source.name), "function": driver})
-        self._data["agents"] = sorted(entries, key=lambda entry: own.index(self.sources[entry["function"]]))
+        self._data["agents"] = entries
+        self.add_unlisted(own, {*self.sources.values()})
+        entries.sort(key=lambda entry: own.index(self.sources[entry["function"]]))
         if left_out:
             self._leave_out(left_out)
+
+    def add_unlisted(self, sources: Sequence[Registered], listed: Container[object]) -> None:
+        """Add an entry for each of `sources` that is not `listed`."""
+        for number, source in enumerate(sources):
+            if source not in listed:
+                self.sources[driver := f"app:agent_{number}"] = source
+                entry = {"name": re.sub(r"[/\\\0]", "_", source.name), "function": driver}
+                self._data.setdefault("agents", []).append(entry)
 
     def _leave_out(self, names: list[str]) -> None:
         file, run = self._file.name, self._data.get("run")

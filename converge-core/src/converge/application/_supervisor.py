@@ -22,7 +22,7 @@ from converge.application._plugins import ConfiguredPlugins
 from converge.application._program_config import ProgramAgent
 from converge.application._runs import LeaseThread
 from converge.application._signals import signal_grace
-from converge.application.application import Application, OnProgress, check, in_thread, reporting
+from converge.application.application import Application, OnProgress, _is_terminal, check, in_thread, reporting
 from converge.application.config import Config
 from converge.coordination.task_manager import TaskManager
 from converge.core._user_code import backoff, call_in_thread
@@ -104,6 +104,7 @@ async def run(
                 settings=list(settings),
                 lock=lock,
                 debug=debug,
+                on_terminal=_is_terminal(),
             )
             processes = [_Process(number, on_output or _print_line) for number in range(config.run.processes)]
             supervisor = _Supervisor(config, options, processes, grace_sec)

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
+import os
+import sys
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import (
     AbstractAsyncContextManager,
@@ -25,8 +28,10 @@ from converge.application._keys import Member, members
 from converge.application._naming import Naming
 from converge.application._plugins import ConfiguredPlugins, ToolSources
 from converge.application._pool_changes import PoolChanges
-from converge.application._program_config import ProgramAgent
+from converge.application._program import config_of_target
+from converge.application._program_config import ProgramAgent, ProgramConfig
 from converge.application._signals import signal_grace
+from converge.application._store_names import NamedStore
 from converge.application._store_wait import open_when_ready
 from converge.application._threads import in_thread
 from converge.coordination._names import HEARTBEAT_SEC
@@ -77,12 +82,20 @@ def check(config: Config, plugins: PluginManager | None = None) -> None:
 
     Imports the plugins that the configuration names and the user's own agent classes. `plugins` as for `Application`.
     """
+    if _lacks_app(config):
+        settings = [NamedStore.of(config).setting, f"run.app={json.dumps(config.run.app, ensure_ascii=False)}"]
+        config, _ = config_of_target(str(config.file), settings, os.environ)
     if not config.agents:
-        raise ConfigError(config.file.name, "there are no [[agents]] to run")
+        raise ConfigError(config.file.name, 'there are no [[agents]] to run; add some, or set [run] app = "module"')
     if config.run.processes > 1 and find_spec("fcntl") is None:
         raise ConfigError(config.place("[run] processes"), "several processes need Linux or macOS; use one, or WSL")
     _check_agents(config, plugins)
     check_http(config)
+
+
+def _lacks_app(config: Config) -> bool:
+    """Return whether `config` names an app whose agents it does not have, as `load_config` imports nothing."""
+    return config.run.app is not None and not isinstance(config, ProgramConfig)
 
 
 def _check_agents(config: Config, plugins: PluginManager | None) -> None:
@@ -106,7 +119,18 @@ def log_as_configured(config: Config) -> None:
         configure_logging(log.level, json=log.format == "json", file=file)
     except OSError as error:
         raise ConfigError(config.place("[log] file"), f"{file} cannot be written: {error.strerror}") from None
-    tells_retention = log.level == "warning" and config.run.until is None and config.store["use"] != "memory"
+    _choose_retention_log(config, on_terminal=_is_terminal())
+
+
+def _is_terminal() -> bool:
+    return sys.stderr is not None and sys.stderr.isatty()
+
+
+def _choose_retention_log(config: Config, *, on_terminal: bool) -> None:
+    """The log of a service records how long its data is kept. A person at a terminal is not told the defaults."""
+    is_wanted = not on_terminal or config.log.file is not None or config.retention is not None
+    is_service = config.run.until is None and config.store["use"] != "memory"
+    tells_retention = config.log.level == "warning" and is_service and is_wanted
     logging.getLogger("converge.coordination.retention").setLevel(logging.INFO if tells_retention else logging.NOTSET)
 
 
@@ -129,6 +153,9 @@ class Application:
         plugins: PluginManager | None = None,
         agents: Iterable[Member] | None = None,
     ) -> None:
+        if _lacks_app(config):
+            text = "an Application runs only [[agents]] entries; use converge.application.run, or app.run()"
+            raise ConfigError(config.place("[run] app"), text)
         self._config, self._process, self._watch = config, process, watch
         self._plugins = ConfiguredPlugins(config, plugins)
         self._members = members(config, process) if agents is None else list(agents)

@@ -57,9 +57,11 @@ class RunConfig:
     decisions. `only` names the `[[agents]]` entries that run on this host; without it, all do.
     With `dashboard`, which is true or `HOST:PORT`, `converge run` also serves the dashboard. A stop gives running
     tasks `grace_sec` seconds to finish; by default 5 after a signal, and none when a program leaves its block.
-    `task_processes` is a table for the processes of plain functions.
+    `task_processes` is a table for the processes of plain functions. `app` names a program, as `jobs`, `jobs:app` or
+    `shop/jobs.py`: all that is registered on it runs too, without an entry.
     """
 
+    app: str | None = None
     processes: int = field(default=1, validator=[validators.ge(1), validators.le(256)])
     until: str | None = None
     only: list[str] = field(factory=list)
@@ -209,7 +211,7 @@ def load_config(path: str | Path, settings: Iterable[str] = (), environment: Map
     file = Path(path).absolute()
     data = _of_program(file) if file.suffix == ".py" else _read(file, path)
     _check_tables(file, data, _override(data, settings, os.environ if environment is None else environment))
-    return _config(file, data)
+    return _config(file, data, has_all_agents=False)
 
 
 def _override(data: _Table, settings: Iterable[str], environment: Mapping[str, str]) -> dict[str, str]:
@@ -240,7 +242,7 @@ def _of_program(file: Path) -> _Table:
     data = {key: table for key, table in data.items() if key in _TABLES and key not in ("agents", "pools")}
     data.setdefault("transport", {"use": "store"})
     if isinstance(run := data.setdefault("run", {}), dict):
-        for key in ("until", "only"):  # they name agents of that file
+        for key in ("app", "until", "only"):  # they name agents of that file
             run.pop(key, None)
         run.setdefault("state", f".converge/{file.stem}")
     return data
@@ -303,11 +305,11 @@ def _check_tables(file: Path, data: _Table, added: Mapping[str, str]) -> None:
             )
 
 
-def _config(file: Path, data: _Table) -> Config:
+def _config(file: Path, data: _Table, *, has_all_agents: bool = True) -> Config:
     run: RunConfig = _structured(file, RunConfig, data.get("run", {}), "[run]")
     agents = {agent.name: agent for agent in _agents(file, data, run.processes)}
     for name in run.only:
-        if name not in agents:
+        if name not in agents and (has_all_agents or run.app is None):
             text = f"no agent is named {name!r}; the agents are {', '.join(agents)}.{did_you_mean(name, agents)}"
             raise ConfigError(f"{file.name} [run] only", text)
     here = run.only or agents

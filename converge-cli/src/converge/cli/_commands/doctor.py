@@ -113,7 +113,7 @@ def _config(file: Path, store: str | None) -> Iterator[_Finding]:
         return
     config = load_config(file, [named_store(store).setting] if store and store != str(file) else [])
     yield from _keys(config.state)
-    if config.agents:  # a program's config file lists no agents
+    if config.agents or config.run.app is not None:  # a program's config file lists no agents
         check(config)
     yield _Finding("ok", "config", f"{file} is valid")
     if store and not named_store(store).is_same_as(NamedStore.of(load_config(file))):
