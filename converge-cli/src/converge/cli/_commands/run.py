@@ -15,6 +15,7 @@ import click
 
 from converge import application
 from converge.cli._output import EXIT_INTERRUPTED, is_in_foreground
+from converge.cli._reload import Watcher, run_and_reload
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -46,6 +47,7 @@ _LEVELS = ("debug", "info", "warning", "error")
 @click.option(
     "--log-level", type=click.Choice(_LEVELS), help="The lowest level to log.  [default: that of [log], or warning]"
 )
+@click.option("--reload", is_flag=True, help="Restart when a Python file or the config is saved; for development.")
 @click.option("--debug", is_flag=True, help="Log at level debug, and show full tracebacks.")
 def run(
     file: str | None,
@@ -58,6 +60,7 @@ def run(
     progress: bool | None,
     log_level: str | None,
     debug: bool,
+    reload: bool = False,
 ) -> None:
     """Run the agents of FILE until they have ended, or until Ctrl-C or SIGTERM.
 
@@ -66,6 +69,8 @@ def run(
 
     Exit codes: 0 done, 1 failed, 2 wrong config or usage, 130 stopped by a signal.
     """
+    if reload:
+        _check_reload(build, progress)
     target = file or application.find_config()
     if target is None:
         raise FileNotFoundError(
@@ -94,15 +99,33 @@ def run(
         log_level = "debug"
     if log_level is not None:
         settings = (*settings, f"log.level={log_level}")
-    if not application.run(str(target), settings, watch=partial(_watch, progress), debug=debug):
+    if reload:
+        run_and_reload(str(target), settings, debug=debug)
+        raise SystemExit(EXIT_INTERRUPTED)
+    if (watcher := Watcher.connect()) is not None:
+        settings = watcher.settings
+    if not application.run(str(target), settings, watch=partial(_watch, progress, watcher), debug=debug):
         raise SystemExit(EXIT_INTERRUPTED)
 
 
+def _check_reload(build: str | None, progress: bool | None) -> None:
+    if sys.platform == "win32":
+        raise click.UsageError("--reload needs Linux, macOS or WSL")
+    if build is not None:
+        raise click.UsageError("--build names one version of the code, and --reload runs many; leave one of them out")
+    if progress:
+        raise click.UsageError("--progress is for a run that ends, and --reload keeps going; leave one of them out")
+
+
 @contextmanager
-def _watch(progress: bool | None, config: Config) -> Iterator[application.RunCallbacks]:
+def _watch(progress: bool | None, watcher: Watcher | None, config: Config) -> Iterator[application.RunCallbacks]:
+    process_id = os.getpid()
+    if watcher is not None:
+        watcher.report_start(config)
+        process_id = watcher.process_id
     callbacks: application.RunCallbacks = {"on_listening": lambda url: click.echo(_LISTENING.format(url), err=True)}
     if all(agent.name != config.run.until for agent in config.agents):  # it keeps running, possibly with no output
-        callbacks["on_start"] = lambda: click.echo(_first_line(config), err=True)
+        callbacks["on_start"] = lambda: click.echo(_first_line(config, process_id), err=True)
     if progress is None:
         progress = config.run.until is not None and sys.stderr.isatty()
     if not progress:
@@ -118,13 +141,13 @@ def _watch(progress: bool | None, config: Config) -> Iterator[application.RunCal
         }
 
 
-def _first_line(config: Config) -> str:
+def _first_line(config: Config, process_id: int) -> str:
     """Return what runs where, and how to stop it."""
     names = [*dict.fromkeys(agent.name for agent in config.agents)]
     more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
     processes = "" if config.run.processes == 1 else f" in {config.run.processes} processes"
     kill = "taskkill /F /PID" if sys.platform == "win32" else "kill"
-    how = "Ctrl-C" if is_in_foreground() else f"{kill} {os.getpid()}"
+    how = "Ctrl-C" if is_in_foreground() else f"{kill} {process_id}"
     return f"{', '.join(names[:_MAX_NAMES])}{more}: running{processes} on {_store_name(config)}; stop with {how}"
 
 
