@@ -17,7 +17,7 @@ from converge.app._background import BackgroundLoop, at_exit, call_here, has_gre
 from converge.app._handle import Handle
 from converge.app._options import request_of
 from converge.app._protection import is_cleaning_up, is_interrupted, is_shielded
-from converge.app._replaying import current_replay
+from converge.app._replaying import called_directly, current_replay
 from converge.app._store import is_same_store, reopener
 from converge.app._stranded import NO_WORKERS, StrandedTasks
 from converge.app._writes import BATCH_SIZE, NotStored, PendingWrites, Route, Write, outlast_outage
@@ -343,13 +343,14 @@ class Client:
         if self._lacks_workers():
             return await call_in_thread("converge-read", self._ended_without_workers, task)
         watches = self.tasks.blocking or self.is_shared
+        caller = called_directly.get()
         if watches and not has_green_threads():
-            job = self._background.start(self._ended(task, write, watches=True))
+            job = self._background.start(self._ended(task, write, watches=True, caller=caller))
             ended = asyncio.wrap_future(job)
             if write is not None:  # it may be given up while the store blocks that loop
                 self._writes.ending(write).add_done_callback(lambda _: write.failure and job.cancel())
         else:
-            ended = asyncio.create_task(self._ended(task, watches=watches))
+            ended = asyncio.create_task(self._ended(task, watches=watches, caller=caller))
         self._waits[ended] = block_agent.get()
         try:
             if self._lacks_workers():  # another thread has just stopped them
@@ -364,7 +365,9 @@ class Client:
             raise NotOpen(f"this app was closed before task {task.id} has ended; the task stays")
         return ended.result()
 
-    async def _ended(self, task: Task, write: Write | None = None, *, watches: bool = False) -> Task:
+    async def _ended(
+        self, task: Task, write: Write | None = None, *, watches: bool = False, caller: str | None = None
+    ) -> Task:
         from converge.coordination._tasks.waiting import TaskWaits  # as above
 
         await self.stored(write)
@@ -379,7 +382,9 @@ class Client:
         with suppress(TimeoutError):
             async with asyncio.timeout(_UNCLAIMED_SEC):
                 return await results.wait(task.id)
-        if agent is None:
+        if agent is None and caller is not None:
+            self._refuse_unclaimable(caller, task)
+        elif agent is None:
             self._warn_if_unclaimable(None, task)
         elif agent._context is not None:  # a shielded wait may outlast its worker
             await agent.context.run(self._warn_if_unclaimable, agent, task)
@@ -430,6 +435,24 @@ class Client:
         if found is None or not found.state.is_final:
             raise NotOpen(f"nobody works on this task: {NO_WORKERS}")
         return found
+
+    def _refuse_unclaimable(self, caller: str, task: Task) -> None:
+        """Raise `NotOpen` if no worker runs for a task of the durable function `caller`, which was called directly."""
+        from converge.network.discovery import DiscoveryQuery, DiscoveryService  # as above
+
+        query = DiscoveryQuery(capabilities=task.required_capabilities)
+        with suppress(StoreError, OSError):  # an outage must not end the wait
+            if DiscoveryService(self.store).query(query, refresh_from_store=True) or not self.tasks.open_among(
+                [task.id]
+            ):
+                return
+            if task.idempotency_key is None and "detached" not in task.constraints:  # or a later run would do it
+                self.tasks.cancel_task(task.id, f"{caller} was called directly, and no worker ran")
+            raise NotOpen(
+                f"{caller} was called directly, and no worker runs for its subtask {task.required_capabilities[0]}; "
+                f"write `app.run({caller}.submit(…))`, in a test with the fixture converge_sandbox, or start workers "
+                "with `converge run`"
+            )
 
     def _warn_if_unclaimable(self, agent: Agent | None, task: Task) -> None:
         """Log that `task` waits for a worker that nobody has started."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import os
 from functools import cache, partial
@@ -18,6 +19,7 @@ from typing import (
     TypedDict,
     TypeVar,
     Unpack,
+    cast,
     overload,
 )
 
@@ -29,7 +31,7 @@ from converge.app._hooks import TaskHooks
 from converge.app._limits import Limit, defaults_of, index_constraints, limit_constraints
 from converge.app._options import CallOptions, attempt_constraints, check_number, checked, with_options
 from converge.app._processes import NotBegun, NotImportable, ProcessBatch, begin_in, call_in_process, reference_of
-from converge.app._replaying import current_replay
+from converge.app._replaying import call_unrecorded, current_replay
 from converge.app._schedule import Timetable
 from converge.app._typed_function import AppFunction, TypedFunction
 from converge.app._worker import Worker
@@ -163,10 +165,13 @@ class TaskFunction(AppFunction[P, C_co], Generic[P, C_co, R_co]):
             self._timetable = Timetable(self.name, schedule, lambda key: self._task({}, key), overlaps=concurrency != 1)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> C_co:
-        """Call the function directly."""
+        """Call the function directly. Outside a durable task, a durable one records nothing, and cannot park."""
         if self._options:
             raise TypeError(f"options apply to a task; write {self.name}.options(…).submit(…)")
-        return super().__call__(*args, **kwargs)
+        result = super().__call__(*args, **kwargs)
+        if self._durable and current_replay.get() is None and inspect.iscoroutine(result):
+            return cast("C_co", call_unrecorded(self.name, result))
+        return result
 
     def options(self, **options: Unpack[CallOptions]) -> Self:
         """Return this function with a `key`, `priority`, `delay` or `detached` for the tasks that it submits."""

@@ -2,17 +2,42 @@
 
 from __future__ import annotations
 
+import weakref
+from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 if TYPE_CHECKING:
+    from collections.abc import Coroutine
+
     from converge.app._durable.replay import Replay
     from converge.core.plain import Plain
 
-__all__ = ["current_replay", "outside_replay", "replay_id"]
+__all__ = ["call_unrecorded", "called_directly", "current_replay", "outside_replay", "replay_id"]
+
+_T = TypeVar("_T")
 
 current_replay: ContextVar[Replay | None] = ContextVar("converge_current_replay", default=None)
 """Set in the body of a durable task, and not in its steps."""
+called_directly: ContextVar[str | None] = ContextVar("converge_called_directly", default=None)
+"""The name of the durable function that runs here without a task of its own, and so without a journal."""
+
+
+def call_unrecorded(name: str, body: Coroutine[Any, Any, _T]) -> Coroutine[Any, Any, _T]:
+    """Return a coroutine that awaits the `body` of the durable function `name`, with `called_directly` set."""
+
+    async def call() -> _T:
+        token = called_directly.set(name)
+        try:
+            return await body
+        finally:
+            with suppress(ValueError):  # the garbage collector has closed it, in another context
+                called_directly.reset(token)
+
+    made: Any = call()
+    made.__name__ = made.__qualname__ = name
+    weakref.finalize(made, body.close).atexit = False  # if it never starts, `body` must not warn of that
+    return cast("Coroutine[Any, Any, _T]", made)
 
 
 def replay_id(kind: str, value: Plain) -> str | None:

@@ -634,9 +634,9 @@ class AgentRuntime:
         """Return whether there is something to do at once, without a notice."""
         return self._intake.backlog.has_due or self._has_tool_results() or self._source.view.has_more
 
-    def _patience(self) -> float:
+    def _patience(self, at_most: float | None = None) -> float:
         """Return how many seconds to wait for work before the next turn."""
-        patience = self._options.receive_timeout
+        patience = self._options.receive_timeout if at_most is None else at_most
         for due_in in (self._intake.backlog.due_in(), self._source.view.due_in()):
             if due_in is not None:
                 patience = min(patience, due_in)

@@ -17,7 +17,7 @@ from converge.app._durable.tries import Tries
 from converge.app._endings import GiveUp, Restart, Retry, details_of, reason_of, types_of
 from converge.app._handle import StepFailed
 from converge.app._options import seconds_of
-from converge.app._replaying import current_replay
+from converge.app._replaying import called_directly, current_replay
 from converge.app._worker import Worker
 from converge.core._typed_values import ValueType
 from converge.core.agent import Outcome
@@ -244,6 +244,11 @@ class Journal:
 def current_journal() -> Journal:
     """Return the journal of the running durable task. Raises `RuntimeError` elsewhere, and inside a step."""
     replay = current_replay.get()
+    if replay is None and (name := called_directly.get()) is not None:
+        raise RuntimeError(
+            f"this needs the body of a durable task, and {name} was called directly; write `await {name}.submit(…)`, "
+            f"or in a test with the fixture converge_sandbox, `app.run({name}.submit(…))`"
+        )
     if replay is None:
         raise RuntimeError(
             "this needs the body of a durable task, outside of its steps; write @app.task(durable=True), or set "

@@ -16,11 +16,20 @@ from converge.app import _functions
 from converge.core import clock, message
 from converge.core._user_code import as_exception
 from converge.runtime.node import Node
+from converge.testing.simulation._idle import IdleSkipper, TimedCall
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator
 
-__all__ = ["Process", "VirtualLoop", "current_process", "run_in_virtual_time", "virtual_loop"]
+__all__ = [
+    "Process",
+    "SkippingLoop",
+    "VirtualLoop",
+    "current_process",
+    "replaced",
+    "run_in_virtual_time",
+    "virtual_loop",
+]
 
 _START = 1_800_000_000.0  # Unix seconds: 15 January 2027, 08:00 UTC
 _STEP_SEC = 1e-6  # each pass of the loop takes some time, or a wait for a rounding error would never end
@@ -52,6 +61,8 @@ class _Selector(selectors.DefaultSelector):
     """Moves the clock forward instead of waiting."""
 
     now = 0.0
+    skip: Callable[[], float | None] | None = None
+    """Called instead of a wait. If it has moved timers, it returns the seconds until the first."""
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         events = super().select(0)
@@ -61,7 +72,8 @@ class _Selector(selectors.DefaultSelector):
         elif not events:
             if timeout is None:
                 raise RuntimeError("deadlock: all tasks wait and no timer is set; real threads and I/O are not awaited")
-            self.now += timeout
+            skipped = self.skip() if timeout and self.skip is not None else None
+            self.now += timeout if skipped is None else skipped
         self.now += _STEP_SEC
         return events
 
@@ -146,6 +158,32 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     create_connection = create_unix_connection = sock_connect = subprocess_exec = subprocess_shell = _refuse
 
 
+class SkippingLoop(VirtualLoop):
+    """Also jumps over polls that would find nothing. Not for a simulation, whose digest covers each heartbeat."""
+
+    _scheduled: list[asyncio.TimerHandle]  # the heap of asyncio
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._skipper = IdleSkipper()
+        self._clock.skip = self._skip
+
+    def call_at(
+        self, when: float, callback: Callable[[*_Args], object], *args: *_Args, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        call = TimedCall(callback, args, asyncio.current_task(self), self.time())
+        return asyncio.SelectorEventLoop.call_at(self, when, self._fire, call, context=context)
+
+    def _fire(self, call: TimedCall) -> None:
+        self._skipper.note_firing(call, self.time())
+        call.callback(*call.args)
+
+    def _skip(self) -> float | None:
+        if not self._skipper.skip(self._scheduled, self.time()):
+            return None
+        return 0.0 if self._ready else max(0.0, self._scheduled[0].when() - self.time())  # type: ignore[attr-defined]  # of asyncio
+
+
 def _call_or_hold(callback: Callable[..., object], args: tuple[Any, ...], context: Context | None) -> None:
     process = current_process.get()
     if process is None or process.suspended is None:
@@ -161,7 +199,7 @@ def _call_or_drop(callback: Callable[..., object], args: tuple[Any, ...]) -> Non
 
 
 @contextmanager
-def virtual_loop(seed: int) -> Iterator[VirtualLoop]:
+def virtual_loop(seed: int, kind: type[VirtualLoop] = VirtualLoop) -> Iterator[VirtualLoop]:
     """Create a loop. Within the block, this thread takes its time from that loop and its random numbers from `seed`."""
     if asyncio._get_running_loop() is not None:
         raise RuntimeError(
@@ -176,7 +214,7 @@ def virtual_loop(seed: int) -> Iterator[VirtualLoop]:
         random.seed(seed)
         message._random_digits.clear()  # pre-generated ids must not enter or leave the simulation
         stack.callback(message._random_digits.clear)
-        loop = VirtualLoop()
+        loop = kind()
         replacements: list[tuple[object, str, Callable[..., object]]] = [
             (time, "time", lambda: _START + loop.time()),
             (time, "time_ns", lambda: int((_START + loop.time()) * 1e9)),
@@ -190,17 +228,21 @@ def virtual_loop(seed: int) -> Iterator[VirtualLoop]:
             (Node, "tool_pool", _refuse),
         ]
         for replacement in replacements:
-            stack.enter_context(_replaced(*replacement))
+            stack.enter_context(replaced(*replacement))
         stack.enter_context(asyncio.Runner(loop_factory=lambda: loop, debug=False))
         yield loop
 
 
 @contextmanager
-def _replaced(module: object, name: str, virtual: Callable[..., object]) -> Iterator[None]:
+def replaced(module: object, name: str, virtual: Callable[..., object]) -> Iterator[None]:
     """Replace a function for this thread and this block only, even for code that keeps a reference to it."""
     real = getattr(module, name)
     thread: int | None = threading.get_ident()
-    setattr(module, name, lambda *args: virtual(*args) if threading.get_ident() == thread else real(*args))
+
+    def either(*args: object, **options: object) -> object:
+        return (virtual if threading.get_ident() == thread else real)(*args, **options)
+
+    setattr(module, name, either)
     try:
         yield
     finally:
@@ -213,5 +255,5 @@ def run_in_virtual_time(work: Coroutine[Any, Any, _T], *, seed: int = 0) -> _T:
 
     Clocks, threads and random numbers behave as in a `Simulation`. Raises `RuntimeError` on a deadlock.
     """
-    with virtual_loop(seed) as loop:
+    with virtual_loop(seed, SkippingLoop) as loop:
         return loop.run_until_complete(work)

@@ -1,0 +1,53 @@
+"""The processor time of a month of waiting in virtual time, and of an hour in which no poll is skipped."""
+
+from __future__ import annotations
+
+import logging
+import time
+
+from converge.app import App, sleep
+from converge.extensions.storage.memory import MemoryStore
+from converge.testing.simulation import run_in_virtual_time
+
+HOUR = 3_600.0
+MONTH = 30 * 24 * HOUR
+LIMIT_SEC = 1.0
+
+
+class PolledStore(MemoryStore):
+    """Virtual time skips nothing on a store of another class."""
+
+
+def cost(seconds: float, store: MemoryStore, *, has_schedule: bool = False) -> float:
+    app = App(store)
+
+    @app.task(durable=True)
+    async def remind() -> None:
+        await sleep("wait", seconds)
+
+    if has_schedule:
+
+        @app.every("0 9 * * *")
+        async def daily() -> None:
+            pass
+
+    async def main() -> None:
+        async with app:
+            await remind.submit()
+
+    began = time.process_time()
+    run_in_virtual_time(main())
+    return time.process_time() - began
+
+
+def main() -> None:
+    logging.disable(logging.WARNING)  # retention reports each day
+    cost(1, MemoryStore(), has_schedule=True)  # imports
+    print(f"an hour with every poll:        {cost(HOUR, PolledStore()):.2f} s")
+    print(f"a month:                        {cost(MONTH, MemoryStore()):.2f} s")
+    daily = cost(MONTH, MemoryStore(), has_schedule=True)
+    print(f"a month with a daily schedule:  {daily:.2f} s (limit: {LIMIT_SEC:g} s)")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,217 @@
+"""`Sandbox`: what the fixture `converge_sandbox` changes, and changes back."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from attrs import evolve
+
+from converge.app import _streams
+from converge.app._client import Client, _clients, in_event_loop
+from converge.app._functions import TaskFunction
+from converge.application import _embedded
+from converge.application._program import config_of_programs
+from converge.application.config import HttpConfig, LogConfig
+from converge.core._store.memory import MemoryStore
+from converge.testing._crashes import Crash
+from converge.testing.simulation._loop import SkippingLoop, replaced, virtual_loop
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterator
+
+    from converge.testing.simulation._loop import VirtualLoop
+
+__all__ = ["Sandbox"]
+
+_STUCK_YEARS = 5
+_SHOWN_TASKS = 5
+_PLAIN = "in virtual time a plain function runs in one step, so it cannot {}; make it `async def`, and use `await`"
+_T = TypeVar("_T")
+
+
+class Sandbox:
+    """The value of the fixture `converge_sandbox`."""
+
+    _loop: VirtualLoop
+
+    def __init__(self) -> None:
+        self._real: dict[Client, dict[str, Any]] = {}  # the attributes that each client gets back
+        self._time = ExitStack()
+
+    def crash_at_every_step(self, scenario: Callable[[], object]) -> list[str]:
+        """Call `scenario` without a crash, and then once for each point where one of its tasks can crash.
+
+        Those are before each step, subtask and wait, after it but before its record, and before the end of the task is
+        stored. The task is then replayed. `scenario` is a plain or async function that resets your fakes, runs the
+        tasks and asserts what must hold. Each call has empty stores, and the same clock and random numbers.
+
+        Returns the descriptions of the points. Raises the first error of `scenario` with a note that names the point,
+        and `AssertionError` if a replay leaves out a step or changes its arguments.
+        """
+        __tracebackhide__ = True
+        if in_event_loop():
+            raise RuntimeError("crash_at_every_step starts event loops; call it from a test that is not `async def`")
+        if not callable(scenario):
+            raise TypeError(f"crash_at_every_step takes a function to call many times, not {scenario!r:.80}")
+        points = self._play(scenario, Crash(None)).passed
+        if not points:
+            raise AssertionError("the scenario ran no task, so there is nothing to crash; use app.run(task.submit(…))")
+        for point in points:
+            self._play(scenario, Crash(point))
+        return points
+
+    def _play(self, scenario: Callable[[], object], crash: Crash) -> Crash:
+        __tracebackhide__ = True
+        self._time.close()
+        for client in self._real:
+            _empty(client)
+        self._start_time()
+        with crash.armed():
+            if inspect.iscoroutine(result := scenario()):
+                self._run(result)
+        return crash
+
+    # -- stores
+
+    @contextmanager
+    def _own_stores(self) -> Iterator[None]:
+        """Give a memory store to each app that exists or is made within the block."""
+        _check_closed([*_clients])
+        create = Client.__init__
+
+        def create_here(client: Client, *args: Any) -> None:
+            create(client, *args)
+            self._take(client)
+
+        Client.__init__ = create_here  # type: ignore[method-assign,assignment]  # for all threads, unlike `replaced`
+        try:
+            for client in [*_clients]:
+                self._take(client)
+            with replaced(_embedded, "config_of_programs", _config_for_test):
+                yield
+        finally:
+            Client.__init__ = create  # type: ignore[method-assign]  # as above
+            for client, attributes in self._real.items():
+                _drop_report(client)
+                vars(client).update(attributes)
+
+    def _take(self, client: Client) -> None:
+        self._real[client] = vars(client).copy()
+        client._open_store, client._stranded = MemoryStore, None
+        _empty(client)
+
+    # -- time
+
+    @contextmanager
+    def _virtual_time(self) -> Iterator[None]:
+        _check_closed([*self._real])
+        with self._time:
+            self._start_time()
+            yield
+
+    def _start_time(self) -> None:
+        self._loop = self._time.enter_context(virtual_loop(0, SkippingLoop))
+        replacements: list[tuple[object, str, Callable[..., object]]] = [
+            (asyncio, "run", self._run),
+            (Client, "wait_blocking", partial(self._wait_blocking, Client.wait_blocking)),
+            (TaskFunction, "agent", partial(_worker_without_process, TaskFunction.agent)),
+            (_streams, "send", partial(self._send, _streams.send)),
+        ]
+        for replacement in replacements:
+            self._time.enter_context(replaced(*replacement))
+        for client in self._real:  # a task manager that a fixture has used has readings of the real clock
+            _reopen(client)
+
+    def _run(self, work: Coroutine[Any, Any, _T], **_options: object) -> _T:
+        """Stand in for `asyncio.run`. All calls share one loop, so that its clock goes on."""
+        __tracebackhide__ = True
+        loop, stuck = self._loop, list[str]()
+        if loop.is_running():
+            work.close()
+            text = "asyncio.run() cannot be called from a running event loop"
+            raise RuntimeError(_PLAIN.format("start an event loop") if loop._in_thread else text)
+
+        def give_up() -> None:
+            stuck.append(self._why_stuck())
+            main.cancel()
+
+        main, timer = loop.create_task(work), loop.call_later(_STUCK_YEARS * 365 * 86_400.0, give_up)
+        try:
+            return loop.run_until_complete(main)
+        except asyncio.CancelledError:
+            if stuck:
+                raise RuntimeError(stuck[0]) from None
+            raise
+        finally:
+            timer.cancel()
+            if left := asyncio.all_tasks(loop):
+                for task in left:
+                    task.cancel()
+                loop.run_until_complete(asyncio.wait(left))
+
+    def _why_stuck(self) -> str:
+        records = [each for client in self._real for each in client.tasks._tasks.latest(["pending"], _SHOWN_TASKS)]
+        waits = "".join(f"; {each.to_task().objective!s} waits for {each.waits_for or 'a worker'}" for each in records)
+        return (
+            f"the test still waits after {_STUCK_YEARS} virtual years{waits}. Send what is missing before you await "
+            "the result. Real threads, processes and connections are not waited for"
+        )
+
+    def _wait_blocking(self, real: Callable[..., _T], *args: object) -> _T:
+        if self._loop._in_thread:
+            raise RuntimeError(_PLAIN.format("wait for another task"))
+        return real(*args)
+
+    def _send(self, real: Callable[..., _T], *args: object, **options: object) -> _T:
+        """A plain function does not await its event, so it has to be sent as it is from a thread."""
+        if not self._loop._in_thread:
+            return real(*args, **options)
+        asyncio._set_running_loop(None)
+        try:
+            return real(*args, **options)
+        finally:
+            asyncio._set_running_loop(self._loop)
+
+
+def _check_closed(clients: list[Client]) -> None:
+    if any(not loop.is_closed() for client in clients for loop in client._agents.copy().values()):
+        raise RuntimeError(
+            "an app is open in a real event loop, where converge_sandbox cannot control its time; "
+            "move `async with app:` from the fixture into the test"
+        )
+
+
+def _empty(client: Client) -> None:
+    client._store = None
+    _reopen(client)
+
+
+def _reopen(client: Client) -> None:
+    _drop_report(client)
+    client._start_in_process()
+    client._open_tasks()  # or a coroutine that submits first would open the store in a real thread
+
+
+def _drop_report(client: Client) -> None:
+    """Keep the tasks that a test has left from being logged during a later one."""
+    if client._stranded is not None and client._stranded._timer is not None:
+        client._stranded._timer.cancel()
+
+
+def _config_for_test(*args: Any, **options: Any) -> object:
+    """Return the app's configuration without what reaches beyond the test: ports, log settings and its transport."""
+    config = config_of_programs(*args, **options)
+    return evolve(config, transport={"use": "local"}, http=HttpConfig(), log=LogConfig())
+
+
+def _worker_without_process(real: Callable[..., _T], function: TaskFunction[..., Any, Any], identity: object) -> _T:
+    isolation = function._isolation
+    function._isolation = None if isolation == "process" else isolation
+    try:
+        return real(function, identity)
+    finally:
+        function._isolation = isolation
