@@ -14,6 +14,8 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import pytest
+
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.inspection import StoreView
 from converge.network.discovery import DiscoveryQuery, DiscoveryService
@@ -28,7 +30,7 @@ LOG = f"""
 TIME WARNING  converge.runtime.loop: count: attempt 1 {FAILED}; again in 1 s
 TIME ERROR    converge.runtime.loop: count: attempt 2 {FAILED}
     Traceback (most recent call last):
-      File "{{project}}/jobs.py", line 19, in count
+      File "{{project}}/jobs.py", line 20, in count
         return len(Path(path).read_text("utf-8").split())
 
     {ERROR}"""
@@ -116,7 +118,7 @@ def wait_until(project: Path, is_there: Callable[[StoreView], bool]) -> None:
 
 def have_started(view: StoreView) -> bool:
     published = DiscoveryService(view.store).query(DiscoveryQuery(), refresh_from_store=True)
-    return len(published) == sum(len(node.agents) for node in view.nodes()) == 3
+    return len(published) == sum(len(node.agents) for node in view.nodes()) == 4
 
 
 def notes_is(code: str) -> Callable[[StoreView], bool]:
@@ -157,3 +159,20 @@ def test_a_new_project_runs_explains_itself_and_survives_a_kill(tmp_path: Path) 
         workers.press_ctrl_c()
         workers.ends(130)
     assert left == []
+
+
+@pytest.mark.soak
+def test_a_reloading_run_in_two_processes_shows_only_what_its_reader_needs(tmp_path: Path) -> None:
+    with closing(Terminal("converge init shop", STEPS[0][1], tmp_path)) as init:
+        init.ends()
+    project = tmp_path.resolve() / "shop"
+    running = "add, count, watch, remind: running in 2 processes on sqlite:converge.db; stop with Ctrl-C"
+    first = f"Watching the Python files and the config in {project}\n{running}"
+    with closing(Terminal("converge run --reload --processes 2", first, project)) as workers:
+        workers.shows()
+        with closing(Terminal("""converge submit add '{"a": 2, "b": 3}' --wait 2>/dev/null""", "5", project)) as add:
+            add.ends()
+        workers.press_ctrl_c()
+        workers.read()
+        # On a busy machine the stop takes long enough to be announced.
+        assert workers.text.removesuffix("\nWaiting for the run to stop; running tasks get [run] grace_sec") == first

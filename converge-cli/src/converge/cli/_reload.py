@@ -99,7 +99,7 @@ class _Run:
             if self._ends_within(_PATIENCE_SEC):
                 return
             if (grace_sec := self._grace_sec()) is not None:  # else it hangs in an import, and holds no task
-                _say("Waiting for running tasks; [run] grace_sec says how long")
+                _say("Waiting for the run to stop; running tasks get [run] grace_sec")
                 if self._ends_within(grace_sec + _STOP_TIMEOUT_SEC):
                     return
                 _say("Warning: killing the run, which does not stop")

@@ -18,24 +18,18 @@ path = "converge.db"
 [transport]
 use = "store"  # messages reach agents in any process
 
-# One entry for each function that `converge run` starts a worker for.
-[[agents]]
-function = "jobs:add"
-
-[[agents]]
-function = "jobs:count"
-
-[[agents]]
-function = "jobs:watch"
+[run]
+app = "jobs"  # `converge run` starts a worker for each task function in jobs.py
 """
 
 _JOBS = '''\
-"""The tasks of this project. To add one, write a function here and list it in converge.toml."""
+"""The tasks of this project. To add one, write a function here with @app.task above it."""
 
 import asyncio
+from datetime import timedelta
 from pathlib import Path
 
-from converge.app import App
+from converge.app import App, sleep
 
 app = App()
 
@@ -56,17 +50,42 @@ async def watch(path: str) -> None:
     """Wait until a file exists."""
     while not Path(path).exists():
         await asyncio.sleep(0.2)
+
+
+@app.step
+async def notify(text: str) -> None:
+    """Once a step has finished, a restart does not run it again."""
+    print(text)
+
+
+@app.task(durable=True)
+async def remind(name: str, days: float = 30) -> str:
+    """A durable task goes on where it was after a restart, and holds no worker while it waits."""
+    await sleep("trial", timedelta(days=days))
+    await notify(f"{name}, your trial ends today.")
+    return f"reminded {name}"
 '''
 
 _TEST = '''\
-"""Run with `pytest`."""
+"""Run with `pytest`. With `converge_sandbox`, the app has an empty store in memory, and waiting takes no time."""
 
-from jobs import add, app
+from jobs import add, app, remind
 
 
-def test_a_worker_adds(monkeypatch):
-    monkeypatch.setenv("CONVERGE_STORE", "memory")  # leaves converge.db alone
+def test_a_worker_adds(converge_sandbox):
     assert app.run(add.submit(2, 3)) == 5
+
+
+def test_a_reminder_is_sent_after_its_wait(converge_sandbox, capsys):
+    assert app.run(remind.submit("Ada", days=30)) == "reminded Ada"
+    assert capsys.readouterr().out == "Ada, your trial ends today.\\n"
+
+
+def test_a_reminder_survives_a_crash_at_every_step(converge_sandbox):
+    def scenario():  # runs once for each crash, on an empty store
+        assert app.run(remind.submit("Ada", days=30)) == "reminded Ada"
+
+    converge_sandbox.crash_at_every_step(scenario)
 '''
 
 _FILES = {"converge.toml": _CONFIG, "jobs.py": _JOBS, "test_jobs.py": _TEST}
@@ -76,7 +95,7 @@ _IGNORED = (".converge/", "converge.db*", "__pycache__/")  # the first has priva
 @click.command()
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path), default=".")
 def init(folder: Path) -> None:
-    """Create a small project, with a test, in FOLDER (default: this one). No file is overwritten."""
+    """Create a small project, with tests, in FOLDER (default: this one). No file is overwritten."""
     for name in _FILES:
         if (folder / name).exists():
             raise click.ClickException(f"{folder / name} already exists; name a new folder: converge init FOLDER")
