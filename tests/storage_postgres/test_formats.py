@@ -143,6 +143,16 @@ def test_a_crash_during_the_migration_to_format_3_leaves_format_2(server, url, s
         assert [change.key for change in store.changes(0)[1]] == ["kept", "old", "new"]
 
 
+def test_a_read_that_deadlocks_with_a_migration_is_repeated(server, url, schema, older):
+    with PostgresStore(url) as store, ThreadPoolExecutor() as thread, psycopg.connect(server.url) as migration:
+        migration.execute(f"SET deadlock_timeout = '1min'; LOCK {schema}.entries")
+        read = thread.submit(store.changes, 0)
+        wait_for(lambda: count_waiting(server, "relation"), "the read")
+        migration.execute(f"LOCK {schema}.meta")
+        migration.commit()
+        assert [change.key for change in read.result()[1]] == ["kept"]
+
+
 def test_an_older_write_that_waits_for_the_migration_is_told_to_repeat(server, url, schema, older):
     with PostgresStore(url) as store, ThreadPoolExecutor() as threads, psycopg.connect(server.url) as reader:
         reader.execute(f"SELECT FROM {schema}.entries")

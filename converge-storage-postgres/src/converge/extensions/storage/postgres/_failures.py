@@ -93,7 +93,8 @@ def is_outage(error: psycopg.Error) -> bool:
         return isinstance(error, psycopg.OperationalError)
     return (
         error.sqlstate[:2] in ("08", "57")
-        or isinstance(error, errors.LockNotAvailable | errors.ReadOnlySqlTransaction)
+        # A read can deadlock with a migration, which locks the tables in another order.
+        or isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected | errors.ReadOnlySqlTransaction)
         or "conflict with recovery" in str(error)  # a standby has cancelled a read
     )
 
