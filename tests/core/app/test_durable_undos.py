@@ -1,5 +1,11 @@
-"""Undos, where they meet deploys and cancels."""
+"""Undos, where they meet deploys, cancels, crashes and the retries of subtasks."""
 
+import asyncio
+
+import pytest
+
+from converge.coordination.errors import InvalidTransition
+from converge.extensions.storage.memory import MemoryStore
 from tests.core.app import durable_programs
 from tests.core.app.durable_programs import cases, program, virtual
 
@@ -43,3 +49,77 @@ async def test_a_retry_does_again_what_was_undone_after_a_deploy_has_moved_it(sh
     await shop.finish()
     assert shop.world.effects == effects
     assert len(shop.world.keys_of("pay:a")) == 2
+
+
+SAGA = "await pay()\ntry: await ship()\nexcept TaskFailed:\n    await refund()\n    raise"
+
+
+@cases(
+    ("ending", "retries", "effects"),
+    {
+        "no retries": ("", 0, "pay ship refund"),
+        "one retry": ("", 1, "pay ship refund pay ship refund"),
+        "gives up": (" GiveUp('no ship')", 1, "pay ship refund"),
+    },
+)
+@virtual
+async def test_a_crash_between_an_undo_and_the_failure_grants_no_retry(shop, ending, retries, effects):
+    shop.world.failures["ship"], shop.world.seconds["refund"] = 9, 2
+    shop.start(SAGA + ending, f"retries={retries}, backoff=100")
+    key = f"task:{shop.task_id}"
+    async with shop.module.app.workers():
+        await asyncio.sleep(1)
+        running = {each: shop.store.get(each) for each in shop.store.list()}
+        await asyncio.sleep(5)
+        journal = {each: shop.store.get(each) for each in shop.store.list("journal:")}
+        assert shop.store.get(key)["failures"] == 1
+    shop.store = MemoryStore()
+    shop.store.put_many(running | journal)
+    shop.deploy(shop.file.read_text())
+    shop.tasks.release_orphans(running[key]["assigned_to"])
+    error = await shop.fail("ship$")
+    assert (shop.world.effects, error.raised(ConnectionRefusedError)) == (effects, not ending)
+    shop.world.failures.clear()
+    shop.retry()
+    if not ending:
+        await shop.finish()
+        assert shop.world.effects == f"{effects} pay ship"
+
+
+NESTED = """\
+@app.task(durable=True)
+async def deliver(): await child.submit()
+@app.step(undoes=deliver)
+async def recall(): await world.do("recall")
+---
+try: await deliver.submit()
+except TaskFailed:
+    await recall()
+    raise"""
+
+
+@virtual
+async def test_a_subtask_that_has_an_undo_is_retried_only_through_its_parent(shop):
+    shop.world.failures["child"] = 1
+    shop.start(NESTED)
+    await shop.fail("child")
+    subtasks = [each.id for each in shop.tasks.list_tasks() if each.parent_id]
+    assert len(subtasks) == 2
+    for each in subtasks:
+        with pytest.raises(InvalidTransition, match=f"task {shop.task_id} has a step that undoes it; retry that task"):
+            shop.tasks.requeue(each)
+    shop.retry()
+    await shop.finish()
+    assert shop.tasks.requeue_many(subtasks) == dict.fromkeys(subtasks, shop.task_id)
+    await shop.work()
+    assert shop.world.effects == "child recall child"
+
+
+@virtual
+async def test_a_parent_that_has_not_run_its_undo_resumes_the_subtask(shop):
+    shop.world.failures["child"] = 1
+    shop.start(NESTED.replace("except TaskFailed", "except KeyError"))
+    await shop.fail("child")
+    shop.retry()
+    await shop.finish()
+    assert (shop.world.effects, len(shop.world.keys_of("child"))) == ("child child", 1)

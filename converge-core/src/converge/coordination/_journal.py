@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from converge.coordination.errors import ClaimLost
+from converge.core._lineage import first_id
 from converge.core._store.task_layout import JOURNAL, owned
 from converge.core.errors import ForeignRecord, VersionConflict
 from converge.core.plain import repack, same
@@ -37,6 +38,7 @@ __all__ = [
     "read_calls",
     "received",
     "retry_warning",
+    "subtasks_with_undo",
 ]
 
 Entry: TypeAlias = dict[str, Any]
@@ -227,6 +229,14 @@ def retry_warning(store: Store, journal_id: str) -> str | None:
     with suppress(ForeignRecord):  # the retry reports it
         return _read(store, journal_id).marks.get(WARNING, {}).get("text")
     return None
+
+
+def subtasks_with_undo(store: Store, journal_id: str) -> set[str]:
+    """Return the first ids of the subtasks that a task has undone, or has a step to undo."""
+    with suppress(ForeignRecord):  # the retry of that task reports it
+        calls = [each for each in read_calls(store, journal_id).values() if each.get("has_undo") or each.get("undone")]
+        return {first_id(each["task"]) for each in calls if "task" in each}
+    return set()
 
 
 def accept_changes(store: Store, journal_id: str, copy_id: str) -> None:

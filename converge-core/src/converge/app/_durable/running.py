@@ -20,11 +20,13 @@ from converge.app._durable.replay import Replay
 from converge.app._durable.timers import follow_timers
 from converge.app._durable.writer import JournalWriter
 from converge.app._endings import GiveUp, Parked, Restart, Retry, reason_of, types_of, with_types
+from converge.app._handle import StepFailed
 from converge.app._replaying import current_replay
-from converge.coordination._journal import WARNING
+from converge.coordination._journal import MARK, WARNING
 from converge.core._digits import DIGITS
 from converge.core._user_code import call_user_code
 from converge.core.errors import CallFailed
+from converge.core.task import TaskState
 from converge.core.tools import calling, current_call
 from converge.runtime._work.origins import origin_of, with_origin
 
@@ -46,6 +48,7 @@ _LINGER_PER_CALL_SEC = 0.001  # about ten times what replaying it costs
 _IDLE_DIVERGED_SEC, _BUSY_DIVERGED_SEC = 3.0, 60.0
 _DRAIN_SEC = 30.0  # for the steps that still run when the body has ended
 _CLEANUP_SEC = 5.0
+_FAILED = MARK + "failed"
 _log = logging.getLogger(__name__)
 
 
@@ -67,6 +70,8 @@ class Run:
         """Return the result of `work`. Raises `Parked` if it has to wait, and `GiveUp` if it cannot be replayed."""
         writer = self._writer
         await writer.open()
+        if _FAILED in writer.log.marks:
+            await self._repeat_lost_failure(writer.log.marks[_FAILED])
         replay = self._replay = Replay(self._attempt, writer, self._project, self._is_draining)
         writer.on_error, self._has_begun = replay.fail, True
         if replay.cleanup is not None and replay.cleanup.done_mark in writer.log.marks:
@@ -78,7 +83,7 @@ class Run:
                 self._end_cleanup(replay.cleanup)
                 return None
             if (restart := _restart_in(replay.main.exception())) is None:
-                return self._end()
+                return await self._end()
         finally:
             await self._close()
         await writer.restart(restart.inputs)
@@ -186,7 +191,7 @@ class Run:
 
     # -- when it has ended
 
-    def _end(self) -> object:
+    async def _end(self) -> object:
         """Return the result of the body, or prepare the journal for a retry, and raise its error."""
         replay, failures = self._replay, self._replay.failures
         if not isinstance(error := replay.main.exception(), Exception):
@@ -195,14 +200,35 @@ class Run:
         is_final = any(each.get("final") for each in escaped)
         was_hidden = bool(escaped) and all(each.get("hidden") for each in escaped)
         try:
-            self._record(failures.after_retry(error) if isinstance(error, Retry) else failures.after_error(error))
+            changes = failures.after_retry(error) if isinstance(error, Retry) else failures.after_error(error)
         except GiveUp as doubt:
             raise _give_up(f"{reason_of(error)}; {doubt}", error) from None
         if is_final and not isinstance(error, GiveUp | Retry):
-            raise _give_up(reason_of(error), error)
-        if was_hidden and not isinstance(error, GiveUp | Retry):  # this retry has only finished its handler
-            raise Retry
+            error = _give_up(reason_of(error), error)
+        elif was_hidden and not isinstance(error, GiveUp | Retry):  # this retry has only finished its handler
+            error = Retry()
+        if not isinstance(error, Retry) and any(each.get("undone") for each in changes.values()):
+            is_final = isinstance(error, GiveUp)
+            reason = str(error) if is_final else reason_of(error)
+            failed = {"try": await self._try(), "reason": reason, "types": types_of(error), "final": is_final}
+            changes = {_FAILED: failed} | changes
+        self._record(changes)
         raise error
+
+    async def _repeat_lost_failure(self, failed: Entry) -> None:
+        """Raise the error of an attempt that undid its calls, and died before the store had its failure.
+
+        Its journal is ready for a retry, which nobody has granted: the body would make those calls again.
+        """
+        if failed["try"] == await self._try():
+            if failed["final"]:
+                raise with_types(GiveUp(failed["reason"]), failed["types"])
+            raise with_types(StepFailed(self._attempt.task.id, TaskState.FAILED, failed["reason"]), failed["types"])
+
+    async def _try(self) -> list[object]:
+        """Return the id of the task and the number of its failures so far."""
+        record, _ = await self._writer.on_store(self._writer.tasks._tasks.read_existing, self._attempt.task.id)
+        return [record.id, record.failures]
 
     def _end_cleanup(self, cleanup: Cleanup) -> None:
         replay = self._replay

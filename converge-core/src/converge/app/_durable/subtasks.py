@@ -52,6 +52,7 @@ class Subtask(Handle[R_co]):
         named = plain_inputs(task.inputs) if typed is not None and typed.has_undo else None
         request = Request("task", name, request_of(task), key, partial(_earlier, task, typed), named=named)
         call = self._call = replay.identify(request)
+        self._has_undo = named is not None and key is None
         self._is_resumed = call.slot in replay.entries
         if key is None:
             task.id = str(UUID(digest(replay.writer.log.salt, call.slot)))
@@ -100,7 +101,7 @@ class Subtask(Handle[R_co]):
             raise GiveUp(f"{self._call.name} {problem}; submit it in a step")
         if entry is None:
             await replay.admit(self._call)
-            replay.record(self._call, task=self._task.id)
+            replay.record(self._call, task=self._task.id, **({"has_undo": True} if self._has_undo else {}))
             if self._is_unwanted:
                 replay.note_cancelled(self._call)
             await writer.flush()

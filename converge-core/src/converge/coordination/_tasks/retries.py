@@ -130,9 +130,14 @@ class Retries:
         results: dict[str, str | Exception] = {}
         new: dict[str, TaskRecord] = {}
         held: set[str] = set()
+        is_for_parent = "parent" in (options.constraints or {})
+        undoers = {} if options.fresh or is_for_parent else self._runs.undoers(records.values())
         for task_id, record in records.items():
             try:
                 if task_id not in copied:
+                    if task_id in undoers:
+                        results[task_id] = self._retry_of_undoer(task_id, undoers[task_id])
+                        continue
                     if (other := self._done_by(record, deleted.get(task_id), options)) is not None:
                         results[task_id] = other
                         continue
@@ -208,6 +213,15 @@ class Retries:
         if record.retried if deleted is None else not deleted.may_repeat:
             raise InvalidTransition(_was_deleted(record, deleted), record.id)
         return self._restarting_parent(record)
+
+    def _retry_of_undoer(self, task_id: str, undoer_id: str) -> str:
+        """Return the retry of the ancestor that may undo a subtask. A copy of the subtask would escape that undo."""
+        run = deciding(self._runs.of_id(undoer_id))
+        if run is not None and run.id != undoer_id:
+            return run.id
+        advice = _START_OVER if run is None or not (run.is_open or run.has_failed) else "retry that task"
+        text = f"task {task_id} cannot be retried alone, as task {undoer_id} has a step that undoes it; {advice}"
+        raise InvalidTransition(text, task_id)
 
     def _restarting_parent(self, record: TaskRecord) -> str | None:
         """Return the open task that submits this subtask again, if there is one."""

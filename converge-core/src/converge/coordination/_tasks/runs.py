@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from converge.coordination._journal import subtasks_with_undo
 from converge.coordination._tasks.record import retry_id
 from converge.core._lineage import first_id, journal_id
 from converge.core._store.task_layout import CHILDREN, JOURNAL, call_prefix, owned, retry_key
@@ -82,6 +84,23 @@ class Runs:
         pages = {each.id: owned(JOURNAL, journal_id(each.id, each.constraints)) + "0" for each in records}
         stored = self._tasks.store.versions_of({*pages.values()}) if pages else {}
         return {task_id for task_id, key in pages.items() if key in stored}
+
+    def undoers(self, records: Iterable[TaskRecord]) -> dict[str, str]:
+        """Return, by the id of a subtask, the nearest ancestor that has a step to undo its work."""
+
+        @cache
+        def read(task_id: str) -> tuple[TaskRecord | None, set[str]]:
+            if (found := self._tasks.read_many([task_id]).get(task_id)) is None:
+                return None, set()
+            return found[0], subtasks_with_undo(self._tasks.store, journal_id(task_id, found[0].constraints))
+
+        def undoer_of(record: TaskRecord | None, depth: int = 0) -> str | None:
+            if record is None or record.rules.parent is None or is_keyed(record) or depth > _MAX_DEPTH:
+                return None
+            parent, with_undo = read(record.rules.parent.id)
+            return record.rules.parent.id if first_id(record.id) in with_undo else undoer_of(parent, depth + 1)
+
+        return {each.id: undoer for each in records if (undoer := undoer_of(each)) is not None}
 
     def deleted_retries(self, records: Iterable[TaskRecord]) -> dict[str, DeletedRetry]:
         """Return what `note_deletion` has stored for these tasks, by their ids."""
