@@ -23,7 +23,7 @@ from converge.ops._text import parse_time, parse_where
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from converge.ops import Outcome
+    from converge.ops import ActionReport
 
 __all__ = [
     "act_on_matches",
@@ -227,7 +227,7 @@ def act_on_matches(
             if not yes and not _is_confirmed(action, selector, operator, view, now=options.get("now", False)):
                 return
             shown_at = time.monotonic()
-            outcome: Outcome = getattr(operator, action)(selector, on_progress=show_progress, **options)
+            outcome: ActionReport = getattr(operator, action)(selector, on_progress=show_progress, **options)
         except ValueError as error:
             raise click.UsageError(printable(str(error))) from None
         except KeyboardInterrupt:

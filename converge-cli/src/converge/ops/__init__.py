@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from converge.ops._audit import AuditEntry, read_audit
-from converge.ops._operator import Operator, Outcome, Preview
+from converge.ops._operator import ActionReport, Operator, Preview
 from converge.ops._text import parse_selector, selector_text
 
-__all__ = ["AuditEntry", "Operator", "Outcome", "Preview", "parse_selector", "read_audit", "selector_text"]
+__all__ = ["ActionReport", "AuditEntry", "Operator", "Preview", "parse_selector", "read_audit", "selector_text"]

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from converge.core.clock import Clock
     from converge.core.store import Store
 
-__all__ = ["Operator", "Outcome", "Preview"]
+__all__ = ["ActionReport", "Operator", "Preview"]
 
 _Action: TypeAlias = Literal["retry", "cancel", "forget"]
 _Where: TypeAlias = Mapping[str, str] | tuple[str, str] | None
@@ -57,7 +57,7 @@ class Preview:
 
 
 @frozen
-class Outcome:
+class ActionReport:
     """How many tasks an action has changed, and how many it has left. `left` says why, for the first 1,000 ids."""
 
     count: int
@@ -100,7 +100,7 @@ class Operator:
         changed: bool = False,
         reason: str | None = None,
         on_progress: Callable[[int], object] | None = None,
-    ) -> Outcome:
+    ) -> ActionReport:
         """Retry the matching tasks that have failed, or that were cancelled if the selector's statuses say so.
 
         `rate` is the most tasks a second. With `now`, it also ends the backoff of the matching tasks that wait for
@@ -134,7 +134,7 @@ class Operator:
 
     def cancel(
         self, selector: Selector, *, reason: str | None = None, on_progress: Callable[[int], object] | None = None
-    ) -> Outcome:
+    ) -> ActionReport:
         """Cancel the matching open tasks, and with them their subtasks. Cleanups stay: cancel those by their ids."""
         statuses = _statuses("cancel", selector)
 
@@ -155,7 +155,7 @@ class Operator:
 
     def forget(
         self, selector: Selector, *, reason: str | None = None, on_progress: Callable[[int], object] | None = None
-    ) -> Outcome:
+    ) -> ActionReport:
         """Delete the matching tasks with their subtasks and retries; see `TaskManager.forget_work`. Open ones stay."""
         _statuses("forget", selector)
 
@@ -181,7 +181,7 @@ class Operator:
         steps: Callable[[TaskManager], Iterator[_Step]],
         reason: str | None,
         on_progress: Callable[[int], object] | None,
-    ) -> Outcome:
+    ) -> ActionReport:
         count = unlisted = 0
         left: dict[str, str] = {}
         with (
@@ -200,7 +200,7 @@ class Operator:
                         unlisted += 1
                 if on_progress is not None:
                     on_progress(count)
-        return Outcome(count, left, len(left) + unlisted)
+        return ActionReport(count, left, len(left) + unlisted)
 
     # -- controls
 

@@ -12,7 +12,7 @@ from converge.ops import parse_selector
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from converge.ops import Operator, Outcome
+    from converge.ops import ActionReport, Operator
 
 __all__ = ["DONE", "Operation"]
 
@@ -63,7 +63,7 @@ class Operation(msgspec.Struct, forbid_unknown_fields=True):
                 return "Paused. Running tasks will finish.", True
             is_resumed = bool(operator.resume(**scope, reason=self.reason))
             return "Resumed." if is_resumed else "This pause has already ended.", is_resumed
-        acts: dict[str, Callable[..., Outcome]] = {
+        acts: dict[str, Callable[..., ActionReport]] = {
             "retry": operator.retry,
             "cancel": operator.cancel,
             "forget": operator.forget,
