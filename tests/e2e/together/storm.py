@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import re
 import shutil
 import sqlite3
 import time
@@ -80,12 +81,17 @@ class Storm(ExitStack):
     def note(self, *words):
         print(datetime.now(UTC).strftime("%H:%M:%S.%f"), *words, file=self.diary)
 
-    def converge(self, *arguments, codes=(0,)):
-        """Run a command in this process, which saves half a second for each. Returns what it prints."""
+    def converge(self, *arguments, refusal=None):
+        """Run a command in this process, which saves half a second for each. Returns what it prints.
+
+        It has to succeed, unless all that it refuses matches `refusal`.
+        """
         done = CliRunner().invoke(cli, [*map(str, arguments), "--store", self.server.url])
         if "--json" not in arguments:
             self.note("converge", *arguments, "->", done.exit_code, *done.output.split())
-        assert done.exit_code in codes, (arguments, done.output, done.exception)
+        reasons = [line for line in done.output.splitlines() if line.startswith(("Left ", "Error: "))]
+        is_excused = refusal and reasons and all(re.search(refusal, line) for line in reasons)
+        assert done.exit_code == 0 or is_excused, (arguments, done.output, done.exception)
         return done.stdout
 
     def is_up(self, machine):
@@ -199,12 +205,12 @@ class Storm(ExitStack):
             ("--since", "1h", "--cancelled"),
         ]
         for selector in self.chance.sample(selectors, 2):
-            self.converge("retry", *selector, "--yes")
+            self.converge("retry", *selector, "--yes", refusal="has a step that undoes it")
 
     def answer(self):
         for request in json.loads(self.converge("approvals", "list", "--json")):
             verb = "approve" if request["decision"]["params"]["number"] % 3 else "deny"
-            self.converge("approvals", verb, request["id"], codes=(0, 1))  # a cancel may have withdrawn it
+            self.converge("approvals", verb, request["id"], refusal="expired")  # a cancel may have withdrawn it
             self.answers[request["id"]] = verb
 
     # -- the whole run
