@@ -61,7 +61,6 @@ class RunConfig:
     `shop/jobs.py`: all that is registered on it runs too, without an entry.
     """
 
-    app: str | None = None
     processes: int = field(default=1, validator=[validators.ge(1), validators.le(256)])
     until: str | None = None
     only: list[str] = field(factory=list)
@@ -74,6 +73,7 @@ class RunConfig:
         default=None, validator=validators.optional([validators.ge(0), validators.le(86_400)])
     )
     task_processes: TaskProcesses = field(factory=TaskProcesses)
+    app: str | None = None
 
 
 @frozen(kw_only=True)
