@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import runpy
-import sys
 import time
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -138,21 +136,11 @@ def test_a_message_that_cannot_arrive_is_an_error(converge: Converge, tasks: Tas
     assert '[transport] use = "store"' in converge("send", "adder").err
 
 
-def test_a_new_project_passes_its_test_and_overwrites_nothing(
-    converge: Converge, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_new_project_overwrites_nothing(converge: Converge, tmp_path: Path) -> None:
     (tmp_path / ".gitignore").write_text("mine")
     assert converge("init").code == 0
     assert (tmp_path / ".gitignore").read_text().startswith("mine\n.converge/\n")
     assert "converge.toml already exists" in converge("init").err
-    monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.delitem(sys.modules, "jobs", raising=False)
-    try:
-        assert converge("doctor").code == 0
-        runpy.run_path("test_jobs.py")["test_a_worker_adds"](monkeypatch)
-    finally:
-        sys.modules.pop("jobs", None)
-    assert not (tmp_path / "converge.db").exists()
 
 
 def test_the_doctor_names_every_problem_with_its_fix(

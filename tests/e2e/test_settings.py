@@ -13,6 +13,7 @@ import sys
 import time
 from contextlib import closing
 from http.client import HTTPConnection
+from itertools import product
 from pathlib import Path
 from typing import get_args
 
@@ -152,6 +153,7 @@ TABLE = {
         Row("pools.2.trust_threshold", 0.6, lambda run: "ann" not in run.admits("trusted")),
         Row("run.task_processes.count", 7, "concurrency 7", (WORK,), "[run.task_processes]"),
         of_agent("1.function", "jobs:helper", "started .*helper"),
+        Row("run.app", "jobs", "started elsewhere", (WORK,)),
         Row("run.grace_sec", 0.1, waits_at_the_stop, (WORK,)),  # last, because it ends the run
     ],
     "processes": [
@@ -194,8 +196,14 @@ def test_every_key_of_the_configuration_has_a_row():
     assert {".".join(re.findall("[a-z_]+", row.key)[:2]) for rows in TABLE.values() for row in rows} == keys
 
 
-@pytest.mark.parametrize("entry", COMMANDS)
-@pytest.mark.parametrize("group", TABLE)
+QUICK = {("rules", WORKERS), ("rules", WORK), ("processes", "run-toml"), ("refused", RUN), ("refused", PROGRAM)}
+"""`make test` has each group and each entry point at least once."""
+
+
+@pytest.mark.parametrize(
+    ("group", "entry"),
+    [pytest.param(*each, marks=() if each in QUICK else pytest.mark.soak) for each in product(TABLE, COMMANDS)],
+)
 async def test_a_setting_is_applied_or_declined_by_name(group, entry, tmp_path):
     write_project(tmp_path, TABLE[group])
     with SQLiteStore(tmp_path / "team.db") as store:

@@ -50,6 +50,7 @@ def describe_unused(config: Config, pool_id: str) -> str:
     """Return a warning that names the settings without an effect on coding agents; empty if there are none."""
     run = config.run
     of_run = {
+        "[run] app": run.app,
         "[run] processes": run.processes > 1,
         "[run] until": run.until,
         "[run] only": run.only,
