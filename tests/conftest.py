@@ -10,13 +10,15 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import pytest
 from hypothesis import settings
 from xdist.scheduler import LoadFileScheduling
 
 from tests.thorough import THOROUGH, examples
 
 if TYPE_CHECKING:
-    import pytest
+    from collections.abc import Generator
+
     from xdist.remote import Producer
 
 # How long an example takes is up to the machine and to what runs beside it: no test is timed.
@@ -26,7 +28,10 @@ settings.load_profile("converge")
 
 pytest_plugins = ["tests.windows"] if os.name == "nt" else []
 
+WORKER = os.environ.get("PYTEST_XDIST_WORKER")
 MEMORY = Path("/dev/shm")
+SHARED_FOLDERS = ("tests/llm/providers", "tests/packaging", "tests/storage_postgres")
+"""Folders whose files share something costly: vendors' SDKs, the wheels, a server."""
 
 
 def has_room(folder: Path) -> bool:
@@ -52,16 +57,35 @@ def pytest_xdist_auto_num_workers() -> int:
 
 
 class ByFile(LoadFileScheduling):  # type: ignore[misc]  # xdist ships no types
-    """One process runs all tests of a file, or of a folder that has to import vendors' SDKs or start a server."""
+    """One process runs all tests of a file, or of one of `SHARED_FOLDERS`."""
 
     def _split_scope(self, nodeid: str) -> str:
         file: str = super()._split_scope(nodeid)
         folder = file.rpartition("/")[0]
-        return folder if folder in ("tests/llm/providers", "tests/storage_postgres") else file
+        return folder if folder in SHARED_FOLDERS else file
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> ByFile:
     return ByFile(config, log)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Each worker starts elsewhere in a folder. In a fresh clone, all would else compile each module at once."""
+    report = yield
+    if WORKER and isinstance(collector, pytest.Directory):
+        start = len(report.result) * int(WORKER.removeprefix("gw")) // int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
+        report.result = report.result[start:] + report.result[:start]
+    return report
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Give all workers the same order. The shared folders take longest, so they come first."""
+    if WORKER:
+        items.sort(key=lambda item: (not item.nodeid.startswith(SHARED_FOLDERS), item.path.parts))
 
 
 def pytest_runtest_teardown() -> None:
