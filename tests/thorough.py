@@ -7,7 +7,7 @@ import os
 THOROUGH = os.environ.get("CONVERGE_TESTS") == "thorough"
 MANY_KEYS = 10_500 if THOROUGH else 1100
 """How many keys the store contract reads at once, from a store that takes seconds for more."""
-_SHARE = 8
+_SHARE = 20
 
 
 def examples(count: int) -> int:

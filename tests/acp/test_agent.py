@@ -212,6 +212,7 @@ async def test_a_stop_ends_even_a_stubborn_agent_and_another_takes_over(team: Te
     assert (task.state, task.assigned_to) == (TaskState.COMPLETED, second.agent.id)
 
 
+@pytest.mark.soak
 @linux
 async def test_nothing_survives_a_run_that_is_killed(team: Team) -> None:
     config = team.folder / "converge.toml"

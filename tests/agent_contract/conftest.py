@@ -13,7 +13,7 @@ os.environ["PYDANTIC_AI_NO_VERSION_CHECK"] = "1"
 SOAK = re.compile(
     r"""
       Test(?!LLMAgent)\w+::test_after_kill_9
-    | Test(?!LangGraph)\w+::test_combinations
+    | Test(?!PydanticAI)\w+::test_combinations
     | Test(?!PydanticAI)\w+::test_the_option_retries
     | as_the_agent_alone\[plain]
     | stops_at_the_budget\[tokens]

@@ -70,6 +70,7 @@ def test_values_are_written_in_batches_of_500_keys_or_4_mb() -> None:
     assert destination.batches == [3, 3, 1]
 
 
+@pytest.mark.soak
 def test_a_copy_never_holds_all_values(tmp_path: Path) -> None:
     with opened(made(f"sqlite:{tmp_path}/s", {})) as source, opened(f"sqlite:{tmp_path}/t") as destination:
         for number in range(60):

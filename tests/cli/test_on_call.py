@@ -380,6 +380,7 @@ def test_the_trail_is_read_in_pages_newest_first(store):
     assert len([*read_audit(store, limit=3)]) == 3
 
 
+@pytest.mark.soak
 def test_an_action_that_is_killed_has_its_entry_and_can_be_repeated(converge, tasks, store):
     tasks.submit_many(call("export", n) for n in range(30, 1_100))
     program = """
@@ -419,7 +420,7 @@ def test_a_repeated_cancel_leaves_the_cleanups_of_the_first(converge, tasks, sto
     assert counts(store, name="export") == {"cancelled": 30, "waiting": 1}
 
 
-@pytest.mark.parametrize("finisher", ["the repeated command", "a worker"])
+@pytest.mark.parametrize("finisher", ["the repeated command", pytest.param("a worker", marks=pytest.mark.soak)])
 def test_the_subtasks_of_an_interrupted_cancel_do_not_run(store, monkeypatch, finisher):
     tasks = TaskManager(store)
     parents = tasks.submit_many(call("order", n) for n in range(450))

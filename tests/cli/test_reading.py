@@ -80,6 +80,7 @@ def test_each_kind_of_file_is_read_as_windows_saves_it(converge, tasks, tmp_path
     ReplayLog().load(tmp_path / "log")
 
 
+@pytest.mark.soak
 def test_arguments_paths_and_output_are_utf_8_in_the_c_locale(tasks, tmp_path):
     (tmp_path / "ü.json").write_text('{"a": "ü"}', "utf-8")
     script = f"""converge() {{ '{sys.executable}' -m converge.cli "$@"; }}
@@ -169,6 +170,7 @@ def test_dollar_keys_arrive_and_come_back_as_written(converge, tasks, value):
         assert json.loads(converge("task", task_id, "--json").out)["inputs"] == inputs
 
 
+@pytest.mark.soak
 @settings(derandomize=True, max_examples=150, deadline=None)
 @given(
     st.recursive(

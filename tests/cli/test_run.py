@@ -92,7 +92,7 @@ def run(folder: Path, *options: str, environment: dict[str, str] | None = None) 
     )  # fmt: skip
 
 
-@pytest.mark.parametrize("processes", [1, 2])
+@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_the_agents_of_the_file_run_until_they_are_done(project: Path, processes: int) -> None:
     done = run(project, "--set", f"run.processes={processes}")
     assert (done.returncode, done.stdout) == (0, "2 steps, pools ['walkers']\n"), done.stderr
@@ -104,6 +104,7 @@ def test_the_environment_overrides_the_file_and_a_setting_overrides_both(project
     assert run(project, "--set", "settings.steps=4", environment=environment).stdout.startswith("4 steps")
 
 
+@pytest.mark.soak
 def test_all_processes_log_to_one_file_with_the_names_of_their_agents(project: Path) -> None:
     (project / "converge.toml").write_text(
         """
@@ -128,6 +129,7 @@ def test_all_processes_log_to_one_file_with_the_names_of_their_agents(project: P
     assert sorted(started) == ["walker-1", "walker-2"]
 
 
+@pytest.mark.soak
 def test_a_module_may_use_asyncio_when_it_is_imported_but_not_start_its_agents(project: Path) -> None:
     module = project / "walkers.py"
     module.write_text(f"import asyncio\nasyncio.run(asyncio.sleep(0))\n{AGENTS}")
@@ -234,6 +236,7 @@ def test_agents_join_with_the_token_of_their_configuration_if_it_is_the_pools(pr
     assert "pool 'walkers' does not admit walker" in wrong.stderr
 
 
+@pytest.mark.soak
 def test_a_pool_that_exists_refuses_a_veto_holder_who_is_no_member(project: Path) -> None:
     assert run(project).returncode == 0
     failed = run(project, "--set", 'pools.0.governance={use="veto", veto_agent_id="x"}')
@@ -283,6 +286,7 @@ class Receiver(Agent):
 """
 
 
+@pytest.mark.soak
 def test_the_local_transport_does_not_leave_the_process_and_says_so(project: Path) -> None:
     (project / "postmen.py").write_text(POSTMEN)
     (project / "converge.toml").write_text("""

@@ -99,7 +99,7 @@ def run(folder: Path, agent: str, *options: str) -> list[str]:
     return (folder / "output").read_text().splitlines()
 
 
-@pytest.mark.parametrize("processes", [1, 2])
+@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_signals_and_exits_do_to_a_child_what_they_do_elsewhere(project: Path, processes: int) -> None:
     lines = run(project, "Starter", "--set", f"run.processes={processes}")
     assert [line for line in lines if "sub" in line or "multi" in line] == [
@@ -121,7 +121,7 @@ def orphans() -> Iterator[list[int]]:
             os.kill(pid, signal.SIGKILL)
 
 
-@pytest.mark.parametrize("processes", [1, 2])
+@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_children_that_outlive_a_run_keep_neither_its_lock_nor_its_port(
     project: Path, orphans: list[int], processes: int
 ) -> None:
@@ -133,7 +133,7 @@ def test_children_that_outlive_a_run_keep_neither_its_lock_nor_its_port(
             os.kill(pid, 0)  # they live
 
 
-@pytest.mark.parametrize("processes", [1, 2])
+@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_a_stop_ends_the_processes_that_agents_have_left_running(project: Path, processes: int) -> None:
     (project / "converge.toml").write_text(f'{CONFIG}class = "starters:Busy"')
     command = [sys.executable, "-m", "converge.cli", "run", "--processes", str(processes)]

@@ -196,7 +196,8 @@ def test_three_signals_in_a_row_are_one_clean_stop(
     assert "Traceback" not in run.errors
 
 
-@pytest.mark.parametrize("processes", [pytest.param(1, marks=pytest.mark.soak), 2])
+@pytest.mark.soak
+@pytest.mark.parametrize("processes", [1, 2])
 def test_signals_to_the_whole_group_until_it_is_gone_are_one_clean_stop(
     project: Path, runs: list[Run], processes: int
 ) -> None:
@@ -212,7 +213,8 @@ def test_signals_to_the_whole_group_until_it_is_gone_are_one_clean_stop(
     assert left_behind(project) == ([], [])
 
 
-@pytest.mark.parametrize("processes", [pytest.param(1, marks=pytest.mark.soak), 2])
+@pytest.mark.soak
+@pytest.mark.parametrize("processes", [1, 2])
 def test_a_signal_during_the_start_of_an_agent_that_takes_for_ever_is_a_clean_stop(
     project: Path, runs: list[Run], processes: int
 ) -> None:
@@ -240,6 +242,7 @@ def test_a_signal_at_any_instant_of_the_start_leaves_nothing(project: Path, runs
     assert left_behind(project) == ([], [])
 
 
+@pytest.mark.soak
 def test_a_process_that_somebody_else_terminates_is_started_again(project: Path, runs: list[Run]) -> None:
     submit(project)
     run = Run(project, "run.processes=2")
@@ -268,6 +271,7 @@ def test_a_run_that_is_killed_takes_its_processes_along_and_the_next_one_starts(
     assert left_behind(project) == ([], [])
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("gone", "lines"), [("parent", 1), ("reader", 500)])
 def test_printing_does_not_fail_when_nobody_reads_the_output(
     project: Path, runs: list[Run], monkeypatch: pytest.MonkeyPatch, gone: str, lines: int
@@ -288,7 +292,7 @@ def test_printing_does_not_fail_when_nobody_reads_the_output(
     assert gone == "parent" or run.errors.count("dropping output of process 0") == 1
 
 
-@pytest.mark.parametrize("processes", [1, 2])
+@pytest.mark.parametrize("processes", [pytest.param(1, marks=pytest.mark.soak), 2])
 def test_the_death_of_a_runtime_ends_its_process_and_a_supervised_one_is_started_again(
     project: Path, runs: list[Run], processes: int
 ) -> None:

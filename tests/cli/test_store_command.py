@@ -175,7 +175,15 @@ def test_a_plugin_that_a_config_disables_is_not_loaded(project: Path) -> None:
 
 
 @pytest.mark.parametrize("command", READING, ids=" ".join)
-@pytest.mark.parametrize("name", ["sqlite:absent/x.db", "file:path=absent", "shelf:absent", "shelf"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "sqlite:absent/x.db",
+        "file:path=absent",
+        pytest.param("shelf:absent", marks=pytest.mark.soak),
+        pytest.param("shelf", marks=pytest.mark.soak),
+    ],
+)
 def test_reading_makes_no_store(converge: Converge, site: Site, tmp_path: Path, command: list[str], name: str) -> None:
     done = converge("store", command[0], name, *command[1:])
     assert done.code == 2
@@ -234,11 +242,13 @@ def test_keys_cannot_command_the_terminal(converge: Converge) -> None:
     assert "\x1b" not in converge("store", "get", name, key + "\x1b").err
 
 
+@pytest.mark.soak
 def test_an_output_that_lacks_a_letter_gets_its_number(tmp_path: Path) -> None:
     name = made(f"sqlite:{tmp_path}/s", {"Ω": 1})
     assert process("store", "ls", name, PYTHONIOENCODING="latin-1").stdout == "\\u03a9\n"
 
 
+@pytest.mark.soak
 def test_a_pipe_that_is_closed_early_ends_ls_quietly(tmp_path: Path) -> None:
     name = made(f"sqlite:{tmp_path}/s", {f"key-{number:05}": number for number in range(20_000)})
     running = subprocess.Popen(

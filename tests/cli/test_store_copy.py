@@ -124,6 +124,7 @@ def test_a_damaged_record_stops_the_copy_unless_it_may_be_left_out(converge: Con
     assert held("sqlite:t") == {"a": 1, "b": "from before", "c": 3}
 
 
+@pytest.mark.soak
 def test_the_bar_is_on_standard_error_and_only_when_wanted(converge: Converge) -> None:
     made("sqlite:s", {"k": 1})
     assert converge("store", "copy", "sqlite:s", "sqlite:t").err == ""
@@ -173,7 +174,7 @@ class Store(SQLiteStore):
 """
 
 
-@pytest.mark.parametrize("kind", ["sqlite", "file"])
+@pytest.mark.parametrize("kind", ["sqlite", pytest.param("file", marks=pytest.mark.soak)])
 def test_a_copy_that_was_killed_is_completed_by_another_one(
     converge: Converge, site: Site, tmp_path: Path, kind: str
 ) -> None:
@@ -245,7 +246,7 @@ def require_one_instant(copied: dict[str, Plain]) -> None:
     assert len(window) in (min(last, 20), min(last, 21))
 
 
-@pytest.mark.parametrize("kind", ["sqlite", "file"])
+@pytest.mark.parametrize("kind", ["sqlite", pytest.param("file", marks=pytest.mark.soak)])
 def test_a_copy_of_a_store_in_use_is_the_store_at_one_instant(
     converge: Converge, writing: Callable[[str], subprocess.Popen[bytes]], kind: str
 ) -> None:

@@ -7,6 +7,8 @@ import sys
 from functools import partial
 from typing import TYPE_CHECKING
 
+import pytest
+
 from converge.extensions.storage.sqlite import SQLiteStore
 
 if TYPE_CHECKING:
@@ -64,6 +66,7 @@ def without_unix(folder: Path, code: str) -> tuple[list[str], list[str]]:
     return done.stdout.splitlines(), done.stderr.splitlines()
 
 
+@pytest.mark.soak
 def test_an_app_and_a_run_work_on_the_memory_store(tmp_path: Path) -> None:
     code = """
 from hello import add, app
@@ -95,6 +98,7 @@ converge("cancel", "t", "--store", "sqlite:y.db")
     assert "Traceback" not in "".join(errors)
 
 
+@pytest.mark.soak
 def test_processes_lose_no_write_on_sqlite_and_a_killed_one_frees_the_lock(tmp_path: Path) -> None:
     opened = f"""{WITHOUT_UNIX}
 from converge.core.store import update
@@ -125,6 +129,7 @@ converge("mcp", "serve", "--store", "sqlite:x.db", "--pool", "p")
     assert "reinstall" not in "".join(errors)
 
 
+@pytest.mark.soak
 def test_the_dashboard_starts(tmp_path: Path) -> None:
     code = """
 import _thread, mimetypes, threading, urllib.request

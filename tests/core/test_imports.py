@@ -355,6 +355,7 @@ def loaded_by(*imports: str) -> set[str]:
     return {name.partition(".")[0] for name in json.loads(done.stdout)}
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "name", ["converge.runtime.loop", "converge.runtime.executor", "converge.coordination.task_manager"]
 )

@@ -210,6 +210,7 @@ def run(folder: Path, address: str) -> Iterator[tuple[subprocess.Popen[str], str
         assert "Traceback" not in process.stderr.read()  # returns once the dashboard has ended, too
 
 
+@pytest.mark.soak
 def test_an_open_page_survives_a_restart_of_the_run_and_misses_nothing(browser: Browser, tmp_path: Path) -> None:
     (tmp_path / "converge.toml").write_text(CONFIG)
     (tmp_path / "greeter.py").write_text(GREETER)
@@ -231,6 +232,7 @@ def test_an_open_page_survives_a_restart_of_the_run_and_misses_nothing(browser: 
         assert process.wait() == 130
 
 
+@pytest.mark.soak
 def test_members_ballots_and_auctions_are_shown_by_name(browser: Browser) -> None:
     board = Board(TaskManager().store)
     board.pools.get_pool("board").trust_model.update_trust(KEYS["counsel"], 0.25)

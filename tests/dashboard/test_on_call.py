@@ -236,6 +236,7 @@ def search(browser, text):
     browser.see(text, ".bulk code")
 
 
+@pytest.mark.soak
 @in_chromium
 def test_a_person_pauses_a_function_and_cancels_the_backlog_of_a_tenant(browser, store):
     click(browser, "[data-key=export] [name=pause]")

@@ -60,14 +60,21 @@ def test_every_program_of_the_page_can_be_imported_and_the_first_one_runs(folder
     assert (done.stdout, done.stderr) == ("3\n", "")
 
 
-@pytest.mark.parametrize(("program", "printed"), [("worker", "3\n"), ("talk", "Is walking good for you? It is.\n")])
+@pytest.mark.parametrize(
+    ("program", "printed"),
+    [pytest.param("worker", "3\n", marks=pytest.mark.soak), ("talk", "Is walking good for you? It is.\n")],
+)
 def test_the_first_steps_print_their_result(program: str, printed: str) -> None:
     command = [sys.executable, str(EXAMPLES / f"{program}.py")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert (done.stdout, done.stderr) == (printed, "")
 
 
-@pytest.mark.parametrize("program", [(EXAMPLES / "model.py").read_text(), LLM_BLOCKS[0]], ids=["example", "page"])
+@pytest.mark.parametrize(
+    "program",
+    [pytest.param((EXAMPLES / "model.py").read_text(), marks=pytest.mark.soak), LLM_BLOCKS[0]],
+    ids=["example", "page"],
+)
 def test_the_agent_with_a_model_uses_its_tool(
     program: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

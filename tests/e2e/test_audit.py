@@ -31,6 +31,7 @@ def test_a_run_in_one_process_accounts_for_every_file_exactly_once(audit: Audit)
     audit.check_report(all_told=True)
 
 
+@pytest.mark.soak
 def test_so_does_a_run_in_two_processes_and_a_second_run_finds_everything_done(audit: Audit) -> None:
     out = audit.finish(audit.start())
     assert f"Auditing {audit.files} files" in out
@@ -64,6 +65,7 @@ def test_with_the_local_transport_the_members_of_the_other_process_are_out_of_re
     audit.check_report()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_process_that_is_killed_is_started_again_and_nothing_is_lost(audit: Audit, seed: int) -> None:
     chance = random.Random(seed)
@@ -117,7 +119,8 @@ def test_a_second_run_at_the_same_time_is_refused(audit: Audit) -> None:
     audit.check_report()
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_run_stops_cleanly_and_goes_on_later(audit: Audit, number: signal.Signals) -> None:
     process = audit.start("--set", "run.grace_sec=0")  # the lead would use it up, waiting for the other tasks
     audit.wait_until_in_the_middle(random.Random(1))

@@ -132,6 +132,7 @@ async def test_a_stop_while_a_server_starts_is_obeyed_and_leaves_no_process(tmp_
     assert not is_alive(pids(tmp_path)[0])
 
 
+@pytest.mark.soak
 async def test_a_server_ends_with_an_application_that_is_killed(tmp_path: Path) -> None:
     config = write_config(tmp_path, f"tools = [{fake_tool(tmp_path)}]")
     running = await asyncio.create_subprocess_exec(*command("run", config))
@@ -141,6 +142,7 @@ async def test_a_server_ends_with_an_application_that_is_killed(tmp_path: Path) 
     await eventually(lambda: not is_alive(pids(tmp_path)[0]))
 
 
+@pytest.mark.soak
 async def test_an_agent_of_another_process_does_the_task_of_a_client(tmp_path: Path) -> None:
     """The whole way: client → `converge mcp serve` → store → agent of `converge run` → MCP server → and back."""
     config = write_config(tmp_path, f"tools = [{fake_tool(tmp_path, more=', prefix = ' + chr(34) + 'f_' + chr(34))}]")

@@ -78,6 +78,7 @@ async def test_the_command_does_not_outlive_a_killed_fence() -> None:
         await eventually(lambda: not is_alive(int(pid)))
 
 
+@pytest.mark.soak
 async def test_the_command_does_not_go_on_while_the_fence_is_suspended() -> None:
     with fenced("echo $$; sleep 200") as (process, (pid,)):
         process.send_signal(signal.SIGSTOP)

@@ -100,6 +100,7 @@ async def test_calls_carry_the_headers_and_one_that_is_too_large_fails_alone(kin
     assert SEEN == ["k"] * 3
 
 
+@pytest.mark.soak
 async def test_a_call_that_hangs_is_given_up_and_the_next_one_works() -> None:
     async with serving(server()) as url, MCPTools(url=url, timeout_sec=2) as tools:
         with pytest.raises(TimeoutError, match=r"MCP server http://127.0.0.1:\d+/mcp timed out after 2 s"):

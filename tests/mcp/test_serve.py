@@ -163,6 +163,7 @@ async def test_tools_that_are_named_are_served_and_run_with_their_limits(config:
         assert "ToolParameterError" in await refusal(client, "shout", text=5)
 
 
+@pytest.mark.soak
 async def test_the_tools_of_another_server_are_served_in_its_place(config: Path, tmp_path: Path) -> None:
     table = f'{{ use = "mcp", command = "{sys.executable}", args = ["-I", "{FAKE}", "{tmp_path}", "well"] }}'
     async with stdio("--store", config, "--tool", table) as client:
@@ -232,6 +233,7 @@ def test_a_port_that_is_taken_is_said_in_a_line(config: Path) -> None:
     assert done.stderr.startswith(f"Error: cannot listen on {address}: ")
 
 
+@pytest.mark.soak
 async def test_standard_streams_that_are_no_pipes_are_said_in_a_line(config: Path) -> None:
     process = await asyncio.create_subprocess_exec(
         *command("mcp", "serve", "--store", config), stdin=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE
@@ -241,7 +243,8 @@ async def test_standard_streams_that_are_no_pipes_are_said_in_a_line(config: Pat
     assert errors.startswith(b"Error: standard input and output have to be pipes")
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 async def test_a_signal_ends_the_server_although_its_client_is_there(config: Path, number: signal.Signals) -> None:
     process = await asyncio.create_subprocess_exec(
         *command("mcp", "serve", "--store", config), stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE
@@ -255,6 +258,7 @@ async def test_a_signal_ends_the_server_although_its_client_is_there(config: Pat
     process.stdin.close()
 
 
+@pytest.mark.soak
 async def test_a_stop_does_not_wait_for_a_call_that_waits(config: Path) -> None:
     async with program("mcp", "serve", "--http", "127.0.0.1:0", "--store", config) as process:
         assert process.stdout is not None

@@ -18,6 +18,7 @@ UNREACHABLE = ("ENOTFOUND", "ECONNREFUSED", "ETIMEDOUT", "EAI_AGAIN", "ECONNRESE
 """What npm prints when the network is the problem."""
 
 
+@pytest.mark.soak
 async def test_the_time_server_tells_the_time() -> None:
     command = Path(sys.executable).with_name("mcp-server-time")
     async with MCPTools(command=str(command), prefix="time_", allow=["convert_time"]) as (convert,):

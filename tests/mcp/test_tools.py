@@ -72,10 +72,10 @@ async def test_names_that_no_tool_can_have_are_left_out_and_logged(
     ("manner", "said"),
     [
         ("twice", "two tools named 'echo'"),
-        ("endless", "an endless list"),
+        pytest.param("endless", "an endless list", marks=pytest.mark.soak),
         ("cannot start", "cannot be used"),
-        ("floods", "cannot be used"),
-        ("one endless line", "cannot be used"),
+        pytest.param("floods", "cannot be used", marks=pytest.mark.soak),
+        pytest.param("one endless line", "cannot be used", marks=pytest.mark.soak),
     ],
 )
 async def test_a_server_that_cannot_be_used_is_an_error_and_leaves_no_process(
@@ -173,6 +173,7 @@ async def test_a_server_that_is_killed_while_idle_is_started_for_the_next_call(f
                     await asyncio.sleep(0.01)
 
 
+@pytest.mark.soak
 async def test_a_server_that_dies_again_and_again_is_left_alone_for_a_while(fake: Fake, tmp_path: Path) -> None:
     made, now = fake(), 100.0
     made._connection._monotonic = lambda: now

@@ -339,7 +339,8 @@ async def test_why_names_the_task_that_has_the_paths(join: Join, tasks: TaskMana
     assert sentences == ["Waits for paths that a is using.", "Waits to be claimed by codex-1."]
 
 
-@pytest.mark.parametrize(("workers", "total"), [(2, 20), pytest.param(4, 200, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize(("workers", "total"), [(2, 20), (4, 200)])
 async def test_processes_never_work_on_the_same_path(
     tasks: TaskManager, tmp_path: Path, workers: int, total: int
 ) -> None:

@@ -8,6 +8,8 @@ import threading
 from collections import Counter
 from typing import TYPE_CHECKING
 
+import pytest
+
 from tests.otel.collector import silent
 
 if TYPE_CHECKING:
@@ -149,6 +151,7 @@ def test_a_task_that_three_agents_in_two_processes_deal_with_is_one_whole_trace(
     assert {span.attributes["converge.task.id"] for span in spans.values() if "task" in span.name} == {"t"}
 
 
+@pytest.mark.soak
 def test_a_run_ends_by_itself_also_when_the_collector_says_nothing(collector: Collector, tmp_path: Path) -> None:
     release = threading.Event()
     collector.answer = silent(release)

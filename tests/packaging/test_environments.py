@@ -44,8 +44,6 @@ WAYS: dict[str, dict[str, Mode]] = {
     "all, only core editable": dict.fromkeys(NAMES, WHEEL) | {CORE: EDITABLE},
     "all, only core a wheel": dict.fromkeys(NAMES, EDITABLE) | {CORE: WHEEL},
 }
-QUICK = ("core alone, wheel", "no adapters, only core a wheel")
-"""The ways of `make test`; the soak tries the others. The frameworks take seconds to import."""
 DOCUMENTED: dict[str, dict[str, str]] = {
     CORE: {
         "converge.core.agent": "Agent AgentState Outcome",
@@ -125,12 +123,9 @@ def test_every_distribution_has_documented_names() -> None:
 
 
 def ways(having: str = CORE) -> list[ParameterSet]:
-    """The ways with that distribution in them."""
-    return [
-        pytest.param(way, marks=[] if way in QUICK else [pytest.mark.soak], id=way)
-        for way, modes in WAYS.items()
-        if having in modes
-    ]
+    """The ways with that distribution in them. `make test` tries the first, which is the smallest."""
+    first, *others = (way for way, modes in WAYS.items() if having in modes)
+    return [pytest.param(first, id=first), *(pytest.param(way, marks=pytest.mark.soak, id=way) for way in others)]
 
 
 @pytest.fixture(scope="module", params=ways())
@@ -235,6 +230,7 @@ def test_a_user_program_runs(environment: Environment, tmp_path: Path) -> None:
     assert environment.run("python", "-I", "-W", "error", str(program), str(tmp_path)).stdout == "used"
 
 
+@pytest.mark.soak
 def test_the_testing_extra_brings_what_the_contract_tests_need(environments: Environments) -> None:
     environment = environments.new("testing", {CORE: WHEEL}, extras="[testing]", pip=True)
     assert environment.evaluate(IMPORT_ALL, json.dumps({"converge.testing.store": "StoreContract"})) == []

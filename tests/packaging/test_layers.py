@@ -85,13 +85,15 @@ def report_line(module: str, target: str) -> str:
     return f"- {module} -> {target} (l."
 
 
-@pytest.mark.parametrize("way", ["inside a function", pytest.param("at the top", marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("way", ["inside a function", "at the top"])
 def test_a_forbidden_import_is_reported_in_whatever_module_it_is(way: str, tmp_path: Path) -> None:
     said = planted(tmp_path, PLANTINGS[way])
     assert [case for case in FORBIDDEN if report_line(case[1], case[2]) not in said] == []
     assert "Contracts: 0 kept, 2 broken." in said
 
 
+@pytest.mark.soak
 def test_an_import_for_type_checkers_only_may_go_up(tmp_path: Path) -> None:
     said = planted(tmp_path, PLANTINGS["for type checking"])
     assert [case for case in FORBIDDEN if report_line(case[1], case[2]) in said] == []

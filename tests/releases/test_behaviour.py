@@ -79,6 +79,7 @@ def test_protected_work_outlives_its_parent_in_coroutines_and_in_processes(tmp_p
     assert sorted(lines) == ["cleanup completed", "given up completed", "shielded completed"]
 
 
+@pytest.mark.soak
 def test_a_function_runs_while_another_has_all_shared_processes(tmp_path):
     program = """
         import asyncio, os, time
@@ -133,6 +134,7 @@ STAND_IN = """
 """
 
 
+@pytest.mark.soak
 def test_a_script_says_once_that_it_works_on_the_store_of_the_project_above_it(tmp_path):
     files = PROJECT | {"tests/test_it.py": STAND_IN, "beside.py": STAND_IN}
     (notice,) = run(tmp_path, files, "tests/test_it.py").stderr.splitlines()
@@ -150,7 +152,8 @@ def test_pytest_shows_that_notice_for_a_test_that_passes(tmp_path):
     assert "test_it.py uses the sqlite store of" in said
 
 
-@pytest.mark.parametrize(("count", "copies"), [(None, 1), pytest.param(2, 2, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize(("count", "copies"), [(None, 1), (2, 2)])
 def test_processes_says_which_agents_it_does_not_copy_and_how_to_get_copies(tmp_path, count, copies):
     program = """
         import os

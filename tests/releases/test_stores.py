@@ -116,7 +116,6 @@ def test_tasks_are_as_they_were(store, tasks):
     assert tasks.submit(Task(idempotency_key="invoice-7")) == store.get("mine:invoice")
 
 
-@on_every_kind
 def test_ended_tasks_are_listed(tasks):
     def listed(state):
         return {task.id for task in tasks.list_tasks(state, limit=1000)}

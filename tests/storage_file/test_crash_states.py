@@ -264,6 +264,7 @@ def test_every_crash_state_holds_the_last_accepted_state_or_the_one_under_way(tm
     assert len(explorer.crashes) > (1500 if THOROUGH else 300)
 
 
+@pytest.mark.soak
 def test_a_crash_during_the_recovery_from_a_crash_loses_nothing_either(tmp_path: Path) -> None:
     explorer = Explorer(tmp_path, seed=2, cuts=1)
     explorer.run(25)
@@ -397,6 +398,7 @@ KILLED: list[Operation] = [
 ]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("name", "operate"), KILLED, ids=[name for name, _ in KILLED])
 def test_a_power_cut_after_a_kill_loses_nothing_that_another_process_wrote(
     name: str, operate: Callable[[FileStore], object], tmp_path: Path

@@ -25,7 +25,15 @@ def run(*arguments: object) -> str:
 
 
 @pytest.mark.parametrize(
-    "operation", ["put", "put_if_absent", "delete", "put_many", "delete_many", "compare_and_set_many"]
+    "operation",
+    [
+        "put",
+        pytest.param("put_if_absent", marks=pytest.mark.soak),
+        pytest.param("delete", marks=pytest.mark.soak),
+        pytest.param("put_many", marks=pytest.mark.soak),
+        pytest.param("delete_many", marks=pytest.mark.soak),
+        "compare_and_set_many",
+    ],
 )
 def test_a_writer_killed_before_any_call_has_done_all_of_it_or_nothing(operation: str, path: Path) -> None:
     outcomes = json.loads(run("die_at_each_call", path, operation))

@@ -45,6 +45,7 @@ class TestFileStore(StoreContract):
             yield store
 
 
+@pytest.mark.soak
 class TestFileStoreBesideOthersThatStayOpen(StoreFixtures):
     random_histories = 10
 

@@ -344,6 +344,7 @@ def test_a_repair_killed_at_any_call_can_be_done_again(tmp_path: Path) -> None:
     assert calls > 20
 
 
+@pytest.mark.soak
 def test_a_power_cut_during_a_repair_destroys_nothing(tmp_path: Path) -> None:
     path, chance = tmp_path / "store", random.Random(8)
     contents = damaged(path)

@@ -20,6 +20,7 @@ COMMANDS = (
 )
 
 
+@pytest.mark.soak
 def test_commands_take_few_round_trips(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with named_store(url).open(create=True) as store:
         tasks = TaskManager(store)

@@ -19,6 +19,7 @@ from converge.extensions.storage.sqlite import SQLiteStore
 from tests.e2e.conftest import EXAMPLE, Audit
 
 
+@pytest.mark.soak
 def test_two_hosts_share_the_audit_and_end_together(tmp_path: Path) -> None:
     corpus = Audit(tmp_path, files=30, functions=5).corpus
     command = [sys.executable, str(EXAMPLE.parent / "cluster" / "two_hosts.py"), str(corpus)]

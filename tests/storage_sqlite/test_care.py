@@ -16,6 +16,7 @@ import pytest
 from converge.core.errors import StoreCorruption, StoreError
 from converge.core.store import DELETED
 from converge.extensions.storage.sqlite import SQLiteStore, StoreFileError, StoreFormatError
+from tests.thorough import THOROUGH, examples
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -122,7 +123,7 @@ def filled(path: Path) -> Path:
 def test_a_bit_flipped_anywhere_is_found_or_changes_nothing(filled: Path) -> None:
     size = filled.stat().st_size
     chance = random.Random(3)
-    assert flipped_unnoticed(filled, [*range(HEADER), *(chance.randrange(size) for _ in range(400))]) == []
+    assert flipped_unnoticed(filled, [*range(HEADER), *(chance.randrange(size) for _ in range(examples(400)))]) == []
 
 
 @pytest.mark.soak
@@ -188,14 +189,21 @@ while True:
 
 
 @pytest.mark.parametrize(
-    "act", ["store.compact()", "store.backup(sys.argv[1] + '.copy'); __import__('os').unlink(sys.argv[1] + '.copy')"]
+    "act",
+    [
+        "store.compact()",
+        pytest.param(
+            "store.backup(sys.argv[1] + '.copy'); __import__('os').unlink(sys.argv[1] + '.copy')",
+            marks=pytest.mark.soak,
+        ),
+    ],
 )
 def test_a_kill_in_the_middle_leaves_the_store_whole(act: str, path: Path) -> None:
     with SQLiteStore(path, durability="process") as store:
         store.put_many({f"k{number}": os.urandom(700) for number in range(1500)})
         expected = content(store)
         chance = random.Random(2)
-        for _ in range(4):
+        for _ in range(4 if THOROUGH else 2):
             child = subprocess.Popen(
                 [sys.executable, "-c", KILLED.format(act), str(path)], stdout=subprocess.PIPE, text=True
             )

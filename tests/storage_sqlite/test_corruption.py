@@ -11,6 +11,7 @@ import pytest
 from converge.core.errors import StoreCorruption, StoreError
 from converge.core.plain import Plain, pack
 from converge.extensions.storage.sqlite import SQLiteStore
+from tests.thorough import examples
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -87,7 +88,7 @@ def damage(path: Path, statement: str) -> None:
 
 def test_a_byte_flipped_anywhere_never_gives_a_wrong_value_nor_an_undocumented_error(path: Path) -> None:
     sound, chance = path.read_bytes(), random.Random(11)
-    for _ in range(300):
+    for _ in range(examples(300)):
         place, bit = chance.randrange(len(sound)), 1 << chance.randrange(8)
         path.write_bytes(sound[:place] + bytes([sound[place] ^ bit]) + sound[place + 1 :])
         use(path)

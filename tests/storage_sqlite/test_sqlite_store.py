@@ -40,6 +40,7 @@ class TestSQLiteStore(StoreContract):
             yield store
 
 
+@pytest.mark.soak
 class TestSQLiteStoreSafeFromTheProcessOnly(StoreContract):
     random_histories = examples(30)
     many_keys = 10

@@ -45,7 +45,7 @@ def cases(test: str, kinds: Sequence[str] = KINDS, variants: Sequence[str] = MOD
     """Each kind of store with each variant; those that cost much and differ little in the soak only."""
     found = []
     for kind, variant in product(kinds, variants):
-        often = kind != "sqlite-process" and (variant != "broken" or test in ("writes", "threads"))
+        often = kind != "sqlite-process" and variant != "broken"
         marks = [] if often else [pytest.mark.soak]
         if defect := DEFECTS.get((test, kind, variant)):
             by_chance = variant == "many"
@@ -72,6 +72,7 @@ def test_whichever_call_of_a_write_fails_it_is_done_or_raises_and_changed_nothin
     require_sound(found)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("kind", "modes"), cases("threads"))
 def test_of_threads_that_write_at_once_each_is_told_how_its_own_write_ended(kind: str, modes: str) -> None:
     found = tried("threads", modes, kind)

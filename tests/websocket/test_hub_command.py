@@ -79,6 +79,7 @@ def test_its_identity_is_made_once_and_only_agents_of_a_file_are_allowed(tmp_pat
         assert second["hub_id"] == first["hub_id"]
 
 
+@pytest.mark.soak
 def test_what_is_wrong_is_one_line_and_an_exit_code(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))

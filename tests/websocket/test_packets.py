@@ -34,6 +34,7 @@ from converge.network.transport.websocket._protocol import (
     encode_reply,
     encode_request,
 )
+from tests.thorough import examples
 from tests.websocket.conftest import ALICE, BOB
 
 LIMIT = 4096
@@ -130,7 +131,7 @@ def test_mutated_packets_are_understood_or_refused_and_nothing_else(seed: int) -
         encode_ids(Kind.BUSY, ["x" * 64]),
     ]
     slowest = 0.0
-    for _ in range(25_000):
+    for _ in range(examples(25_000)):
         packet = mutated(choose, choose.choice(valid))
         for machine in machines_again():
             begin = time.thread_time()

@@ -344,7 +344,7 @@ async def test_a_function_can_submit_others_and_wait_for_them() -> None:
         assert await functions.tree.submit(4) == 16
 
 
-@pytest.mark.parametrize("store", ["memory", "sqlite"])
+@pytest.mark.parametrize("store", ["memory", pytest.param("sqlite", marks=pytest.mark.soak)])
 async def test_tasks_that_wait_for_tasks_of_the_same_functions_all_end_however_many_there_are(
     store: str, tmp_path: Path
 ) -> None:
@@ -546,6 +546,7 @@ def test_ctrl_c_leaves_all_tasks_to_the_next_workers_and_says_so(tmp_path: Path)
         assert [task.state for task in TaskManager(store).list_tasks()] == [TaskState.PENDING] * 3
 
 
+@pytest.mark.soak
 def test_loading_a_module_does_not_count_towards_the_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "slow_to_load.py").write_text(
         "import multiprocessing, os, time\n"

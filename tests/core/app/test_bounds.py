@@ -429,7 +429,7 @@ async def run_through(app, endings, first):
     return pauses, view.sentence(view.task(handle.id))
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 60))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 60))])
 def test_any_mix_of_waits_stops_retries_and_failures_has_the_pauses_of_the_oracle(seed):
     chance = random.Random(seed)  # repeatable
     endings = chance.choices(["fail", "retry", "retry later", "sleep", "stop"], [3, 5, 1, 2, 2], k=chance.randrange(28))

@@ -62,6 +62,7 @@ async def test_a_result_that_a_policy_refuses_still_times_out():
     assert task.state is TaskState.FAILED
 
 
+@pytest.mark.soak
 async def test_tasks_whose_claim_ahead_was_stalled_are_claimed_again_before_they_start(store):
     tasks, stalled, attempts = TaskManager(store), [], {}
 

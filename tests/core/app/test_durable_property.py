@@ -105,7 +105,7 @@ def check(program, seed, *, samples=None, plan=None):
         assert result == expected, f"seed {seed}, crashes at {crashes}: wrong result"
 
 
-@pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.soak if seed > 1 else ()) for seed in range(60)])
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.soak if seed else ()) for seed in range(60)])
 def test_crashes_at_random_writes_change_nothing(program, seed):
     check(program, seed, samples=3)
 

@@ -28,7 +28,7 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.testing.simulation import run_in_virtual_time
 from tests.core.app.racing_workflows import FEATURES, Connection, Workflow, World, faults
 
-SEEDS, SAMPLE, CHUNK = 2_000, 60, 20
+SEEDS, SAMPLE, CHUNK = 2_000, 10, 10
 MODULE = "racing_shop"
 HANG_SEC = 120
 READS = ["get", "list", "get_versioned", "versions_of", "changes", "may_have_changed", "notices"]

@@ -38,6 +38,7 @@ def test_a_caller_can_test_the_type_of_the_error():
     failing.app.run(main())
 
 
+@pytest.mark.soak
 def test_an_error_of_a_script_is_the_same_when_the_script_is_imported(tmp_path):
     (tmp_path / "shop.py").write_text("""
 from converge.app import App, TaskFailed

@@ -89,7 +89,7 @@ def why(app, task_id):
     return view.why(view.task(task_id)).text(0)
 
 
-@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("order", [1, pytest.param(-1, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("other", [Rival, Lister, NotDurable])
 @pytest.mark.parametrize("how", ["park", "stop", "lost lease"])
 @virtual

@@ -211,7 +211,7 @@ def careful_board(*member):
 
 @pytest.mark.parametrize("member", [(Careful, "yes"), (CarefulByMessage,)])
 @pytest.mark.parametrize("answer", ["approve", "deny"])
-@pytest.mark.parametrize("is_early", [True, False])
+@pytest.mark.parametrize("is_early", [True, pytest.param(False, marks=pytest.mark.soak)])
 @on_machines
 async def test_a_name_has_one_request_for_a_vote_whichever_key_holds_its_seat(cluster, member, answer, is_early):
     cluster.define, approvals = careful_board(*member), Approvals(cluster.store)

@@ -220,7 +220,7 @@ def cluster(tmp_path, caplog):
     return Cluster(tmp_path)
 
 
-@pytest.mark.parametrize("seed", range(90 if THOROUGH else 2))
+@pytest.mark.parametrize("seed", range(90 if THOROUGH else 1))
 @on_machines
 async def test_every_outcome_is_that_of_one_undisturbed_machine(cluster, seed):
     await run_world(cluster, seed)

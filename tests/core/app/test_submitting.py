@@ -329,7 +329,7 @@ asyncio.run(view())
 """
 
 
-@pytest.mark.parametrize("name", ["memory", "sqlite:tasks.db"])
+@pytest.mark.parametrize("name", [pytest.param("memory", marks=pytest.mark.soak), "sqlite:tasks.db"])
 def test_a_task_submitted_just_before_the_exit_is_stored_or_reported(tmp_path, name):
     ran = subprocess.run([sys.executable, "-c", SCRIPT, name], cwd=tmp_path, capture_output=True, text=True, timeout=60)
     if name == "memory":

@@ -128,7 +128,7 @@ def combinations():
         if way is second_under_a_shield and "stop" in ending:  # the coroutine ends with its event loop
             continue
         name = f"{way.__name__}-{ending}-{'durable' if durable else 'plain'}"
-        yield pytest.param(way, ending, durable, id=name, marks=pytest.mark.soak if number % 5 else ())
+        yield pytest.param(way, ending, durable, id=name, marks=pytest.mark.soak if number % 11 else ())
 
 
 @pytest.mark.parametrize(("way", "ending", "durable"), [*combinations()])

@@ -90,6 +90,7 @@ async def test_a_task_does_not_fail_because_an_idle_process_or_its_supervisor_wa
             assert await tasks.pid.submit() != before
 
 
+@pytest.mark.soak
 async def test_a_task_waits_while_no_process_can_be_started(monkeypatch, caplog):
     def refuse(*_):
         raise OSError(errno.EAGAIN, "no more processes")
@@ -111,7 +112,8 @@ async def test_a_task_finds_nothing_of_what_an_earlier_one_did_to_its_process():
         await tasks.pass_the_main_guard_in_threads.submit()
 
 
-@pytest.mark.parametrize("method", ["fork", "spawn", pytest.param("forkserver", marks=soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 async def test_pools_of_multiprocessing_keep_the_process_of_their_task_and_a_stray_process_does_not(method):
     async with app:
         kinds = "closed", "closed", "Pool", "Pool", "ProcessPoolExecutor", "ProcessPoolExecutor", "closed"

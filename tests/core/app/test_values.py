@@ -16,7 +16,7 @@ from converge.inspection import TaskSubmitter
 from tests.core.app import typed_values as values
 from tests.core.app.typed_values import LEAVES, generated, picture
 from tests.core.runtime.conftest import until
-from tests.thorough import examples
+from tests.thorough import THOROUGH
 
 
 def echo(app, hint, seen=None, name="echo"):
@@ -40,7 +40,7 @@ async def test_each_value_of_each_kind_arrives_as_an_argument_and_as_a_result():
                 assert picture(seen.pop()) == picture(result) == picture(value)
 
 
-@pytest.mark.parametrize("seed", range(examples(80) // 5))
+@pytest.mark.parametrize("seed", range(16 if THOROUGH else 1))
 async def test_a_generated_value_arrives_or_is_refused(seed):
     app, seen, chance, calls = App(MemoryStore()), [], random.Random(seed), []
     for at in range(50):

@@ -158,6 +158,7 @@ async def test_an_agent_that_keeps_failing_shows_and_so_does_one_that_is_well_ag
         await site.becomes("/health", 200)
 
 
+@pytest.mark.soak
 async def test_many_processes_have_one_endpoint(tmp_path: Path) -> None:
     async with running(tmp_path, "run.processes=2") as site:
         await site.becomes("/ready", 200, '"agents": 3')
@@ -168,6 +169,7 @@ async def test_many_processes_have_one_endpoint(tmp_path: Path) -> None:
         assert metric(text, "converge_processes") == 2
 
 
+@pytest.mark.soak
 async def test_a_task_is_counted_once_however_many_processes_there_are(tmp_path: Path) -> None:
     with SQLiteStore(tmp_path / "run.db") as store:
         tasks = TaskManager(store)
@@ -186,7 +188,9 @@ async def test_a_task_is_counted_once_however_many_processes_there_are(tmp_path:
         assert metric(text, 'converge_task_oldest_pending_seconds{kind="wait"}') > 0
 
 
-@pytest.mark.parametrize(("name", "problem"), [("SIGSTOP", "does not answer"), ("SIGKILL", "")])
+@pytest.mark.parametrize(
+    ("name", "problem"), [pytest.param("SIGSTOP", "does not answer", marks=pytest.mark.soak), ("SIGKILL", "")]
+)
 async def test_a_process_that_hangs_or_dies_is_not_well(tmp_path: Path, name: str, problem: str) -> None:
     number = signal.Signals[name]
     async with running(tmp_path, "run.processes=2") as site:

@@ -76,6 +76,7 @@ def config(folder: Path, agent: str) -> Config:
     return load_config(folder / "converge.toml")
 
 
+@pytest.mark.soak
 async def test_a_process_that_dies_again_and_again_does_not_end_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

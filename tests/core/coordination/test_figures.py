@@ -178,7 +178,14 @@ def submit(tasks, name, count, start=0, **fields):
     )
 
 
-@pytest.mark.parametrize("constraints", [{}, {"index": ["customer"]}, {"limits": [{"running": 1}]}])
+@pytest.mark.parametrize(
+    "constraints",
+    [
+        {},
+        pytest.param({"index": ["customer"]}, marks=pytest.mark.soak),
+        pytest.param({"limits": [{"running": 1}]}, marks=pytest.mark.soak),
+    ],
+)
 def test_a_search_finds_each_task_once_while_they_all_move(store, constraints):
     tasks, found = TaskManager(store), []
     submit(tasks, "export", 900, constraints=constraints)

@@ -19,7 +19,7 @@ from tests.core.coordination.pool_worker import AGENTS, opened
 
 WORKER = Path(__file__).with_name("pool_worker.py")
 PROCESSES = 4
-KINDS = pytest.mark.parametrize("kind", ["sqlite", "file"])
+KINDS = pytest.mark.parametrize("kind", ["sqlite", pytest.param("file", marks=pytest.mark.soak)])
 
 
 def run_all(what: str, kind: str, path: Path) -> list[Any]:

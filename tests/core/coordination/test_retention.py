@@ -98,6 +98,7 @@ class Forgetful(SQLiteStore):
     remembered_writes = 1_000
 
 
+@pytest.mark.soak
 def test_a_store_stays_as_small_as_its_retention_says(tmp_path: Path, clock: ManualClock) -> None:
     rounds, size = examples(80), 500
     with Forgetful(tmp_path / "s.db", durability="process") as store:

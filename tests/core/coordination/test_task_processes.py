@@ -85,6 +85,7 @@ def test_the_end_race_catches_a_store_that_reads_checks_and_puts(tmp_path: Path)
     assert any(max(map(len, end_race(tmp_path / f"{n}.db", "mutant", 120).values())) > 1 for n in range(5))
 
 
+@pytest.mark.soak
 def test_processes_that_join_and_vote_at_one_instant_lose_nobody(tmp_path: Path) -> None:
     with SQLiteStore(tmp_path / "s.db", durability="process") as store:
         PoolManager(store).create_pool({"id": "p"})

@@ -14,6 +14,7 @@ from converge.coordination.task_manager import TaskManager
 from converge.core.errors import VersionConflict
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.memory import MemoryStore
+from tests.thorough import THOROUGH
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -117,7 +118,7 @@ def winners(managers: list[TaskManager], rounds: int) -> list[int]:
 
 
 def test_report_fail_and_cancel_at_one_instant_have_one_winner(open_manager: Callable[[], TaskManager]) -> None:
-    assert set(winners([open_manager(), open_manager()], 300)) == {1}
+    assert set(winners([open_manager(), open_manager()], 300 if THOROUGH else 60)) == {1}
 
 
 def test_the_race_catches_a_store_that_reads_checks_and_puts() -> None:

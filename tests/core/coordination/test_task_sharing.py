@@ -75,6 +75,7 @@ def check(callers, order, crashes=None):
     assert not store.list("task-wanted:")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("order", ["abab", "abba"])
 def test_every_pair_of_callers_and_ends(order):
     for first, second in itertools.product(itertools.product(CALLERS, ENDS[:3]), repeat=2):

@@ -60,6 +60,7 @@ def encoded(y: int, sign: int = 0) -> bytes:
     return (y | sign << 255).to_bytes(32, "little")
 
 
+@pytest.mark.soak
 def test_the_small_order_list_is_the_whole_torsion_group() -> None:
     numbers, torsion = random.Random(1), set[Point]()
     while len(torsion) < 8:
@@ -503,6 +504,7 @@ identity.save(path)
 """
 
 
+@pytest.mark.soak
 def test_a_process_killed_while_saving_leaves_a_whole_key_file_or_none(tmp_path: Path) -> None:
     outcomes = []
     for last in range(1, 60, 3):  # the n-th line of key_file.py that runs is the last one

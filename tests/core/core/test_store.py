@@ -243,6 +243,7 @@ def unshrunk() -> Iterator[None]:
     settings.load_profile("converge")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("broken", [FoldsCase, FalseNo, ForgetsDeletions])
 def test_the_random_histories_catch_a_store_that_breaks_the_contract(broken: type[Store], unshrunk: None) -> None:
     with pytest.raises(AssertionError):

@@ -31,6 +31,7 @@ class ShortMemory(MemoryStore):
     remembered_deletions: ClassVar[int] = 3
 
 
+@pytest.mark.soak
 class TestMemoryStoreThatForgetsSoon(StoreContract):
     many_keys = 10
     random_histories = examples(30)

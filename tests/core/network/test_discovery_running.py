@@ -47,6 +47,7 @@ async def eventually(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.005)
 
 
+@pytest.mark.soak
 def test_the_agent_of_a_killed_process_is_gone_when_its_heartbeat_is_too_old(tmp_path: Path) -> None:
     path = str(tmp_path / "c.db")
     with SQLiteStore(path) as store:

@@ -73,6 +73,7 @@ def test_each_plugin_is_judged_on_its_own_and_the_host_lives_on(here: Site, mana
     assert not [module for module in sys.modules if module.startswith("dummy_")]
 
 
+@pytest.mark.soak
 def test_a_hanging_import_is_killed_with_what_it_started(
     here: Site, manager: PluginManager, monkeypatch: pytest.MonkeyPatch
 ) -> None:

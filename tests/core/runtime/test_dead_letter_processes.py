@@ -67,7 +67,8 @@ class Life:
         return self.lines
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in (2, 3))])
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", [1, 2, 3])
 def test_poison_is_a_dead_letter_once_and_all_else_is_handled_whenever_the_agent_is_killed(
     tmp_path: Path, seed: int
 ) -> None:

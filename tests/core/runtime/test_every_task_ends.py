@@ -25,7 +25,7 @@ from converge.runtime._inbox import loop_time
 from converge.runtime.loop import AgentRuntime
 from converge.runtime.node import Node
 from converge.testing.simulation import run_in_virtual_time
-from tests.thorough import examples
+from tests.thorough import THOROUGH
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -194,7 +194,7 @@ async def simulate(random: Random) -> None:
         await host.stop()
 
 
-@pytest.mark.parametrize("seed", range(examples(80)))
+@pytest.mark.parametrize("seed", range(80 if THOROUGH else 4))
 def test_every_task_ends_and_no_worker_stays_occupied(seed: int, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL)  # the logs of hundreds of failures take longer than the rest
     run_in_virtual_time(simulate(Random(seed)))

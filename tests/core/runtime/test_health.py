@@ -187,7 +187,13 @@ async def test_a_handler_of_a_decision_that_cancels_its_task_fails_alone(world: 
 
 
 @pytest.mark.parametrize(
-    ("method", "garbage"), [("receive", b"\xc1"), ("receive", None), ("receive_verified", 5), ("receive_verified", [1])]
+    ("method", "garbage"),
+    [
+        ("receive", b"\xc1"),
+        pytest.param("receive", None, marks=pytest.mark.soak),
+        pytest.param("receive_verified", 5, marks=pytest.mark.soak),
+        pytest.param("receive_verified", [1], marks=pytest.mark.soak),
+    ],
 )
 async def test_a_transport_that_receives_garbage_shows_and_a_message_mends_it(
     world: World, method: str, garbage: Any
@@ -213,7 +219,7 @@ async def test_a_transport_that_receives_garbage_shows_and_a_message_mends_it(
     assert agent.payloads == [[], [1]]
 
 
-@pytest.mark.parametrize("kind", [LocalTransport, Listened])
+@pytest.mark.parametrize("kind", [LocalTransport, pytest.param(Listened, marks=pytest.mark.soak)])
 async def test_a_transport_that_somebody_else_stopped_is_unhealthy_until_it_is_started_again(
     world: World, kind: type[LocalTransport]
 ) -> None:

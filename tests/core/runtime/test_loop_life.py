@@ -275,7 +275,9 @@ async def test_an_agent_that_on_tick_takes_offline_is_not_asked_any_more(world: 
 
 
 @pytest.mark.usefixtures("short_steps")
-@pytest.mark.parametrize("hangs", ["decide", "on_stop", "receive", "transport stop", "everything"])
+@pytest.mark.parametrize(
+    "hangs", ["decide", "on_stop", "receive", pytest.param("transport stop", marks=pytest.mark.soak), "everything"]
+)
 async def test_stop_returns_soon_whatever_ignores_being_cancelled(world: World, hangs: str) -> None:
     released, deciding = asyncio.Event(), asyncio.Event()
 

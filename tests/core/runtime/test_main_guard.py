@@ -102,7 +102,14 @@ def run_program(folder: Path, what: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.skipif(not can_isolate(), reason="elsewhere tools run in threads")
-@pytest.mark.parametrize("what", ["an agent", "an executor", "a program that catches all errors"])
+@pytest.mark.parametrize(
+    "what",
+    [
+        "an agent",
+        pytest.param("an executor", marks=pytest.mark.soak),
+        pytest.param("a program that catches all errors", marks=pytest.mark.soak),
+    ],
+)
 def test_a_tool_of_a_program_that_starts_itself_on_import_fails_and_says_what_to_write(
     tmp_path: Path, what: str
 ) -> None:
@@ -110,11 +117,13 @@ def test_a_tool_of_a_program_that_starts_itself_on_import_fails_and_says_what_to
     assert line.startswith("failed MissingMainGuard: put the lines that start the program under `if __name__ ==")
 
 
+@pytest.mark.soak
 @pytest.mark.skipif(not can_isolate(), reason="elsewhere tools run in threads")
 def test_a_thread_that_the_import_has_left_running_starts_no_agents(tmp_path: Path) -> None:
     run_program(tmp_path, "a thread")
 
 
+@pytest.mark.soak
 def test_a_program_that_multiprocessing_imports_starts_no_agents(tmp_path: Path) -> None:
     done = run_program(tmp_path, "multiprocessing")
     assert done.stdout == "exit code 1\n"

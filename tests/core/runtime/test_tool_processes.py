@@ -154,6 +154,7 @@ async def test_a_tool_that_takes_all_memory_costs_its_own_process(call: Caller) 
     assert (outcome.status, str(outcome.error).split(":")[0]) == ("failed", "MemoryError")
 
 
+@pytest.mark.soak
 async def test_the_effects_of_a_tool_end_with_its_time(call: Caller, tmp_path: Path) -> None:
     caller = Caller(tool_timeout_sec=0.3)
     assert (await caller("late", mark=str(tmp_path / "mark"))).status == "failed"
@@ -163,7 +164,7 @@ async def test_the_effects_of_a_tool_end_with_its_time(call: Caller, tmp_path: P
 
 
 @pytest.mark.parametrize("wait", [True, False], ids=["and waits", "and returns"])
-@pytest.mark.parametrize("kind", ["child", "escaped child", "daemon"])
+@pytest.mark.parametrize("kind", ["child", pytest.param("escaped child", marks=pytest.mark.soak), "daemon"])
 async def test_what_a_tool_starts_ends_with_its_call(
     call: Caller, backend: str, tmp_path: Path, kind: str, wait: bool
 ) -> None:
@@ -178,6 +179,7 @@ async def test_what_a_tool_starts_ends_with_its_call(
     await only_idle_workers(1)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("backend", ["fork"], indirect=True)
 async def test_processes_that_fork_others_in_sessions_of_their_own_are_all_ended(call: Caller) -> None:
     assert (await call("bomb", count=20)).status == "failed"
@@ -185,6 +187,7 @@ async def test_processes_that_fork_others_in_sessions_of_their_own_are_all_ended
     assert (await call("who")).status == "done"
 
 
+@pytest.mark.soak
 async def test_forty_hung_calls_keep_no_later_one_from_running(call: Caller) -> None:
     hung = [asyncio.create_task(call("hang_for_good")) for _ in range(40)]
     outcomes = await asyncio.gather(*hung, call("who"))
@@ -399,6 +402,7 @@ def test_outside_of_a_call_there_is_none() -> None:
         current_call()
 
 
+@pytest.mark.soak
 @both_backends
 async def test_the_clock_of_a_call_starts_when_its_tool_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "slow_to_import.py").write_text(

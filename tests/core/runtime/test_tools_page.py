@@ -39,6 +39,7 @@ def test_the_tools_on_the_page_can_be_called() -> None:
         assert made["pay"].run({"account": "a", "amount": 3}).endswith("Idempotency-Key: t:1:2")  # type: ignore[attr-defined]  # as above
 
 
+@pytest.mark.soak
 def test_the_contract_on_the_page_passes_for_the_tool_on_the_page(tmp_path: Path) -> None:
     count, _, contract = BLOCKS
     (tmp_path / "acme_words.py").write_text(count)

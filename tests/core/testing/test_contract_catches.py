@@ -19,10 +19,8 @@ from tests.core.testing import broken_stores as broken
 from tests.thorough import THOROUGH
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
     from pathlib import Path
-
-    from _pytest.mark.structures import ParameterSet
 
     from converge.core.store import Store
 
@@ -102,15 +100,8 @@ MISTAKES: list[tuple[Callable[[Path], Store], str, str]] = [
 """A mistake, the test that finds it, and a part of what that says."""
 
 
-def cases() -> Iterator[ParameterSet]:
-    """For each test of the contract one mistake in `make test`, the others in the soak."""
-    tests = set[str]()
-    for mistake, test, text in MISTAKES:
-        yield pytest.param(mistake, test, text, marks=[pytest.mark.soak] if test in tests else [])
-        tests.add(test)
-
-
-@pytest.mark.parametrize(("store", "test", "text"), [*cases()])
+@pytest.mark.soak
+@pytest.mark.parametrize(("store", "test", "text"), MISTAKES)
 def test_a_mistake_is_found(store: Callable[[Path], Store], test: str, text: str, tmp_path: Path) -> None:
     waits = store in (broken.LeavesItsLock, broken.KeepsWhatItHasRead, broken.TellsOfItsLockFile)
     contract = Impatient() if waits else StoreContract()
@@ -118,13 +109,12 @@ def test_a_mistake_is_found(store: Callable[[Path], Store], test: str, text: str
         run(contract, f"test_{test}", partial(store, tmp_path / "s"))
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("store", "test"),
     [
         (broken.ChecksThenPuts, "put_if_absent_has_one_winner_among_processes"),
-        pytest.param(  # the default of the base class
-            broken.FourMethods, "put_if_absent_has_one_winner_among_processes", marks=pytest.mark.soak
-        ),
+        (broken.FourMethods, "put_if_absent_has_one_winner_among_processes"),  # the default of the base class
         (broken.ChecksThenPuts, "threads_on_several_objects_have_one_winner"),
         (broken.ChecksThenSwaps, "no_increment_is_lost_and_no_version_given_twice_among_processes"),
         (broken.ChecksThenDeletes, "delete_unchanged_and_compare_and_set_have_one_winner"),
@@ -254,6 +244,7 @@ def test_an_opener_that_cannot_be_imported_says_where_to_put_the_store(
         children.start("serve").hear()
 
 
+@pytest.mark.soak
 def test_a_process_that_is_blocked_and_one_that_fails_are_told_apart(tmp_path: Path) -> None:
     opener = partial(broken.Sound, tmp_path / "s")
     with Children(opener, patience=1.0) as children:
@@ -309,6 +300,7 @@ class TestWithoutAnything(StoreContract):
 """
 
 
+@pytest.mark.soak
 def test_what_is_left_out_shows_with_its_reason_and_what_is_missing_as_an_error(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(SUITE)
     ran = pytester.runpytest_subprocess(

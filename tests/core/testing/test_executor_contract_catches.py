@@ -267,6 +267,7 @@ class Impatient(ExecutorContract):
     patience = 1.0
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("executor", "test"), MISTAKES)
 def test_a_mistake_is_found(executor: type[Sound], test: str) -> None:
     contract = Impatient() if executor is IgnoresThatItIsCancelled else ExecutorContract()
@@ -274,6 +275,7 @@ def test_a_mistake_is_found(executor: type[Sound], test: str) -> None:
         getattr(contract, f"test_{test}")(executor)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("test", sorted({test for _, test in MISTAKES}))
 def test_a_sound_executor_passes_the_same_tests(test: str) -> None:
     getattr(ExecutorContract(), f"test_{test}")(Sound)

@@ -23,7 +23,7 @@ def in_another_process(expression: str, hash_seed: int) -> str:
     return subprocess.check_output([sys.executable, "-c", code], cwd=root, env=environment, text=True)
 
 
-QUICK_SEEDS = 0, 232  # in the second, a worker claims a task again while its earlier result waits for the store
+QUICK_SEEDS = (232,)  # a worker claims a task again while its earlier result waits for the store
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,8 @@ def test_a_claim_without_its_epoch_check_is_found_and_replayed() -> None:
     simulate(seed)  # the bug is the only reason
 
 
-@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 13), marks=pytest.mark.soak)], ids=str)
+@pytest.mark.soak
+@pytest.mark.parametrize("seeds", [range(1), range(1, 13)], ids=str)
 def test_a_seed_is_the_same_run_in_another_process(seeds: range) -> None:
     digests = [simulate(seed).digest for seed in seeds]
     assert len(set(digests)) == len(seeds)

@@ -66,6 +66,7 @@ def test_a_mistake_is_found(kind: type[Tool], test: str) -> None:
         getattr(Contract(), f"test_{test}")(kind())
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("test", sorted({test for _, test in MISTAKES}))
 @pytest.mark.parametrize("contract", [Contract, WithoutResults])
 def test_a_sound_tool_passes_the_same_tests(contract: type[ToolContract], test: str) -> None:

@@ -34,6 +34,7 @@ def test_the_tests_on_the_page_pass_and_skip_what_is_declared(package: Path) -> 
     assert sum(counted.values()) > 60, "all tests of the contract"
 
 
+@pytest.mark.soak
 def test_the_store_on_the_page_is_a_plugin(package: Path) -> None:
     listed = json.loads(run(package, "-m", "converge.cli", "plugins", "check", "--kind", "store", "--json"))
     found = {plugin["name"]: plugin["status"] for plugin in listed if plugin["distribution"] == "acme-shelf"}

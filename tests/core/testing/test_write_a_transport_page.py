@@ -27,6 +27,7 @@ def test_the_page_has_each_file_that_it_lists() -> None:
     assert set(PAGE.files) == PAGE.listed
 
 
+@pytest.mark.soak
 def test_the_tests_on_the_page_pass_and_skip_what_is_declared(package: Path) -> None:
     said = run(package, "-m", "pytest", "-q", "-rs", "-p", "no:cacheprovider", "-p", "no:asyncio", "tests")
     assert set(re.findall(r"SKIPPED .*: (the .*)", said)) == {"the transport declares delivery = 'at most once'"}

@@ -265,6 +265,7 @@ def test_threads_analyse_warning_sources_side_by_side() -> None:
     assert found == [figures(data)] * 64
 
 
+@pytest.mark.soak
 def test_the_whole_standard_library_is_analysed_without_an_exception() -> None:
     share = 1 if THOROUGH else 10
     files = corpus.find("stdlib")[::share]

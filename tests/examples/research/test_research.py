@@ -50,6 +50,7 @@ def test_a_scripted_run_publishes_an_answer_whose_sources_are_there(copy: Path) 
     assert (again.returncode, again.stdout) == (0, "the answer is in answer.md\n"), "all of it is done already"
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("instead", "of", "said"),
     [

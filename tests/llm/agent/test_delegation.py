@@ -112,7 +112,7 @@ def task_of(request):
 def combinations():
     """Yield each kind with each budget and event. `make test` has a few, with each value at least once."""
     for number, each in enumerate(product(KINDS, [None, 3, 2, 1], ["", "stop", "cancel"])):
-        yield pytest.param(*each, marks=() if number % 7 == 1 else pytest.mark.soak)
+        yield pytest.param(*each, marks=() if number % 14 == 0 else pytest.mark.soak)
 
 
 @pytest.mark.parametrize(("kind", "requests", "event"), [*combinations()])

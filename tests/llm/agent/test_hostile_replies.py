@@ -42,8 +42,8 @@ async def test_no_reply_of_the_corpus_leads_to_a_decision_or_an_exception(kind: 
         assert one.counts.values["decide_errors"] == 0, repr(reply)[:200]
 
 
-@pytest.mark.parametrize("kind", [Model, TextModel])
-@pytest.mark.parametrize("result", [None, dict[str, int]], ids=["any", "typed"])
+@pytest.mark.parametrize("kind", [Model, pytest.param(TextModel, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("result", [pytest.param(None, marks=pytest.mark.soak), dict[str, int]], ids=["any", "typed"])
 async def test_a_task_gets_a_result_or_a_reason_whatever_is_replied(kind: Any, result: Any) -> None:
     for reply in unusable():
         one = agent(kind(*[reply] * 5), result=result)

@@ -329,7 +329,10 @@ class Large:
 
 
 @pytest.mark.parametrize("kind", [Model, TextModel])
-@pytest.mark.parametrize("most", [28 * 1024, 32 * 1024, 100 * 1024])
+@pytest.mark.parametrize(
+    "most",
+    [28 * 1024, pytest.param(32 * 1024, marks=pytest.mark.soak), pytest.param(100 * 1024, marks=pytest.mark.soak)],
+)
 async def test_a_prompt_stays_within_its_limit_however_large_its_parts(kind: Any, most: int) -> None:
     model = kind()
     tools = [Large(number) for number in range(100)]

@@ -105,7 +105,11 @@ async def test_live_replicas_add_to_one_history_and_one_record(machine, store, s
 
 @pytest.mark.parametrize(
     "budget",
-    [Budget(requests=5), Budget(tokens=500), Budget(money=0.00045, input_price=1.0)],
+    [
+        Budget(requests=5),
+        pytest.param(Budget(tokens=500), marks=pytest.mark.soak),
+        pytest.param(Budget(money=0.00045, input_price=1.0), marks=pytest.mark.soak),
+    ],
     ids=["requests", "tokens", "money"],
 )
 async def test_live_replicas_spend_from_one_budget(machine, store, budget):

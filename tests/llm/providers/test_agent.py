@@ -42,7 +42,11 @@ class Kept:
 
 @pytest.mark.parametrize(
     ("provider_class", "name"),
-    [(OpenAIProvider, "openai"), (AnthropicProvider, "anthropic"), (MistralProvider, "mistral")],
+    [
+        (OpenAIProvider, "openai"),
+        pytest.param(AnthropicProvider, "anthropic", marks=pytest.mark.soak),
+        pytest.param(MistralProvider, "mistral", marks=pytest.mark.soak),
+    ],
 )
 async def test_it_does_a_task_with_a_tool_and_reports_a_typed_result(provider_class: Any, name: str) -> None:
     kept, tasks = Kept(), TaskManager()

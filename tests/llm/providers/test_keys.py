@@ -127,6 +127,7 @@ def test_a_missing_library_says_what_to_install(
         provider_class("sk-0123")
 
 
+@pytest.mark.soak
 def test_no_library_of_a_vendor_is_imported_unless_its_provider_is_made() -> None:
     script = """
 import sys

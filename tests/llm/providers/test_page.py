@@ -35,6 +35,7 @@ class TestEcho(LLMProviderContract):
         return class_of_the_page("Echo")()
 
 
+@pytest.mark.soak
 class TestOllama(LLMProviderContract):
     finishes = frozenset({"length"})
 

@@ -91,7 +91,7 @@ async def reply_of(provider, stream):
     return [piece async for piece in provider.stream([HELLO])][-1] if stream else await provider.complete([HELLO])
 
 
-@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("stream", [False, pytest.param(True, marks=pytest.mark.soak)])
 @pytest.mark.parametrize(
     ("api", "whole"),
     [

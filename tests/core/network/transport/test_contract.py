@@ -54,6 +54,7 @@ class TestOnFiles(StoreTransportContract):
     kind = "file"
 
 
+@pytest.mark.soak
 class TestInMemory(StoreTransportContract):
     kind = "memory"
     crosses_processes = False

@@ -30,7 +30,7 @@ def output(process: subprocess.Popen[str]) -> list[str]:
     return out.splitlines()
 
 
-@pytest.fixture(params=["sqlite", "file"])
+@pytest.fixture(params=["sqlite", pytest.param("file", marks=pytest.mark.soak)])
 def kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
