@@ -174,8 +174,9 @@ def _scan() -> Iterator[PluginInfo]:
         try:
             found = distribution(name)
             version = found.version or "unknown"
+            written_name = found.name  # each read parses the metadata again
             plugins = [
-                PluginInfo(kinds[entry.group], entry.name, found.name, version, entry.value)
+                PluginInfo(kinds[entry.group], entry.name, written_name, version, entry.value)
                 for entry in found.entry_points
                 if entry.group in kinds
             ]
