@@ -123,3 +123,47 @@ async def test_a_parent_that_has_not_run_its_undo_resumes_the_subtask(shop):
     shop.retry()
     await shop.finish()
     assert (shop.world.effects, len(shop.world.keys_of("child"))) == ("child child", 1)
+
+
+CANCELLED = """
+  try:
+-     await pay()
+-     await mail()
+{}
+      await receive("go")
+  except asyncio.CancelledError:
+      await refund()
+      raise
+  return 1
+"""
+
+
+@cases("new", {"moved": "+     await mail()\n+     await pay()", "removed": "+     await pay()"})
+@virtual
+async def test_old_code_retries_a_task_whose_calls_new_code_has_undone(shop, new):
+    text = CANCELLED.format(new)
+    shop.start(text)
+    await shop.work()
+    shop.deploy(program(text, is_new=True))
+    shop.handle.cancel()
+    await shop.work(15)
+    shop.deploy(program(text))
+    shop.retry()
+    await shop.finish()
+    assert shop.world.effects == "pay mail refund pay"
+
+
+@cases(
+    ("seconds", "effects"),
+    {"before the retry": (1, "pay ship refund"), "during the retry": (150, "pay ship refund pay ship refund")},
+)
+@virtual
+async def test_a_cancel_does_not_undo_again_what_a_failed_attempt_has_undone(shop, seconds, effects):
+    shop.world.failures["ship"] = 1
+    body = "try:\n    await pay(); await ship(); await receive('never')\nfinally: await refund()"
+    shop.start(body, "retries=1, backoff=100")
+    await shop.work(seconds)
+    shop.handle.cancel()
+    await shop.work(15)
+    assert shop.world.effects == effects
+    assert not shop.tasks.open_among(shop.tasks.find_ids(""))

@@ -132,6 +132,11 @@ class Failures:
                 changes[slot] = {"undone": True, **_LOOSE, **_NO_FACTS}
             elif at in reactions and slot in entries:
                 changes[slot] |= _NO_FACTS
+        if undone:  # the code that has recorded a call may run the retry too, and redo an undone one before it
+            sites = {each.call.site.id for each in begun if each.call.site is not None}
+            for slot, entry in entries.items():
+                if "site" in entry and entry["site"] not in sites and not entry.keys() & {"undoes", "undone"}:
+                    changes[slot] = changes.get(slot, {}) | {"loose": True}
         if unsure:
             names = ", ".join(unsure)
             text = (

@@ -48,7 +48,7 @@ _LINGER_PER_CALL_SEC = 0.001  # about ten times what replaying it costs
 _IDLE_DIVERGED_SEC, _BUSY_DIVERGED_SEC = 3.0, 60.0
 _DRAIN_SEC = 30.0  # for the steps that still run when the body has ended
 _CLEANUP_SEC = 5.0
-_FAILED = MARK + "failed"
+_UNDONE = MARK + "undone"  # an attempt has undone its calls; `is_latest` until the next one begins
 _log = logging.getLogger(__name__)
 
 
@@ -70,8 +70,11 @@ class Run:
         """Return the result of `work`. Raises `Parked` if it has to wait, and `GiveUp` if it cannot be replayed."""
         writer = self._writer
         await writer.open()
-        if _FAILED in writer.log.marks:
-            await self._repeat_lost_failure(writer.log.marks[_FAILED])
+        if (undone := writer.log.marks.get(_UNDONE)) is not None and undone["is_latest"]:
+            if "cleans_up" not in self._attempt.task.constraints:
+                await self._begin_after(undone)
+            elif undone["is_complete"]:  # a cleanup would undo it all again, under new keys
+                return None
         replay = self._replay = Replay(self._attempt, writer, self._project, self._is_draining)
         writer.on_error, self._has_begun = replay.fail, True
         if replay.cleanup is not None and replay.cleanup.done_mark in writer.log.marks:
@@ -207,23 +210,29 @@ class Run:
             error = _give_up(reason_of(error), error)
         elif was_hidden and not isinstance(error, GiveUp | Retry):  # this retry has only finished its handler
             error = Retry()
-        if not isinstance(error, Retry) and any(each.get("undone") for each in changes.values()):
-            is_final = isinstance(error, GiveUp)
-            reason = str(error) if is_final else reason_of(error)
-            failed = {"try": await self._try(), "reason": reason, "types": types_of(error), "final": is_final}
-            changes = {_FAILED: failed} | changes
+        if any(each.get("undone") for each in changes.values()):
+            has_failed_handler = any(each.get("undoes") or each.get("hidden") for each in (*escaped, *changes.values()))
+            changes[_UNDONE] = {
+                "is_latest": True,
+                "is_complete": was_hidden or not has_failed_handler,
+                "try": None if isinstance(error, Retry) else await self._try(),
+                "reason": str(error) if isinstance(error, GiveUp) else reason_of(error),
+                "types": types_of(error),
+                "final": isinstance(error, GiveUp),
+            }
         self._record(changes)
         raise error
 
-    async def _repeat_lost_failure(self, failed: Entry) -> None:
-        """Raise the error of an attempt that undid its calls, and died before the store had its failure.
+    async def _begin_after(self, undone: Entry) -> None:
+        """Follow an attempt that undid its calls. If it died before the store had its failure, raise that again.
 
-        Its journal is ready for a retry, which nobody has granted: the body would make those calls again.
+        Its journal is ready for a retry, which nobody has granted then: the body would make those calls again.
         """
-        if failed["try"] == await self._try():
-            if failed["final"]:
-                raise with_types(GiveUp(failed["reason"]), failed["types"])
-            raise with_types(StepFailed(self._attempt.task.id, TaskState.FAILED, failed["reason"]), failed["types"])
+        if undone["try"] == await self._try():
+            reason = undone["reason"]
+            error = GiveUp(reason) if undone["final"] else StepFailed(self._attempt.task.id, TaskState.FAILED, reason)
+            raise with_types(error, undone["types"])
+        self._writer.note(_UNDONE, {"is_latest": False})
 
     async def _try(self) -> list[object]:
         """Return the id of the task and the number of its failures so far."""
