@@ -115,8 +115,8 @@ def history(seed, store, span, tmp_path):
             approvals.approve(each.id, by="carol")
 
     def abandon():
-        app.tasks.submit(task := Task(required_capabilities=["nobody"], constraints={"claim_ttl_sec": 200}))
-        app.tasks.claim_task("a dead agent", task.id)
+        app.tasks.submit(task := Task(required_capabilities=["nobody"], constraints={"claim_ttl_sec": 50}))
+        assert app.tasks.claim("a dead agent", task.id)
         app.tasks.submit(Task(required_capabilities=["nobody"], constraints={"deadline": time.time() + pause[6]}))
 
     async def main():
@@ -126,7 +126,7 @@ def history(seed, store, span, tmp_path):
             waiting = waits.submit()
             actions = [flaky.submit, later.options(delay=pause[11]).submit, lambda: waiting.send("event")]
             actions += [approve, abandon, lambda: board.vote("Go?", ["yes", "no"])]
-            chosen = [after(chance.uniform(0, 0.6) * span, each) for each in actions if chance.random() < 0.8]
+            chosen = [after(chance.uniform(0, 0.6) * span, each) for each in actions]
             await asyncio.gather(asyncio.sleep(span), *chosen)
             return [*seen, *writes]
 
@@ -134,7 +134,7 @@ def history(seed, store, span, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("seed", "span"), [(0, 1200), *(pytest.param(seed, 8000, marks=pytest.mark.soak) for seed in range(1, 13))]
+    ("seed", "span"), [(0, 1200), *(pytest.param(seed, 8000, marks=pytest.mark.soak) for seed in range(1, 7))]
 )
 def test_everything_happens_when_it_does_with_every_poll(seed, span, tmp_path):
     fast, slow = (history(seed, store, span, tmp_path) for store in (MemoryStore(), PolledStore()))

@@ -240,6 +240,7 @@ def replaced(module: object, name: str, virtual: Callable[..., object]) -> Itera
     thread: int | None = threading.get_ident()
 
     def either(*args: object, **options: object) -> object:
+        __tracebackhide__ = True
         return (virtual if threading.get_ident() == thread else real)(*args, **options)
 
     setattr(module, name, either)
