@@ -167,3 +167,20 @@ async def test_a_cancel_does_not_undo_again_what_a_failed_attempt_has_undone(sho
     await shop.work(15)
     assert shop.world.effects == effects
     assert not shop.tasks.open_among(shop.tasks.find_ids(""))
+
+
+@virtual
+async def test_the_cleanup_of_a_retry_that_was_undoing_a_failure_completes(shop):
+    shop.world.seconds = {"ship": 100}
+    shop.start("try:\n    await pay(); await ship()\nfinally: await refund()")
+    await shop.work()
+    shop.handle.cancel()
+    await shop.work(15)
+    shop.world.seconds, shop.world.failures["ship"] = {"refund": 100}, 1
+    shop.retry()
+    await shop.crash()
+    shop.world.seconds.clear()
+    shop.handle.cancel()
+    await shop.work(15)
+    assert shop.tasks.get_task(f"{shop.task_id}~cleanup").state.value == "completed"
+    assert len(shop.world.keys_of("refund")) == 2

@@ -244,7 +244,7 @@ class Run:
         error = None if replay.main.cancelled() else replay.main.exception()
         failed = [] if error is None else [slot for slot in replay.failures.escaped(error) if cleanup.is_owed(slot)]
         is_cut_short = replay.facts.next_call() is not None  # the replay has failed before the place of the cancel
-        was_cancelled = CANCEL in self._writer.log.marks
+        was_cancelled = self._writer.log.marks.get(CANCEL, {}).get("seen")  # an earlier cleanup leaves the mark empty
         if error is not None and _restart_in(error) is None and (failed or is_cut_short or was_cancelled):
             self._record({slot: {"again": True} for slot in failed if replay.has_failed(slot)})
             raise error
