@@ -184,3 +184,38 @@ async def test_the_cleanup_of_a_retry_that_was_undoing_a_failure_completes(shop)
     await shop.work(15)
     assert shop.tasks.get_task(f"{shop.task_id}~cleanup").state.value == "completed"
     assert len(shop.world.keys_of("refund")) == 2
+
+
+@cases(
+    ("body", "effects"),
+    {
+        "steps": ("await pay(); await ship()", "pay ship refund pay"),
+        "the undone step is the last": ("await pay()", "pay refund pay"),
+        "branches": ("await gather(pay(), ship())", "pay ship refund pay"),
+        "a subtask that is not awaited": (
+            "await pay(); await ship(); child.submit()",
+            "pay ship child refund pay child",
+        ),
+    },
+)
+@virtual
+async def test_a_task_that_is_cancelled_after_its_last_step_is_cleaned_up(shop, body, effects):
+    shop.world.seconds["pay"] = 2
+    shop.start(f"try: {body}\nexcept asyncio.CancelledError:\n    await refund()\n    raise\nreturn 1")
+    async with shop.module.app.workers():
+        await asyncio.sleep(1)
+        running = {each: shop.store.get(each) for each in shop.store.list()}
+        await shop.handle
+        await asyncio.sleep(1)
+    journal = {each: shop.store.get(each) for each in shop.store.list("journal:")}
+    shop.store = MemoryStore()
+    shop.store.put_many(running | journal)
+    shop.deploy(shop.file.read_text())
+    shop.handle.cancel()
+    await shop.work(15)
+    assert shop.tasks.get_task(f"{shop.task_id}~cleanup").state.value == "completed"
+    assert shop.world.labels[-1] == "refund"
+    shop.retry()
+    await shop.finish()
+    assert shop.world.effects == effects
+    assert len(shop.world.keys_of("pay")) == 2

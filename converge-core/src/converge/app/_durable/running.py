@@ -13,6 +13,7 @@ from attrs import evolve
 
 from converge.app._durable.body import Wait, this_task
 from converge.app._durable.branches import follow_branches
+from converge.app._durable.facts import MADE, SEEN
 from converge.app._durable.identity import Call, divergence
 from converge.app._durable.idleness import branches_of
 from converge.app._durable.order import CANCEL
@@ -244,14 +245,30 @@ class Run:
         error = None if replay.main.cancelled() else replay.main.exception()
         failed = [] if error is None else [slot for slot in replay.failures.escaped(error) if cleanup.is_owed(slot)]
         is_cut_short = replay.facts.next_call() is not None  # the replay has failed before the place of the cancel
-        was_cancelled = self._writer.log.marks.get(CANCEL, {}).get("seen")  # an earlier cleanup leaves the mark empty
+        was_cancelled = self._writer.log.marks.get(CANCEL, {}).get(SEEN)  # an earlier cleanup leaves the mark empty
         if error is not None and _restart_in(error) is None and (failed or is_cut_short or was_cancelled):
             self._record({slot: {"again": True} for slot in failed if replay.has_failed(slot)})
             raise error
+        if error is None and not was_cancelled and not cleanup.has_cancelled.is_set():
+            self._cancel_at_last_result()
         changes: dict[str, Entry] = {}
         with suppress(GiveUp):  # a retry is refused when it leaves out the undo
             changes = replay.failures.after_cleanup(cleanup.reactions)
         self._record(changes | {CANCEL: {"seen": None}, cleanup.done_mark: {}})
+
+    def _cancel_at_last_result(self) -> None:
+        """Have a body that has returned replayed once more, with the cancel in the place of the last result it saw.
+
+        The task was cancelled between that result and its own, so its `except CancelledError` is still to run.
+        """
+        log = self._writer.log
+        last = max((each[SEEN] for each in log.calls.values() if each.get(SEEN) and "ended_at" in each), default=None)
+        if last is not None:
+            for slot, entry in [*log.calls.items(), *log.marks.items()]:
+                if later := [what for what in (MADE, SEEN) if entry.get(what) and entry[what] >= last]:
+                    self._writer.note(slot, dict.fromkeys(later))
+            self._writer.add(CANCEL, {SEEN: last, "kind": "cancel", "branch": ""})
+            raise Retry
 
     def _record(self, changes: Mapping[str, Entry]) -> None:
         for slot, fields in changes.items():
