@@ -99,6 +99,11 @@ async def test_a_subtask_on_a_shared_store_needs_a_worker(tmp_path, monkeypatch)
     assert [task.state for task in own.app.tasks.list_tasks()] == [TaskState.CANCELLED]
     async with elsewhere.app.workers():
         assert await own.order("slow subtask") == 1
+    monkeypatch.delenv("PYTEST_CURRENT_TEST")  # a program on a store in use waits for the end of a deploy
+    call = asyncio.create_task(own.order("subtask"))
+    assert not (await asyncio.wait([call], timeout=0.3))[0]
+    async with elsewhere.app.workers():
+        assert await call == 1
 
 
 def test_a_direct_call_is_still_a_coroutine_that_checks_its_arguments_at_once():

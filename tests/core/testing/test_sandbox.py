@@ -239,7 +239,7 @@ def test_compensation_survives_each_crash(converge_sandbox):
         async with app:
             with pytest.raises(TaskFailed, match="melted"):
                 await order.submit("ice")
-        assert [*ledger.values()] in ([5, -5], [5, -5, 5, -5])  # a failure that is lost is tried again
+        assert [*ledger.values()] == [5, -5]
 
     assert "order crashed after the step 'refund', before its record" in converge_sandbox.crash_at_every_step(scenario)
 
