@@ -18,7 +18,7 @@ from converge.application import named_store
 from converge.cli.main import cli
 from converge.network.nodes import NodeDirectory
 from tests.e2e.together.machines import BUILDS, Machine
-from tests.e2e.together.oracle import Books
+from tests.e2e.together.oracle import OPEN, Books
 
 TENANTS = ("acme", "bolt", "core")
 PRICES = (20, 50, 80, 150, 200, 300, 900)
@@ -240,8 +240,9 @@ class Storm(ExitStack):
             raise
 
     def open_tasks(self):
-        tasks = [task for state in ("--waiting", "--running") for task in self.read("tasks", state, "--all")]
-        return [task for task in tasks if task["objective"] != "take_stock"]
+        """Read them all at one moment: a task that moves could slip between a list of waiting and of running ones."""
+        tasks = [task for _, task, _ in self.store.changes(0, "task:")[1] if task]
+        return [task for task in tasks if task["state"] in OPEN and task["objective"] != "take_stock"]
 
     def read(self, *arguments):
         return json.loads(self.converge(*arguments, "--json"))
