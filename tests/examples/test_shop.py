@@ -11,7 +11,7 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from converge.cli.main import cli
-from tests.e2e.conftest import wait_for
+from tests.dashboard.browser import wait_until
 
 BROKEN_WAREHOUSE = """
 working = request
@@ -42,14 +42,14 @@ def test_orders_are_delivered_refused_or_refunded_and_a_voucher_waits_for_approv
 
     with subprocess.Popen([sys.executable, "-m", "converge.cli", "run", "shop.py"]) as run:
         try:
-            wait_for(lambda: "desk" in converge("agents").stdout and (folder / "shop.db").exists(), "the run")
+            wait_until(lambda: "desk" in converge("agents").stdout and (folder / "shop.db").exists())
             courier = json.loads(order(1, 300).stdout)
             assert [order(2, 900).exit_code, order(3, 50).exit_code] == [1, 1]
             converge("submit", "complain", '{"number": 1, "text": "It is broken."}')
-            wait_for(lambda: "give_voucher" in converge("approvals", "list").stdout, "the request")
+            wait_until(lambda: "give_voucher" in converge("approvals", "list").stdout)
             assert "voucher" not in effects(1)
             converge("approvals", "approve", json.loads(converge("approvals", "list", "--json").stdout)[0]["id"])
-            wait_for(lambda: {"voucher", "receipt"} <= effects(1).keys(), "the voucher and the receipt")
+            wait_until(lambda: {"voucher", "receipt"} <= effects(1).keys())
         finally:
             run.kill()
     sold = {"decision": "accept", "charge": 300, "pack": "acme", "ship": courier, "receipt": courier, "voucher": None}
