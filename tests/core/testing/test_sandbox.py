@@ -212,6 +212,46 @@ def test_only_the_tests_that_ask_for_it_change_their_store(tmp_path, plugins):
     assert "4 passed, 1 xfailed" in ended.stdout, ended.stdout + ended.stderr
 
 
+WIDE_FIXTURE = """
+import pytest
+from converge.app import App
+
+app = App("sqlite:real.db")
+
+@app.task
+async def add() -> None: ...
+
+@pytest.fixture(scope="module")
+def seeded():
+    add.submit()
+
+def test_it(seeded, converge_sandbox): ...
+"""
+
+
+def test_a_fixture_of_a_wider_scope_cannot_submit_to_the_real_store(tmp_path):
+    (tmp_path / "test_wide.py").write_text(WIDE_FIXTURE)
+    command = [sys.executable, "-m", "pytest", "-q", "-pconverge.testing._pytest_plugin", "--disable-plugin-autoload"]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert "the fixture seeded submits tasks" in ended.stdout, ended.stdout + ended.stderr
+    assert not (tmp_path / "real.db").exists()
+
+
+@pytest.mark.parametrize(("skips", "runs"), [(False, 3), (True, 0)])
+async def test_schedules_can_be_skipped(converge_sandbox, skips, runs):
+    own, times = App(), []
+
+    @own.every("@daily")
+    async def tick() -> None:
+        times.append(1)
+
+    if skips:
+        converge_sandbox.skip_schedules()
+    async with own:
+        await asyncio.sleep(3 * 86_400)
+    assert len(times) == runs
+
+
 # -- crashes
 
 

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from converge.testing._sandbox import Sandbox
 
 _NAME = "converge_sandbox"
+_IS_WANTED = pytest.StashKey[bool]()
 _ASYNC_TEST = pytest.StashKey[Any]()
 
 
@@ -31,12 +32,30 @@ def converge_sandbox(request: pytest.FixtureRequest) -> Iterator[Sandbox]:
         yield sandbox
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_fixture_setup(fixturedef: pytest.FixtureDef[object], request: pytest.FixtureRequest) -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_setup(item: pytest.Item) -> Generator[None, None, None]:
+    """Note whether the fixtures that are set up next are for a test with the sandbox."""
+    item.config.stash[_IS_WANTED] = _NAME in getattr(item, "fixturenames", ())
+    try:
+        return (yield)
+    finally:
+        item.config.stash[_IS_WANTED] = False
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_fixture_setup(
+    fixturedef: pytest.FixtureDef[object], request: pytest.FixtureRequest
+) -> Generator[None, object, object]:
     """Set the sandbox up first, so that no other fixture of the test writes to the real store."""
-    is_wanted = fixturedef.scope == "function" and _NAME in getattr(request.node, "fixturenames", ())
-    if is_wanted and fixturedef.argname != _NAME:
+    if not request.config.stash.get(_IS_WANTED, False) or fixturedef.argname == _NAME:
+        return (yield)
+    if fixturedef.scope == "function":
         request.getfixturevalue(_NAME)
+        return (yield)
+    from converge.testing._sandbox import Sandbox
+
+    with Sandbox()._refusing_tasks(fixturedef.argname):
+        return (yield)
 
 
 @pytest.hookimpl(wrapper=True, trylast=True)

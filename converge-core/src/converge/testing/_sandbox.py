@@ -13,6 +13,7 @@ from attrs import evolve
 from converge.app import _streams
 from converge.app._client import Client, _clients, in_event_loop
 from converge.app._functions import TaskFunction
+from converge.app._schedule import Timetable
 from converge.application import _embedded
 from converge.application._program import config_of_programs
 from converge.application.config import HttpConfig, LogConfig
@@ -41,6 +42,11 @@ class Sandbox:
     def __init__(self) -> None:
         self._real: dict[Client, dict[str, Any]] = {}  # the attributes that each client gets back
         self._time = ExitStack()
+        self._runs_schedules = True
+
+    def skip_schedules(self) -> None:
+        """Keep the workers that start from now on from submitting scheduled tasks. Each of those takes real time."""
+        self._runs_schedules = False
 
     def crash_at_every_step(self, scenario: Callable[[], object]) -> list[str]:
         """Call `scenario` without a crash, and then once for each point where one of its tasks can crash.
@@ -99,6 +105,17 @@ class Sandbox:
                 _drop_report(client)
                 vars(client).update(attributes)
 
+    @contextmanager
+    def _refusing_tasks(self, fixture: str) -> Iterator[None]:
+        """Enclose the setup of a fixture that outlives the test, so that it submits nothing to a real store."""
+        with self._own_stores():
+            yield
+            if any(client.tasks.list_tasks() for client in self._real):
+                raise RuntimeError(
+                    f"the fixture {fixture} submits tasks, but each test with converge_sandbox has an empty store; "
+                    "remove the fixture's scope, or submit them in the test"
+                )
+
     def _take(self, client: Client) -> None:
         self._real[client] = vars(client).copy()
         client._open_store, client._stranded = MemoryStore, None
@@ -119,6 +136,7 @@ class Sandbox:
             (asyncio, "run", self._run),
             (Client, "wait_blocking", partial(self._wait_blocking, Client.wait_blocking)),
             (TaskFunction, "agent", partial(_worker_without_process, TaskFunction.agent)),
+            (Timetable, "follow", partial(self._follow, Timetable.follow)),
             (_streams, "send", partial(self._send, _streams.send)),
         ]
         for replacement in replacements:
@@ -160,6 +178,9 @@ class Sandbox:
             f"the test still waits after {_STUCK_YEARS} virtual years{waits}. Send what is missing before you await "
             "the result. Real threads, processes and connections are not waited for"
         )
+
+    def _follow(self, real: Callable[..., object], *args: object) -> object:
+        return real(*args) if self._runs_schedules else asyncio.Event().wait()
 
     def _wait_blocking(self, real: Callable[..., _T], *args: object) -> _T:
         if self._loop._in_thread:
