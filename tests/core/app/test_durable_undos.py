@@ -219,3 +219,57 @@ async def test_a_task_that_is_cancelled_after_its_last_step_is_cleaned_up(shop, 
     await shop.finish()
     assert shop.world.effects == effects
     assert len(shop.world.keys_of("pay")) == 2
+
+
+ADDED_BEFORE = """
++ await mail()
+  try:
+      await pay()
+      await ship()
+  except asyncio.CancelledError:
+      await refund()
+      raise
+"""
+
+
+@virtual
+async def test_a_cancel_during_a_step_that_a_deploy_has_added_before_the_try_is_cleaned_up(shop):
+    shop.world.seconds = {"ship": 100, "mail": 100}
+    shop.start(ADDED_BEFORE)
+    await shop.crash()
+    shop.deploy(program(ADDED_BEFORE, is_new=True))
+    await shop.crash()
+    assert shop.world.effects == "pay ship mail"
+    shop.world.seconds.clear()
+    shop.handle.cancel()
+    await shop.work(15)
+    assert shop.world.effects == "pay ship mail mail refund"
+    assert len(shop.world.keys_of("mail")) == 1
+
+
+REORDERED = """
+  try:
+-     await pay()
+      await mail()
++     await asyncio.sleep(100)
++     await pay()
+  except asyncio.CancelledError:
+      await refund()
+      raise
+"""
+
+
+@virtual
+async def test_a_retry_goes_on_when_builds_that_order_its_calls_otherwise_take_turns(shop):
+    shop.world.seconds = {"mail": 100}
+    shop.start(REORDERED)
+    await shop.work()
+    shop.handle.cancel()
+    await shop.work(15)
+    shop.deploy(program(REORDERED, is_new=True))
+    shop.world.seconds.clear()
+    shop.retry()
+    await shop.crash()
+    shop.deploy(program(REORDERED))
+    await shop.finish()
+    assert (len(shop.world.keys_of("pay")), len(shop.world.keys_of("mail"))) == (2, 1)

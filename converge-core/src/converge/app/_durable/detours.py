@@ -125,11 +125,12 @@ class Detours:
         return held.open(lambda call: call.slot in allowed) or held.give(bool) or held.end(bool, 1)
 
     def _is_added(self, call: Call, head: Fact) -> bool:
-        if call.slot in self._entries:
-            is_open = not self._facts.is_ahead(call.slot, SEEN)
-            return is_open and bool(self._entries[call.slot].get("added")) and not self.only_new
         name = head.entry.get("branch")
         is_in_the_way = name is None or f"{name}/".startswith(f"{call.branch.name}/")
+        if call.slot in self._entries:
+            is_open = not self._facts.is_ahead(call.slot, SEEN)
+            # A cleanup that stopped at such a call would never reach the `try` in which the task had effects.
+            return is_open and bool(self._entries[call.slot].get("added")) and (is_in_the_way or not self.only_new)
         if self.only_new:
             is_in_the_way &= call.site is not None and self._sites.has_overtaken(call.site.stack, head.entry)
         return self._may_run(call, head) and (self._is_new(call) or is_in_the_way)

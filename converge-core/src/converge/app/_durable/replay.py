@@ -188,10 +188,7 @@ class Replay:
         if call.slot not in self.entries:
             fields |= {"kind": call.kind, "name": call.name, "at": time.time(), "guarded": call.is_guarded}
             fields |= self._places.pop(call.slot)
-            if call.site is not None:
-                fields["site"] = call.site.id
-                for slot, mark in self.sites.describe(call.site):
-                    self.writer.note(slot, mark)
+            fields |= self._site_fields(call)
             if call.undoes:
                 fields["undoes"] = True
             if call.slot in self._detours.added:
@@ -341,8 +338,17 @@ class Replay:
         return {what: self.facts.new_place(), **({"age" if what == MADE else "seen_age": age} if age else {})}
 
     def _tighten(self, call: Call) -> None:
-        """Hold later replays to a call that a retry was free to replace, and has not."""
-        self.writer.note(call.slot, {"loose": False, "accepted": False, "guarded": call.is_guarded})
+        """Hold later replays to a call that a retry was free to replace, and has not. It is this code's call now."""
+        fields: Entry = {"loose": False, "accepted": False, "guarded": call.is_guarded}
+        self.writer.note(call.slot, fields | self._site_fields(call))
+
+    def _site_fields(self, call: Call) -> Entry:
+        """Note where `call` stands in the code, and return the fields by which its entry refers to that."""
+        if call.site is None:
+            return {}
+        for slot, mark in self.sites.describe(call.site):
+            self.writer.note(slot, mark)
+        return {"site": call.site.id}
 
     def _round(self) -> list[Plain]:
         return [self.writer.log.restarted["round"]] if self.writer.log.restarted else []
