@@ -21,6 +21,7 @@ NOT_METRICS = {
     "plugin_kind",
     "probe",
     "recording",
+    "sandbox",
     "wraps",
 }
 """Any other string in the code that starts with `converge_` counts as a metric, unless it names a context variable."""
