@@ -273,3 +273,28 @@ async def test_a_retry_goes_on_when_builds_that_order_its_calls_otherwise_take_t
     shop.deploy(program(REORDERED))
     await shop.finish()
     assert (len(shop.world.keys_of("pay")), len(shop.world.keys_of("mail"))) == (2, 1)
+
+
+SUBTASK_MOVED_FORWARD = """
+  try:
++     await child.submit()
+      await pay()
+      await ship()
+-     await child.submit()
+  except (Exception, asyncio.CancelledError):
+      await refund()
+      raise
+"""
+
+
+@virtual
+async def test_a_cancel_during_a_subtask_that_a_deploy_has_moved_forward_is_cleaned_up(shop):
+    shop.world.seconds = {"ship": 100, "child": 100}
+    shop.start(SUBTASK_MOVED_FORWARD)
+    await shop.crash()
+    shop.deploy(program(SUBTASK_MOVED_FORWARD, is_new=True))
+    await shop.crash()
+    shop.handle.cancel()
+    await shop.work(15)
+    assert shop.world.effects == "pay ship child refund"
+    assert shop.tasks.get_task(f"{shop.task_id}~cleanup").state.value == "completed"
