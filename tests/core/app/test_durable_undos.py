@@ -298,3 +298,26 @@ async def test_a_cancel_during_a_subtask_that_a_deploy_has_moved_forward_is_clea
     await shop.work(15)
     assert shop.world.effects == "pay ship child refund"
     assert shop.tasks.get_task(f"{shop.task_id}~cleanup").state.value == "completed"
+
+
+EVENT_GAINS_A_FIELD = """
+  @dataclasses.dataclass
+  class Sold:
+      number: int
++     channel: str = "web"
+  sales = app.topic("sales", Sold)
+  @sales.subscribe(each="deployment")
+  async def receipt(sold: Sold) -> None:
+      await world.do("mail", "")
+  ---
+  await sales.publish(Sold(7))
+"""
+
+
+@virtual
+async def test_an_event_is_published_once_when_a_deploy_adds_a_field_with_a_default(shop):
+    shop.start(EVENT_GAINS_A_FIELD)
+    await shop.work()
+    shop.deploy(program(EVENT_GAINS_A_FIELD, is_new=True))
+    await shop.finish()
+    assert shop.world.effects == "mail"

@@ -115,7 +115,7 @@ class AppTopic(Generic[_E]):
             await agent.context.node.caller(tasks)(self._submit, tasks, message.id, payload["event"], agent.id)
             await agent.context.network.send(message)
 
-        await recorded(f"publish to {self.name}", plain_part(payload["event"]), send)
+        await recorded(f"publish to {self.name}", plain_part(payload["event"]), send, event)
 
     def _submit(self, tasks: TaskManager, event_id: str, event: Plain, sender: str) -> None:
         """Submit a task for each subscription in the store, and for those of this app that have not started yet."""

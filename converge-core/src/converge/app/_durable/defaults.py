@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from converge.app._typed_function import TypedFunction
     from converge.core.plain import Plain
 
-__all__ = ["earlier_forms"]
+__all__ = ["earlier_forms", "forms_without_defaults"]
 
 _MAX_FORMS = 1_000
 _Field = tuple[object, str]  # its class, or None for a parameter, and its key in the plain form
@@ -32,6 +32,13 @@ def earlier_forms(function: TypedFunction, inputs: dict[str, Plain]) -> Iterator
         values = function.arguments(inputs)
     except TypeError:  # the call itself reports it
         return
+    yield from forms_without_defaults(plain, values, defaults)
+
+
+def forms_without_defaults(
+    plain: dict[str, Plain], values: Mapping[str, object], defaults: Mapping[str, object]
+) -> Iterator[dict[str, Plain]]:
+    """Like `earlier_forms`, for any `values` and their `plain` form."""
     found: dict[_Field, None] = {}
     _without(plain, values, defaults, (), found)
     by_class: defaultdict[object, list[_Field]] = defaultdict(list)

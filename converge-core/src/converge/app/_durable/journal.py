@@ -12,6 +12,7 @@ from attrs import evolve
 
 from converge.app._durable.body import Wait
 from converge.app._durable.decisions import execute
+from converge.app._durable.defaults import forms_without_defaults
 from converge.app._durable.identity import Request
 from converge.app._durable.tries import Tries
 from converge.app._endings import GiveUp, Restart, Retry, details_of, reason_of, types_of
@@ -259,9 +260,17 @@ def current_journal() -> Journal:
     return replay.journal
 
 
-def recorded(name: str, about: Plain, effect: Callable[[], Awaitable[Plain]]) -> Awaitable[Plain]:
-    """Make `effect` a step in the body of a durable task, whose replay must not repeat it. Elsewhere just call it."""
-    return effect() if current_replay.get() is None else current_journal().step(name, {"about": about}, effect)
+def recorded(name: str, about: Plain, effect: Callable[[], Awaitable[Plain]], value: object = None) -> Awaitable[Plain]:
+    """Make `effect` a step in the body of a durable task, whose replay must not repeat it. Elsewhere just call it.
+
+    If `about` is the plain form of `value`, a deploy may add fields with defaults to its class.
+    """
+    if current_replay.get() is None:
+        return effect()
+    check_text(name, "the name of a step")
+    check(arguments := {"about": about})
+    earlier = tuple if value is None else partial(forms_without_defaults, arguments, {"about": value}, {})
+    return current_journal()._identified(Request("step", name, arguments, None, earlier), effect, False)()
 
 
 def sleep(name: str, duration: float | timedelta) -> Coroutine[Any, Any, object]:
