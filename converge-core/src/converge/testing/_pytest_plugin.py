@@ -1,83 +1,16 @@
-"""The fixture `converge_sandbox`. pytest loads this module for every project, so it imports the rest on first use."""
+"""What pytest loads for every project. It has to work with any version of pytest, or none of their tests run."""
 
 from __future__ import annotations
 
-import inspect
-from typing import TYPE_CHECKING, Any
-
 import pytest
 
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterator
+_FIRST_VERSION = 7  # the hooks need its `StashKey`
 
-    from converge.testing._sandbox import Sandbox
+if int(pytest.__version__.partition(".")[0]) >= _FIRST_VERSION:
+    pytest_plugins = ["converge.testing._pytest_hooks"]
+else:
 
-_NAME = "converge_sandbox"
-_IS_WANTED = pytest.StashKey[bool]()
-_ASYNC_TEST = pytest.StashKey[Any]()
-
-
-@pytest.fixture
-def converge_sandbox(request: pytest.FixtureRequest) -> Iterator[Sandbox]:
-    """Give every App an empty store in memory, and run the test in virtual time.
-
-    `converge_sandbox.crash_at_every_step(scenario)` runs `scenario` once for each point where a task can crash.
-    """
-    from converge.testing._sandbox import Sandbox
-
-    if _NAME not in request.node.fixturenames:
-        pytest.fail(f"{_NAME} has to be known before the test starts; make it an argument of the test or a fixture")
-    sandbox = Sandbox()
-    with sandbox._own_stores():
-        yield sandbox
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_setup(item: pytest.Item) -> Generator[None, None, None]:
-    """Note whether the fixtures that are set up next are for a test with the sandbox."""
-    item.config.stash[_IS_WANTED] = _NAME in getattr(item, "fixturenames", ())
-    try:
-        return (yield)
-    finally:
-        item.config.stash[_IS_WANTED] = False
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_fixture_setup(
-    fixturedef: pytest.FixtureDef[object], request: pytest.FixtureRequest
-) -> Generator[None, object, object]:
-    """Set the sandbox up first, so that no other fixture of the test writes to the real store."""
-    if not request.config.stash.get(_IS_WANTED, False) or fixturedef.argname == _NAME:
-        return (yield)
-    if fixturedef.scope == "function":
-        request.getfixturevalue(_NAME)
-        return (yield)
-    from converge.testing._sandbox import Sandbox
-
-    with Sandbox()._refusing_tasks(fixturedef.argname):
-        return (yield)
-
-
-@pytest.hookimpl(wrapper=True, trylast=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
-    """Keep virtual time to the test itself: async fixtures have a real event loop, which needs the real clock."""
-    if not isinstance(item, pytest.Function) or _NAME not in item.fixturenames:
-        return (yield)
-    if inspect.iscoroutinefunction(item.obj):
-        item.stash[_ASYNC_TEST] = item.obj  # pytest-asyncio is about to wrap it
-    sandbox: Any = item.funcargs[_NAME]
-    with sandbox._virtual_time():
-        return (yield)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, object]:
-    """Run an async test on the loop of its sandbox, whichever plugin would have run it."""
-    if (test := pyfuncitem.stash.get(_ASYNC_TEST, None)) is None:
-        return (yield)
-    sandbox: Any = pyfuncitem.funcargs[_NAME]
-    given, pyfuncitem.obj = pyfuncitem.obj, lambda **arguments: sandbox._run(test(**arguments))
-    try:
-        return (yield)
-    finally:
-        pyfuncitem.obj = given
+    @pytest.fixture
+    def converge_sandbox() -> None:
+        """Not available with this version of pytest."""
+        pytest.fail(f"converge_sandbox needs pytest {_FIRST_VERSION} or newer, not {pytest.__version__}; upgrade it")
