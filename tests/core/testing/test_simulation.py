@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import platform
 import random
 import sys
 import time
@@ -203,3 +204,19 @@ def test_what_would_wait_forever_or_for_the_real_world_fails() -> None:
         run_in_virtual_time(asyncio.Event().wait())
     with pytest.raises(RuntimeError, match="use a fake"):
         run_in_virtual_time(asyncio.open_connection("127.0.0.1", 9))
+
+
+def test_the_digest_is_the_same_on_another_host_and_build(config, monkeypatch):
+    program = config.with_name("program_on_two_hosts.py")
+    program.write_text(f"{PROGRAM}\napp.pool('team').add(double)")  # the store also has the host of a member
+    digests = set()
+    for place in ("laptop", "ci"):
+        monkeypatch.setattr(platform, "node", lambda place=place: place)
+        monkeypatch.setenv("CONVERGE_BUILD", place)
+        with Simulation(program) as simulation:
+            task_id = simulation.tasks.submit(Task(required_capabilities=["add"], inputs={"a": 1, "b": 2}))
+            simulation.run(4)
+        assert simulation.tasks.wait(task_id, 0).result == 3
+        assert (platform.node(), os.environ["CONVERGE_BUILD"]) == (place, place)
+        digests.add(simulation.digest)
+    assert len(digests) == 1

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import math
 import os
+import platform
 from contextlib import ExitStack
 from contextvars import Context
 from functools import cached_property
@@ -19,13 +20,14 @@ from converge.application._plugins import ConfiguredPlugins
 from converge.application._program import config_of_target
 from converge.application.application import Application, check
 from converge.application.config import HttpConfig
+from converge.coordination._tasks.terms import BUILD_VARIABLE
 from converge.coordination.task_manager import TaskManager
 from converge.core.identity import KEY_BYTES, Identity
 from converge.core.text import did_you_mean
 from converge.plugins import default_manager
 from converge.runtime.errors import ConfigError
 from converge.runtime.loop import STOP_TIMEOUT_SEC
-from converge.testing.simulation._loop import Process, current_process, virtual_loop
+from converge.testing.simulation._loop import Process, current_process, replaced, virtual_loop
 from converge.testing.simulation._table import Table
 from converge.testing.simulation._world import Event, Faults, SimulatedStore, SimulatedTransport, World
 
@@ -113,6 +115,10 @@ class Simulation:
         with ExitStack() as stack:
             stack.push(self._add_note)
             loop = stack.enter_context(virtual_loop(self.seed))
+            # Records name their host and build. The real ones would give each machine another digest.
+            stack.enter_context(replaced(platform, "node", lambda: "simulated"))
+            if BUILD_VARIABLE in os.environ:
+                stack.callback(os.environ.update, {BUILD_VARIABLE: os.environ.pop(BUILD_VARIABLE)})
             self._members = [
                 Member(entry, number, Identity._from_private_key(os.urandom(KEY_BYTES)))
                 for entry in self._config.agents
