@@ -58,6 +58,13 @@ class Failures:
         causes = self._causes(error)
         return [each.slot for each in self._raised if id(each.error) in causes and each.slot in self._entries]
 
+    def is_inherited(self, error: BaseException, task_id: str) -> bool:
+        """Return whether `error` dates from before the retry `task_id`, as when a cancel has cut its handler short."""
+        causes = self._causes(error)
+        failed = [slot for slot in self.escaped(error) if "error" in self._entries[slot]]
+        handlers = [each.call.slot for each in self._begun if id(each.handling) in causes]
+        return any(self._entries.get(slot, {}).get("by", task_id) != task_id for slot in (*failed, *handlers))
+
     def after_error(self, error: BaseException) -> dict[str, Entry]:
         """Return what to record for the next attempt, by slot."""
         entries, causes = self._entries, self._causes(error)

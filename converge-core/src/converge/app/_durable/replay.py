@@ -130,9 +130,9 @@ class Replay:
             branch.unfired = None
             self.order.wake()
         elif entry is None:
-            self._places[call.slot] = self.new_fact(MADE) | {"branch": branch.name}
+            self._places[call.slot] = self._made_in(branch)
         elif not entry.get(MADE) or self.facts.has_moved(call.slot, MADE):
-            self.writer.note(call.slot, self.new_fact(MADE) | {"branch": branch.name})
+            self.writer.note(call.slot, self._made_in(branch))
         if entry is not None and entry.get("loose") and "ended_at" in entry and call.earlier_arguments is None:
             self._tighten(call)
         branch.has_made_calls, self.active_at = True, self._loop.time()
@@ -312,6 +312,8 @@ class Replay:
             with nullcontext() if call.kind == "step" else self.looking(call, task):
                 if not self.has_ended(call):
                     outcome = await perform()
+                    if "error" in outcome:
+                        outcome["by"] = self.attempt.task.id
                     if not self.has_ended(call):
                         self.record(call, **{"ended_at": (now := time.time()), "due": now, **outcome})
                 entry = {**self.entries[call.slot]}
@@ -336,6 +338,11 @@ class Replay:
         """Return the fields for a fact that happens now."""
         age = self.order.age
         return {what: self.facts.new_place(), **({"age" if what == MADE else "seen_age": age} if age else {})}
+
+    def _made_in(self, branch: Branch) -> Entry:
+        """Return the fields for a call that is made now. Like a failure, a call in a handler names its task."""
+        fields = self.new_fact(MADE) | {"branch": branch.name}
+        return fields if sys.exception() is None else fields | {"by": self.attempt.task.id}
 
     def _tighten(self, call: Call) -> None:
         """Hold later replays to a call that a retry was free to replace, and has not. It is this code's call now."""

@@ -207,7 +207,9 @@ class Run:
             changes = failures.after_retry(error) if isinstance(error, Retry) else failures.after_error(error)
         except GiveUp as doubt:
             raise _give_up(f"{reason_of(error)}; {doubt}", error) from None
-        if is_final and not isinstance(error, GiveUp | Retry):
+        if not isinstance(error, Retry) and failures.is_inherited(error, self._attempt.task.id):
+            error = Retry()  # whoever asked for this retry wants the work tried again, and that is still to come
+        elif is_final and not isinstance(error, GiveUp | Retry):
             error = _give_up(reason_of(error), error)
         elif was_hidden and not isinstance(error, GiveUp | Retry):  # this retry has only finished its handler
             error = Retry()
