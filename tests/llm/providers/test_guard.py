@@ -154,6 +154,25 @@ async def test_a_server_that_refuses_to_report_usage_is_asked_without_that():
     assert ["stream_options" in each.body for each in vendor.seen] == [True, False]
 
 
+@pytest.mark.parametrize("options", [None, {}, {"include_obfuscation": False}, {"include_usage": False}])
+@pytest.mark.parametrize("is_read_whole", [False, True])
+async def test_a_stream_is_charged_as_billed_and_shows_no_usage_whatever_its_options(options, is_read_whole):
+    async def body():
+        request = {"model": "gpt-4o", "messages": PLAIN, "stream": True, "stream_options": options}
+        url = f"{vendor.url}/chat/completions"
+        async with client(httpx2.AsyncClient) as http:
+            first = await http.send(http.build_request("POST", url, json=request), stream=not is_read_whole)
+            return (await first.aread()).decode(), (await http.post(url, json=request)).status_code
+
+    with LoopbackVendor("openai") as vendor:
+        vendor.will(Answer(TEXT, input_tokens=9_000, output_tokens=1_000))
+        events, next_status = await in_a_task(body, budget={"tokens": 9_000})
+    assert [each.body["stream_options"] for each in vendor.seen] == [{**(options or {}), "include_usage": True}]
+    assert next_status == 402
+    assert "prompt_tokens" not in events
+    assert events.endswith("data: [DONE]\n\n")
+
+
 async def test_an_empty_account_is_not_waited_for():
     with LoopbackVendor("openai") as vendor:
         vendor.will(Raw(b'{"error": {"message": "You exceeded your current quota."}}', status=429))

@@ -6,6 +6,7 @@ import importlib
 import inspect
 import logging
 import threading
+from contextlib import suppress
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -105,26 +106,33 @@ class _Exchange:
         """Return whether `response` is a stream of events, which is passed on as it arrives."""
         return response.is_success and "event-stream" in response.headers.get("content-type", "")
 
-    def take(self, response: Response) -> bool:
-        """Charge and check a response that has been read. Return False to ask for another request at once."""
+    def take(self, response: Response) -> Response | None:
+        """Charge and check a response that has been read. Return the caller's, or None to ask again at once."""
         if self._asks_for_usage and response.status_code in (400, 422) and "stream_options" in response.text:
             self._asks_for_usage = False
-            return False
+            return None
         if not response.is_success:
             raise _Failed(response)
-        if self.is_stream(response):  # which the caller reads in one piece
-            reader = EventReader(self._wire, drops_usage=False)
-            list(reader.feed(response.content + b"\n\n"))
-            self.call.finish(reader.reply())
-        else:
+        if not self.is_stream(response):
             self.call.finish(self._wire.reply(response.content))
-        return True
+            return response
+        reader = EventReader(self._wire, drops_usage=self._asks_for_usage)  # the caller reads the stream in one piece
+        events = [event for event, _ in reader.feed(response.content + b"\n\n")]
+        self.call.finish(reader.reply())
+        if not self._asks_for_usage:
+            return response
+        made = self._with_body(response, content=b"".join(events))
+        with suppress(RuntimeError):  # the response of a mock transport has no time
+            made.elapsed = response.elapsed
+        return made
 
     def streamed(self, response: Response, stream: object) -> Response:
         """Return `response` with the body `stream`, which calls `pass_on`."""
         self._reader = EventReader(self._wire, drops_usage=self._asks_for_usage)
-        headers = _without_body_headers(response)
-        made: Response = self._httpx.Response(response.status_code, headers=headers, stream=stream)
+        return self._with_body(response, stream=stream)
+
+    def _with_body(self, response: Response, **body: object) -> Response:
+        made: Response = self._httpx.Response(response.status_code, headers=_without_body_headers(response), **body)
         made.request = self._request
         made.extensions = response.extensions
         return made
@@ -197,8 +205,8 @@ async def _send_async(
                 await response.aread()
             finally:
                 await response.aclose()
-            if exchange.take(response):
-                return response
+            if (taken := exchange.take(response)) is not None:
+                return taken
 
     try:
         return await exchange.call.run(attempt)
@@ -224,8 +232,8 @@ def _send_blocking(
                 response.read()
             finally:
                 response.close()
-            if exchange.take(response):
-                return response
+            if (taken := exchange.take(response)) is not None:
+                return taken
 
     try:
         return exchange.call.run_blocking(attempt)

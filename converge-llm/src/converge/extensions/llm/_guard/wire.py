@@ -88,13 +88,14 @@ class WireRequest:
     @property
     def hides_usage(self) -> bool:
         """Whether its stream would not say what it used."""
-        return self.api == "chat" and self.is_stream and "stream_options" not in self.body
+        options = self.body.get("stream_options") or {}
+        return self.api == "chat" and self.is_stream and isinstance(options, dict) and not options.get("include_usage")
 
     def changed(self, max_tokens: int | None, *, asks_for_usage: bool) -> bytes | None:
         """Return the body with this limit, or None if it stays as it is."""
         body = dict(self.body)
         if asks_for_usage:
-            body["stream_options"] = {"include_usage": True}
+            body["stream_options"] = (body.get("stream_options") or {}) | {"include_usage": True}
         if max_tokens != self.max_tokens:
             names = _LIMITS[self.api]
             limit = {next((name for name in names if self._settings.get(name)), names[0]): max_tokens}
