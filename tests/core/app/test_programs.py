@@ -15,6 +15,7 @@ from converge.app import App
 from converge.application import find_config
 from converge.application._plugins import ConfiguredPlugins
 from converge.application._program import load_target
+from converge.plugins import PluginError
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -217,3 +218,25 @@ def test_the_search_for_the_config_ends_at_the_project_and_skips_public_folders(
     project.chmod(0o700)
     (project / "shop/pyproject.toml").touch()
     assert find_config(project / "shop") is None
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "toml", "place"),
+    [
+        ("", "app.pool('new', governance='nope')", "", "shop.py, app.pool('new') governance"),
+        ("", "app.pool('listed', trust='nope')", "", "shop.py, app.pool('listed') trust"),
+        ("", "app.pool('listed', trust_threshold='x')", "", "shop.py, app.pool('listed') trust_threshold"),
+        ("", "app.pool('listed', trust='default')", "admission = 'nope'", "converge.toml [[pools]] 0 admission"),
+        ("transport='nope'", "", "", "shop.py, App(transport=…)"),
+        ("executor='nope'", "", "", "shop.py, App(executor=…)"),
+        ("hooks=['nope']", "", "[plugins]\nhooks = ['log']", "shop.py, App(hooks=…)"),
+        ("hooks=['log']", "", "[plugins]\nhooks = ['nope']", "converge.toml [plugins] hooks 0"),
+        ("", "app.add('a', 'nope')", "", "shop.py, agent a"),
+    ],
+)
+def test_a_wrong_setting_is_reported_where_it_was_given(tmp_path, arguments, code, toml, place):
+    (tmp_path / "shop.py").write_text(PROGRAM.replace("App()", f"App({arguments})") + code)
+    (tmp_path / "converge.toml").write_text(f"[[pools]]\nid = 'listed'\ntopics = []\n{toml}")
+    with pytest.raises((ConfigError, PluginError)) as raised:
+        ConfiguredPlugins(load_target(str(tmp_path / "shop.py"))).check()
+    assert str(raised.value).startswith(f"{place}: ")

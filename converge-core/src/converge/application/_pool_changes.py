@@ -63,7 +63,7 @@ class PoolChanges:
         for index, pool in enumerate(self._config.pools):
             here = [(member, agent) for member, agent in agents if pool.id in member.config.pools]
             if (table := self._pools._described(spec_of(pool)).governance) is not None:
-                self._check_governance(self._config.place(f"[[pools]] {index}"), pool.id, table, here)
+                self._check_governance(self._config.place(f"[[pools]] {index} governance"), pool.id, table, here)
             kind = BID if table is None else VOTE
             names = [member.name for member, agent in here if agent._way_to_answer(kind) == UNABLE]
             if names and (kind == VOTE or any(agent._is_bidder() for _, agent in here)):
@@ -153,11 +153,11 @@ class PoolChanges:
             for text in texts:
                 if text in others:
                     problem = f"gives options to {text!r}, but takes no names; list that option in its member_options"
-                    raise ConfigError(f"{place} governance", f"{type(model).__name__} {problem}")
+                    raise ConfigError(place, f"{type(model).__name__} {problem}")
                 if text not in declared and seats.find(text) is None:
                     hint = did_you_mean(text, known) or f" Its members are: {', '.join(known) or 'none'}."
                     problem = f"{text!r} is no member of pool {stored.id!r}; add that agent to the pool.{hint}"
-                    raise ConfigError(f"{place} governance", problem)
+                    raise ConfigError(place, problem)
 
     def _apply(self, place: str, wanted: PoolRecord, stored: PoolRecord, members: Sequence[Member]) -> str | None:
         """Apply what differs, and return what to log."""

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from attrs import asdict, evolve
 
 from converge.application._importing import _not_found, import_from, import_programs, registered_in
-from converge.application._program_config import ProgramAgent, ProgramConfig
+from converge.application._program_config import ProgramAgent, ProgramConfig, place_in_code
 from converge.application._project import find_config, module_of
 from converge.application._registry import RUN_VARIABLE, Program, Registered
 from converge.application._store_names import NamedStore, named_store, same_data
@@ -21,7 +21,7 @@ from converge.core.store import Store
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Mapping, Sequence
+    from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
 __all__ = ["config_of_programs", "config_of_target", "is_config_file", "load_target"]
 
@@ -175,24 +175,59 @@ class _Merge:
         _check_tables(file, {key: table for key, table in data.items() if key not in self._unused_tables}, added)
         entries = _entries(file, data, "agents")
         sources = [self.sources.get(entry.get("function", "")) for entry in entries]
-        for entry, source in zip(entries, sources, strict=True):
+        in_code = dict(self._places_in_code())
+        for index, (entry, source) in enumerate(zip(entries, sources, strict=True)):
             if source is not None:
+                files = [source._program._file.name]
+                if entry.keys() - {"name", "function"}:  # the file has settings for it too
+                    files.append(file.name)
                 self._complete(entry, source)
-        config = _config(file, data)
+                in_code[f"[[agents]] {index}"] = f"{' or '.join(dict.fromkeys(files))}, agent {entry['name']}"
+        try:
+            config = _config(file, data)
+        except ConfigError as error:
+            path = error.place.removeprefix(f"{file.name} ")
+            key = error.problem.partition(" ")[0]  # a problem with one key of a table starts with that key
+            if place := place_in_code(in_code, path) or place_in_code(in_code, f"{path} {key}"):
+                raise ConfigError(place, error.problem) from None
+            raise
         if (processes := config.run.processes) > 1:
             here = {each.name for each in config.agents}
             self.notes += [_not_copied(each, processes) for name, each in self._not_copied.items() if name in here]
         by_name = {entry["name"]: source for entry, source in zip(entries, sources, strict=True) if source is not None}
         is_default_state = self.state in config.state.parents or config.state.parent.name == ".converge"
         state = self.state if is_default_state else config.state
+        places = {entry.get("name"): in_code.get(f"[[agents]] {index}", "") for index, entry in enumerate(entries)}
         agents = [
-            each if each.name not in by_name else ProgramAgent.of(each, by_name[each.name], state)
+            each if each.name not in by_name else ProgramAgent.of(each, by_name[each.name], state, places[each.name])
             for each in config.agents
         ]
         if elsewhere := [each.name for each in config.agents_elsewhere if each.name in by_name]:
             self.notes.append(f"not started here, because of [run] only: {', '.join(elsewhere)}")
         fields = asdict(evolve(config, agents=agents), recurse=False)
-        return ProgramConfig(**fields, given_store=store, has_apps=bool(self._programs), notes=self.notes)
+        has_apps = bool(self._programs)
+        return ProgramConfig(**fields, given_store=store, has_apps=has_apps, notes=self.notes, in_code=in_code)
+
+    def _places_in_code(self) -> Iterator[tuple[str, str]]:
+        """Yield the path and the place of each setting that has the value which a program gave it."""
+        data = self._data
+        for program in self._programs:
+            file, given = program._file.name, program._tables
+            if "transport" in given and given["transport"] == data.get("transport"):
+                yield "[transport]", f"{file}, App(transport=…)"
+            executor = _below(given, "run", "executor")
+            if executor is not None and executor == _below(data, "run", "executor"):
+                yield "[run] executor", f"{file}, App(executor=…)"
+            hooks = _below(data, "plugins", "hooks")
+            for index, hook in enumerate(hooks if isinstance(hooks, list) else ()):
+                if hook in (_below(given, "plugins", "hooks") or ()):
+                    yield f"[plugins] hooks {index}", f"{file}, App(hooks=…)"
+            for index, entry in enumerate(_entries(self._file, data, "pools")):
+                for pool in (each for each in given.get("pools", ()) if each["id"] == entry.get("id")):
+                    path, place = f"[[pools]] {index}", f"{file}, app.pool({pool['id']!r})"
+                    if pool == entry:
+                        yield path, place
+                    yield from ((f"{path} {key}", f"{place} {key}") for key in pool if pool[key] == entry.get(key))
 
     def _complete(self, entry: _Table, source: Registered) -> None:
         """Add to an entry what the code says about its agent. Only a worker that cannot vote runs in each process."""
@@ -247,6 +282,10 @@ class _Merge:
                 raise ConfigError("--set store", "the app has opened its store itself; replace it with --store")
             return store, (f'store={{ use = "{type(store).__name__}" }}', *settings)
         return None, (named_store(store).setting, *settings) if store else settings
+
+
+def _below(data: _Table, table: str, key: str) -> Any:  # noqa: ANN401  # not validated yet
+    return data[table].get(key) if isinstance(data.get(table), dict) else None
 
 
 def _not_copied(source: Registered, processes: int) -> str:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping
 from pathlib import Path
 
 from attrs import asdict, frozen
@@ -10,7 +12,7 @@ from converge.application._registry import Registered
 from converge.application.config import AgentConfig, Config
 from converge.core.store import Store
 
-__all__ = ["ProgramAgent", "ProgramConfig"]
+__all__ = ["ProgramAgent", "ProgramConfig", "place_in_code"]
 
 
 @frozen(kw_only=True)
@@ -25,10 +27,10 @@ class ProgramAgent(AgentConfig):
     home: Path | None
 
     @classmethod
-    def of(cls, entry: AgentConfig, source: Registered, state: Path) -> ProgramAgent:
-        """Return `entry` with its source."""
+    def of(cls, entry: AgentConfig, source: Registered, state: Path, place: str) -> ProgramAgent:
+        """Return `entry` with its source, and with `place` for error texts."""
         fields = asdict(entry, recurse=False)
-        fields["place"] = f"{entry.place.partition(' [[')[0]}, agent {entry.name}"
+        fields["place"] = place
         has_home = entry.pools or entry.identity or source._keeps_identity
         return cls(**fields, source=source, home=state if has_home else None)
 
@@ -46,3 +48,15 @@ class ProgramConfig(Config):
     given_store: Store | None
     has_apps: bool
     notes: list[str]
+    in_code: Mapping[str, str]
+    """For each path, such as `[run] executor`, whose value a program gives: its place in that program."""
+
+    def place(self, path: str) -> str:
+        """Return a place in the file or in a program, for error texts."""
+        return place_in_code(self.in_code, path) or super().place(path)
+
+
+def place_in_code(in_code: Mapping[str, str], path: str) -> str | None:
+    """Return the place in a program that gives `path` or a table above it, or None."""
+    path = re.sub(r"\[(\d+)\]", r" \1", path)  # hooks[0] is also written hooks 0
+    return next((place + path[len(key) :] for key, place in in_code.items() if f"{path} ".startswith(f"{key} ")), None)
