@@ -380,3 +380,15 @@ def test_a_scenario_that_tests_nothing_is_refused(converge_sandbox):
 async def test_an_async_test_cannot_stage_crashes(converge_sandbox):
     with pytest.raises(RuntimeError, match="a test that is not `async def`"):
         converge_sandbox.crash_at_every_step(print)
+
+
+def test_a_list_of_replies_that_a_replay_uses_up_says_to_script_a_function(converge_sandbox):
+    def scenario(script):
+        own = App()
+        assert own.run(own.add("clerk", LLMAgent, ScriptedProvider(script), result=int).submit("Tea?")) == 4
+
+    with pytest.raises(TaskFailed, match="as in crash_at_every_step, give ScriptedProvider a function"):
+        converge_sandbox.crash_at_every_step(lambda: scenario(["4"]))
+    with pytest.raises(AssertionError, match="asks the model again, so script it with a function"):
+        converge_sandbox.crash_at_every_step(lambda: scenario(["4", "5"]))
+    assert converge_sandbox.crash_at_every_step(lambda: scenario(lambda _: "4"))

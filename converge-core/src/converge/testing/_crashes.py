@@ -64,6 +64,8 @@ class Crash:
                 error.add_note("This was the run without a crash.")
             elif self._point in self.passed:
                 error.add_note(f"In this run, {self._point}.")
+                if "after the step 'model'" in self._point:  # a longer list does not run out, but skips a reply
+                    error.add_note("The replay asks the model again, so script it with a function, not with a list.")
             else:
                 error.add_note(f"This run ended before its crash ({self._point}). Is state left from the last run?")
             raise

@@ -142,6 +142,8 @@ class ScriptedProvider(Provider):
         last = _shown(request.messages[-1].content) if request.messages else "nothing"
         raise ScriptExhausted(
             f"the script has {len(self._script)} replies; this is call {len(self.asked)}, whose last message is {last}"
+            ". Add replies; or, where calls are repeated, as in crash_at_every_step, give ScriptedProvider a function "
+            "that takes the messages and returns the reply"
         )
 
 
