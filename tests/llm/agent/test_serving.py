@@ -311,3 +311,11 @@ def test_cached_tokens_cost_less_and_given_prices_override_the_list(me):
     assert Reservation("gpt-5.4-mini", cached, prices=Budget(input_price=20, cached_price=10)).cost == 1
     with pytest.raises(ValueError, match="'test-1' has no known price"):
         LLMAgent(me, Model(), budget=Budget(money=1))
+
+
+async def test_a_long_reply_is_streamed_in_pieces_that_can_be_stored(app):
+    text = "x" * 20_000
+    handle = app.add("clerk", LLMAgent, ScriptedProvider([f"{text}\ud83d"])).submit("Go on.")
+    await finish(app, handle)
+    pieces = [item["text"] async for _, item in handle.stream() if item["type"] == "text"]
+    assert pieces == [text[:16_384], f"{text[16_384:]}?"]

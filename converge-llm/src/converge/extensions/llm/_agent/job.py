@@ -25,7 +25,9 @@ from converge.extensions.llm._agent.prompt import (
 )
 from converge.extensions.llm._agent.reading import ENDINGS, ReplyReader
 from converge.extensions.llm._agent.reply import has_digits, remembered
+from converge.extensions.llm._guard.call import shown
 from converge.extensions.llm._guard.guard import Guard
+from converge.extensions.llm._guard.stream import text_items
 from converge.extensions.llm.chat import Reply, ToolCall, Usage
 
 if TYPE_CHECKING:
@@ -37,9 +39,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Job"]
 
-_MAX_SHOWN_CHARS: Final = 4_000
 _MAX_TEXT_CHARS: Final = 2**20  # more than any reply that is read
-_PIECE_CHARS: Final = 16_384
 _STORE_PAUSE_SEC: Final = 1.0
 
 
@@ -129,7 +129,7 @@ class Job:
             if isinstance(answer, list):
                 raise _NoReply(answer[0])
             if isinstance(answer, Reply):
-                sent: Plain = [{"role": one.role, "text": _shown(one.content)} for one in self._talk.news()]
+                sent: Plain = [{"role": one.role, "text": shown(one.content)} for one in self._talk.news()]
                 cost = self._ledger.cost(answer.usage, answer.model)
                 tools: Plain = {**self._reader.tools(self._talk)}
                 plain: dict[str, Any] = _plain_reply(answer) | {"sent": sent, "cost": cost, "tools": tools}
@@ -143,8 +143,8 @@ class Job:
         if text is None:
             await emit({"type": "turn", "turn": self._turn})
             return
-        for start in range(0, min(len(text), _MAX_TEXT_CHARS), _PIECE_CHARS):
-            await emit({"type": "text", "text": _text(text[start : start + _PIECE_CHARS])})
+        for item in text_items(text[:_MAX_TEXT_CHARS]):
+            await emit(item)
 
     async def _execute(self) -> None:
         for number, made in enumerate(self._talk.calls.values()):
@@ -195,8 +195,3 @@ def _if_plain(value: object) -> object:
 
 def _text(text: str) -> str:
     return text.encode(errors="replace").decode()
-
-
-def _shown(text: str) -> str:
-    """Return the start of what was sent, for the dashboard. The task and its steps have the rest."""
-    return _text(text if len(text) <= _MAX_SHOWN_CHARS else f"{text[:_MAX_SHOWN_CHARS]}… ({len(text):,} characters)")

@@ -14,9 +14,15 @@ from attrs import Factory, define
 from converge.app import emit
 from converge.core.plain import Plain
 
-__all__ = ["Replies", "StreamedReply"]
+__all__ = ["Replies", "StreamedReply", "text_items"]
 
 _PIECE_CHARS: Final = 16_384
+
+
+def text_items(text: str) -> list[Plain]:
+    """Return `text` as items of a task's stream, each small enough to be stored."""
+    text = text.encode(errors="replace").decode()  # half of a surrogate pair cannot be stored
+    return [{"type": "text", "text": text[start : start + _PIECE_CHARS]} for start in range(0, len(text), _PIECE_CHARS)]
 
 
 @define(eq=False)
@@ -47,10 +53,8 @@ class Replies:
 
     def add_text(self, reply: StreamedReply, text: str) -> None:
         """Add a piece of `reply`."""
-        text = text.encode(errors="replace").decode()  # half of a surrogate pair cannot be stored
         with self._lock:
-            for start in range(0, len(text), _PIECE_CHARS):
-                reply.items.append({"type": "text", "text": text[start : start + _PIECE_CHARS]})
+            reply.items.extend(text_items(text))
             self._advance()
 
     def end(self, reply: StreamedReply) -> None:
