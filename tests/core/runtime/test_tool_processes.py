@@ -115,9 +115,17 @@ def descendants(pid: int) -> list[int]:
     return found
 
 
+def is_guard(pid):
+    """Other tests of this process may have children too, such as the PostgreSQL server that they share."""
+    try:
+        return b"converge.runtime._tools." in Path(f"/proc/{pid}/cmdline").read_bytes()
+    except OSError:
+        return False
+
+
 def workers() -> list[int]:
     """The processes under the guard of this one."""
-    return [one for guard in child_processes() for one in descendants(guard)]
+    return [one for guard in filter(is_guard, child_processes()) for one in descendants(guard)]
 
 
 async def only_idle_workers(count: int) -> None:
