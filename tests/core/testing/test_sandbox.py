@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 import uuid
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -100,6 +100,13 @@ def test_the_clock_goes_on_from_one_run_to_the_next(converge_sandbox):
     began = time.time()
     assert [app.run(order.submit("tea")) for _ in range(2)] == ["shipped"] * 2
     assert time.time() - began == pytest.approx(60 * DAY, abs=10)
+
+
+def test_a_deadline_from_the_real_clock_is_as_far_away_in_virtual_time(converge_sandbox):
+    began = time.time()
+    with pytest.raises(TaskFailed, match="deadline"):
+        app.run(order.options(deadline=datetime.now(UTC) + timedelta(days=2)).submit("tea"))
+    assert time.time() - began == pytest.approx(2 * DAY, abs=600)
 
 
 async def test_events_and_approvals_reach_a_task_after_days(converge_sandbox):
@@ -282,6 +289,29 @@ def test_compensation_survives_each_crash(converge_sandbox):
         assert [*ledger.values()] == [5, -5]
 
     assert "order crashed after the step 'refund', before its record" in converge_sandbox.crash_at_every_step(scenario)
+
+
+def test_the_cleanup_after_a_cancel_survives_each_crash(converge_sandbox):
+    own = App()
+
+    @own.task(durable=True)
+    async def booking() -> None:
+        try:
+            await charge(5)
+            await sleep("stay", DAY)
+        finally:
+            await refund(5)
+
+    async def scenario():
+        ledger.clear()
+        async with own:
+            handle = await booking.submit().stored()
+            await asyncio.sleep(60)
+            handle.cancel()
+            await asyncio.sleep(600)
+        assert [*ledger.values()] == [5, -5]
+
+    assert "booking crashed before its result was stored" in converge_sandbox.crash_at_every_step(scenario)
 
 
 def test_branches_timeouts_and_restarts_survive_each_crash(converge_sandbox):

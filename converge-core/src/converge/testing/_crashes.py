@@ -135,7 +135,8 @@ class Crash:
     def _expect_replay(self, attempt: Attempt) -> None:
         self._crashed_id = attempt.task.id
         for replay, calls in self._calls.items():
-            if replay.attempt is attempt:
+            is_cleaned = replay.cleanup is not None and replay.cleanup.done_mark in replay.writer.log.marks
+            if replay.attempt is attempt and not is_cleaned:  # a finished cleanup is not replayed
                 self._to_repeat = {slot: call for slot, call in calls.items() if slot in replay.entries}
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import time
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -42,6 +43,7 @@ class Sandbox:
     def __init__(self) -> None:
         self._real: dict[Client, dict[str, Any]] = {}  # the attributes that each client gets back
         self._time = ExitStack()
+        self._start = float(int(time.time()))  # `datetime.now()` stays real, and deadlines are computed from it
         self._runs_schedules = True
 
     def skip_schedules(self) -> None:
@@ -131,7 +133,7 @@ class Sandbox:
             yield
 
     def _start_time(self) -> None:
-        self._loop = self._time.enter_context(virtual_loop(0, SkippingLoop))
+        self._loop = self._time.enter_context(virtual_loop(0, SkippingLoop, self._start))
         replacements: list[tuple[object, str, Callable[..., object]]] = [
             (asyncio, "run", self._run),
             (Client, "wait_blocking", partial(self._wait_blocking, Client.wait_blocking)),

@@ -199,7 +199,7 @@ def _call_or_drop(callback: Callable[..., object], args: tuple[Any, ...]) -> Non
 
 
 @contextmanager
-def virtual_loop(seed: int, kind: type[VirtualLoop] = VirtualLoop) -> Iterator[VirtualLoop]:
+def virtual_loop(seed: int, kind: type[VirtualLoop] = VirtualLoop, start: float = _START) -> Iterator[VirtualLoop]:
     """Create a loop. Within the block, this thread takes its time from that loop and its random numbers from `seed`."""
     if asyncio._get_running_loop() is not None:
         raise RuntimeError(
@@ -216,8 +216,8 @@ def virtual_loop(seed: int, kind: type[VirtualLoop] = VirtualLoop) -> Iterator[V
         stack.callback(message._random_digits.clear)
         loop = kind()
         replacements: list[tuple[object, str, Callable[..., object]]] = [
-            (time, "time", lambda: _START + loop.time()),
-            (time, "time_ns", lambda: int((_START + loop.time()) * 1e9)),
+            (time, "time", lambda: start + loop.time()),
+            (time, "time_ns", lambda: int((start + loop.time()) * 1e9)),
             (time, "monotonic", loop.time),
             (time, "monotonic_ns", lambda: int(loop.time() * 1e9)),
             (time, "sleep", loop.block),
