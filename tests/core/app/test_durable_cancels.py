@@ -1,7 +1,7 @@
 """Cancels that come at an awkward moment: during an undo, or during a call that a deploy has added."""
 
 from tests.core.app import durable_programs
-from tests.core.app.durable_programs import cases, virtual
+from tests.core.app.durable_programs import cases, program, virtual
 
 shop = durable_programs.shop
 
@@ -75,3 +75,114 @@ async def test_the_first_retry_works_after_a_cancel_between_a_failure_and_its_un
     shop.retry()
     await shop.finish()
     assert shop.world.effects == "pay ship refund pay ship"
+
+
+ADDED = """
+  @app.task(durable=True)
+  async def check(): await child.submit()
+  ---
++ {}
+  try:
+      await pay()
+      await ship()
+  except asyncio.CancelledError:
+      await refund()
+      raise
+"""
+
+
+async def cancel_during_the_added_call(shop, text):
+    shop.world.seconds = {"ship": 100, "child": 100}
+    shop.start(text)
+    await shop.crash()
+    shop.deploy(program(text, is_new=True))
+    await shop.crash()
+    shop.world.seconds.clear()
+    shop.handle.cancel()
+    return f"{shop.task_id}~cleanup"
+
+
+@cases(
+    "call",
+    {
+        "plain": "await child.submit()",
+        "durable": "await check.submit()",
+        "with a key": "await child.options(key='k').submit()",
+        "detached": "await child.options(detached=True).submit()",
+        "in a branch": "await gather(child.submit())",
+    },
+)
+@virtual
+async def test_a_cancel_during_a_subtask_that_a_deploy_has_added_before_the_try_is_cleaned_up(shop, call):
+    cleanup = await cancel_during_the_added_call(shop, ADDED.format(call))
+    await shop.work(15)
+    assert shop.world.effects == "pay ship child child refund"
+    assert shop.tasks.get_task(cleanup).state.value == "completed"
+    assert len(shop.world.keys_of("child")) == 1
+    shop.retry()
+    await shop.finish()
+    assert shop.world.effects == "pay ship child child refund pay ship"
+
+
+@virtual
+async def test_a_cleanup_that_is_parked_for_an_added_subtask_runs_that_once(shop):
+    await cancel_during_the_added_call(shop, ADDED.format("await child.submit()"))
+    shop.world.seconds["child"] = 20
+    await shop.work(40)
+    assert shop.world.effects == "pay ship child child refund"
+
+
+@virtual
+async def test_a_cleanup_whose_added_subtask_fails_can_be_retried(shop):
+    cleanup = await cancel_during_the_added_call(shop, ADDED.format("await child.submit()"))
+    shop.world.failures["child"] = 1
+    await shop.work(15)
+    assert "ConnectionRefusedError: child" in shop.tasks.get_task(cleanup).error
+    shop.tasks.requeue(cleanup)
+    await shop.work(15)
+    assert shop.world.effects == "pay ship child child child refund"
+
+
+@cases("wait", {"event": "await receive('ok')", "sleep": "await sleep('ok', 1000)"})
+@virtual
+async def test_a_cleanup_that_stops_at_an_added_wait_says_how_to_finish_it(shop, wait, caplog):
+    cleanup = await cancel_during_the_added_call(shop, ADDED.format(wait))
+    await shop.work(15)
+    error = shop.tasks.get_task(cleanup).error
+    assert "cannot get past the wait for 'ok', which a deploy has added before pay" in error
+    assert f"behind changed(…) and use `converge retry {cleanup}`" in error
+    assert error in caplog.text
+    again = shop.tasks.requeue(cleanup)
+    await shop.work(15)
+    assert "cannot get past" in shop.tasks.get_task(again).error
+    shop.deploy(program(ADDED.format(f"if changed('ok'): {wait}"), is_new=True))
+    shop.tasks.requeue(again)
+    await shop.work(15)
+    assert shop.world.effects == "pay ship refund"
+
+
+@virtual
+async def test_a_cleanup_that_stops_at_an_added_wait_can_be_told_to_end_there(shop):
+    cleanup = await cancel_during_the_added_call(shop, ADDED.format("await receive('ok')"))
+    await shop.work(15)
+    again = shop.tasks.requeue(cleanup, changed=True)
+    await shop.work(15)
+    assert (shop.tasks.get_task(again).state.value, shop.world.effects) == ("completed", "pay ship")
+
+
+@virtual
+async def test_a_cleanup_that_begins_at_an_added_wait_warns_of_what_lies_behind_it(shop, caplog):
+    text = ADDED.replace("+ {}\n  try:", "  try:\n+     await receive('ok')")
+    cleanup = await cancel_during_the_added_call(shop, text)
+    await shop.work(15)
+    assert (shop.tasks.get_task(cleanup).state.value, shop.world.effects) == ("completed", "pay ship refund")
+    assert "no later `finally` or `except` has run; if there is one, do its work by hand" in caplog.text
+
+
+@virtual
+async def test_a_cleanup_runs_an_added_subtask_after_that_has_cleaned_up_itself(shop):
+    own_cleanup = "\n      try: await child.submit()\n      finally: await alert()"
+    text = ADDED.format("await check.submit()").replace("check(): await child.submit()", f"check():{own_cleanup}")
+    await cancel_during_the_added_call(shop, text)
+    await shop.work(15)
+    assert shop.world.effects == "pay ship child alert child refund"

@@ -25,6 +25,8 @@ class Cleanup:
         self.has_cancelled = asyncio.Event()
         self.reactions: set[str] = set()
         """The calls that were made because of the cancel."""
+        self.interrupted: list[str] = []
+        """The calls that the body awaited when it was cancelled."""
         self._owed: set[str] = set()
 
     def note_call(self, call: Call) -> None:

@@ -130,8 +130,8 @@ class Detours:
         if call.slot in self._entries:
             is_open = not self._facts.is_ahead(call.slot, SEEN)
             # A cleanup that stopped at such a call would never reach the `try` in which the task had effects.
-            # A subtask cannot be finished like that, as it was cancelled with its parent.
-            may_finish = not self.only_new or (is_in_the_way and call.kind == "step")
+            # A wait is not finished like that, as it may never end.
+            may_finish = not self.only_new or (is_in_the_way and call.has_effect)
             return is_open and bool(self._entries[call.slot].get("added")) and may_finish
         if self.only_new:
             is_in_the_way &= call.site is not None and self._sites.has_overtaken(call.site.stack, head.entry)

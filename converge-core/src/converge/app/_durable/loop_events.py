@@ -82,6 +82,7 @@ class LoopEvents:
         if any(map(cleanup.allows, replay.body.awaiting.values())) and not replay.facts.is_ahead(CANCEL, SEEN):
             return False
         replay.note_seen(CANCEL, replay.marks, kind="cancel", branch="")
+        cleanup.interrupted = [call.slot for call in replay.body.awaiting.values()]
         replay.main.cancel()
         cleanup.has_cancelled.set()
         return True

@@ -183,6 +183,10 @@ class Replay:
             await self.suspend(self._loop.create_future())  # until the end of the attempt cancels it
         self._check_caller()
 
+    def is_in_way_of_cleanup(self, call: Call) -> bool:
+        """Return whether this is a cleanup that has to finish `call`, which a deploy has added, to get any further."""
+        return self.cleanup is not None and call.slot in self._detours.added
+
     def record(self, call: Call, **fields: Plain) -> None:
         """Add to the entry of `call`, in the background."""
         if call.slot not in self.entries:

@@ -249,14 +249,40 @@ class Run:
         is_cut_short = replay.facts.next_call() is not None  # the replay has failed before the place of the cancel
         was_cancelled = self._writer.log.marks.get(CANCEL, {}).get(SEEN)  # an earlier cleanup leaves the mark empty
         if error is not None and _restart_in(error) is None and (failed or is_cut_short or was_cancelled):
-            self._record({slot: {"again": True} for slot in failed if replay.has_failed(slot)})
+            added = [slot for slot in replay.failures.escaped(error) if replay.entries[slot].get("added")]
+            self._record({slot: {"again": True} for slot in (*failed, *added) if replay.has_failed(slot)})
             raise error
+        self._check_reach(cleanup)
         if error is None and not was_cancelled and not cleanup.has_cancelled.is_set():
             self._cancel_at_last_result()
         changes: dict[str, Entry] = {}
         with suppress(GiveUp):  # a retry is refused when it leaves out the undo
             changes = replay.failures.after_cleanup(cleanup.reactions)
         self._record(changes | {CANCEL: {"seen": None}, cleanup.done_mark: {}})
+
+    def _check_reach(self, cleanup: Cleanup) -> None:
+        """Report a cleanup that was cancelled in an added wait, before calls that the task had already made.
+
+        If it has run nothing, it fails, so that it can be retried. Otherwise a retry could undo a call twice.
+        """
+        entries, missed = self._replay.entries, self._replay.facts.left_out()
+        for slot in cleanup.interrupted:
+            if not (wait := entries.get(slot, {})).get("added"):
+                continue
+            behind = [each for each in missed if each.place > wait[MADE] and not each.entry.get("accepted")]
+            if not behind:
+                continue
+            problem = (
+                f"its cleanup cannot get past the wait for {wait['name']!r}, which a deploy has added before "
+                f"{min(behind).entry['name']}, so no later `finally` or `except` has run"
+            )
+            if not cleanup.reactions:
+                self._record({slot: {"again": True}, CANCEL: {"seen": None}})
+                raise GiveUp(
+                    f"{problem}. Put the wait behind changed(…) and use `converge retry {self._attempt.task.id}`; "
+                    "with `--changed`, it skips them"
+                )
+            _log.warning("task %s: %s; if there is one, do its work by hand", self._attempt.task.id, problem)
 
     def _cancel_at_last_result(self) -> None:
         """Have a body that has returned replayed once more, with the cancel in the place of the last result it saw.

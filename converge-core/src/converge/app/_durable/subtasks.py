@@ -105,7 +105,7 @@ class Subtask(Handle[R_co]):
             if self._is_unwanted:
                 replay.note_cancelled(self._call)
             await writer.flush()
-        elif replay.cleanup is not None and not replay.cleanup.allows(self._call):
+        elif replay.cleanup and not (replay.cleanup.allows(self._call) or replay.is_in_way_of_cleanup(self._call)):
             return
         elif entry.get("again") or entry["task"] != self._task.id or self._may_differ:
             found = await writer.on_store(self._find, entry["task"], entry.get("again"))
@@ -154,7 +154,9 @@ class Subtask(Handle[R_co]):
         replay, is_protected, self._is_unwanted = self._replay, is_shielded(), False
         await self.stored()
         await replay.admit(self._call)
-        if replay.entries[self._call.slot].get("again"):  # an earlier attempt cancelled it, and this one wants it
+        is_in_the_way = self._is_resumed and replay.is_in_way_of_cleanup(self._call)
+        # With `again`, an earlier attempt cancelled it, and this one wants it.
+        if replay.entries[self._call.slot].get("again") or is_in_the_way:
             await asyncio.create_task(self._attach(), context=outside_replay())
         parent, dependents = Parent(replay.attempt.task.id, None), replay.writer.tasks._dependents
         if is_protected and parent_of(self._task.constraints) == parent:
@@ -166,6 +168,9 @@ class Subtask(Handle[R_co]):
             ended_parent = await replay.writer.on_store(replay.writer.tasks._ended_tasks, [parent.id])
             if ended_parent:
                 await asyncio.Future()  # until its worker notices
+            if is_in_the_way and parent_of(ended.constraints) != parent:  # the cleanup runs it as its own subtask
+                replay.record(self._call, again=True)
+                return await self._outcome()
         return {"due": due} | self._outcome_of(ended)
 
     async def _end(self) -> tuple[Task, float]:
