@@ -186,3 +186,12 @@ async def test_a_cleanup_runs_an_added_subtask_after_that_has_cleaned_up_itself(
     await cancel_during_the_added_call(shop, text)
     await shop.work(15)
     assert shop.world.effects == "pay ship child alert child refund"
+
+
+@virtual
+async def test_a_cleanup_ends_at_an_added_wait_if_the_task_had_left_its_try(shop, caplog):
+    text = ADDED.format("await receive('ok')").replace("      await ship()\n", "") + "  await ship()\n"
+    cleanup = await cancel_during_the_added_call(shop, text)
+    await shop.work(15)
+    assert (shop.tasks.get_task(cleanup).state.value, shop.world.effects) == ("completed", "pay ship")
+    assert "cannot get past" not in caplog.text

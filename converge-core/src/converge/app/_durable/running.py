@@ -261,20 +261,21 @@ class Run:
         self._record(changes | {CANCEL: {"seen": None}, cleanup.done_mark: {}})
 
     def _check_reach(self, cleanup: Cleanup) -> None:
-        """Report a cleanup that was cancelled in an added wait, before calls that the task had already made.
+        """Report a cleanup that was cancelled in an added wait, on its way to a `try` that the task was in.
 
         If it has run nothing, it fails, so that it can be retried. Otherwise a retry could undo a call twice.
         """
-        entries, missed = self._replay.entries, self._replay.facts.left_out()
+        entries, sites, missed = self._replay.entries, self._replay.sites, self._replay.facts.left_out()
         for slot in cleanup.interrupted:
             if not (wait := entries.get(slot, {})).get("added"):
                 continue
-            behind = [each for each in missed if each.place > wait[MADE] and not each.entry.get("accepted")]
-            if not behind:
+            behind = sorted(each for each in missed if each.place > wait[MADE] and not each.entry.get("accepted"))
+            last = [each.entry for each in behind if not each.entry.get(SEEN) or each is behind[-1]]  # where it was
+            if not any(each.get("undoes") or sites.may_have_cleanup(each) for each in last):
                 continue
             problem = (
                 f"its cleanup cannot get past the wait for {wait['name']!r}, which a deploy has added before "
-                f"{min(behind).entry['name']}, so no later `finally` or `except` has run"
+                f"{behind[0].entry['name']}, so no later `finally` or `except` has run"
             )
             if not cleanup.reactions:
                 self._record({slot: {"again": True}, CANCEL: {"seen": None}})

@@ -2,7 +2,7 @@
 
 The journal describes each site and each version of a function once, as marks:
 
-    #site:<id>           {"project": version, "stack": [[version, statement, position], …]}
+    #site:<id>           {"project": version, "stack": [[version, statement, position], …], "has_cleanup": …}
     #function:<version>  {"name": …, "statements": […]}
 """
 
@@ -103,7 +103,13 @@ class Sites:
             for function, _, _ in site.stack:
                 if (slot := f"{_FUNCTION}{function.version}") not in self._marks:
                     yield slot, {"name": function.name, "version": function.version, "statements": function.statements}
-            yield _SITE + site.id, {"project": site.project, "stack": [*map(_stored, site.stack)]}
+            mark = {"project": site.project, "stack": [*map(_stored, site.stack)]}
+            has_cleanup = any(each.function.has_cleanup_at(each.position) for each in site.stack)
+            yield _SITE + site.id, mark | {"has_cleanup": has_cleanup}
+
+    def may_have_cleanup(self, recorded: Entry) -> bool:
+        """Return whether a cancel at a recorded call may lead to other calls. Earlier releases did not store that."""
+        return bool(self._marks.get(f"{_SITE}{recorded.get('site')}", {}).get("has_cleanup", True))
 
     def is_same_code(self, site: Site | None, recorded: Entry) -> bool:
         """Return whether no deploy lies between a recorded call and one at `site`."""

@@ -47,18 +47,15 @@ class Function:
     @cached_property
     def may_clean_up(self) -> bool:
         """Whether it may make a call because it is cancelled."""
-        blocks: list[list[ast.stmt]] = []
-        for node in self._nodes:
-            if isinstance(node, ast.Try | ast.TryStar):
-                blocks.append(node.finalbody)
-            elif isinstance(node, ast.ExceptHandler) and _names(node) & {"BaseException", "CancelledError"}:
-                blocks.append(node.body)
-            elif isinstance(node, ast.AsyncWith):
-                managers = (ast.unparse(item.context_expr) for item in node.items)
-                if not all(any(word in each for word in _WITHOUT_CLEANUP) for each in managers):
-                    return True
-        parts = (part for block in blocks for statement in block for part in ast.walk(statement))
-        return any(isinstance(part, ast.Await) or getattr(part, "attr", "").startswith("submit") for part in parts)
+        return bool(self._with_cleanup)
+
+    def has_cleanup_at(self, position: int) -> bool:
+        """Return whether it may make a call because it is cancelled at `position`."""
+        return any(position in span for span in self._with_cleanup)
+
+    @cached_property
+    def _with_cleanup(self) -> list[range]:
+        return [self._spans[each] for each in self._nodes if _cleans_up(each)]
 
     def position_of(self, start: tuple[int, int], end: tuple[int, int]) -> int:
         """Return the position of the innermost node around the text between two lines and columns."""
@@ -144,6 +141,18 @@ def function_at(tree: ast.Module, line: int) -> ast.FunctionDef | ast.AsyncFunct
 def checksum(text: str) -> int:
     """Return 32 bits that stand for `text`."""
     return zlib.crc32(text.encode(errors="backslashreplace"))
+
+
+def _cleans_up(node: ast.AST) -> bool:
+    """Return whether this is a statement that may make a call when a cancellation passes through it."""
+    if isinstance(node, ast.AsyncWith):
+        managers = (ast.unparse(item.context_expr) for item in node.items)
+        return not all(any(word in each for word in _WITHOUT_CLEANUP) for each in managers)
+    if not isinstance(node, ast.Try | ast.TryStar):
+        return False
+    handlers = (each.body for each in node.handlers if _names(each) & {"BaseException", "CancelledError"})
+    parts = (part for block in (node.finalbody, *handlers) for statement in block for part in ast.walk(statement))
+    return any(isinstance(part, ast.Await) or getattr(part, "attr", "").startswith("submit") for part in parts)
 
 
 def _heads(node: ast.AST) -> list[ast.AST]:
