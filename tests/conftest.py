@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadFileScheduling
 
 from tests.thorough import THOROUGH, examples
@@ -25,6 +26,10 @@ if TYPE_CHECKING:
 # `make test` tries the same examples each time, `make soak` new ones.
 settings.register_profile("converge", deadline=None, max_examples=examples(100), derandomize=not THOROUGH)
 settings.load_profile("converge")
+if not THOROUGH:
+    # Hypothesis also draws constants from the source of all loaded modules. Parsing them takes seconds in each
+    # worker, and the examples would depend on which tests that worker has run before.
+    providers.is_local_module_file = lambda _: False
 
 pytest_plugins = ["tests.windows"] if os.name == "nt" else []
 
@@ -102,4 +107,5 @@ def pytest_collection_finish() -> None:
     """Keep the collector off what all test modules have loaded, half a million objects, each time that it runs."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(10_000)
     gc.enable()

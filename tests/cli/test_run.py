@@ -227,6 +227,7 @@ def test_a_whitelist_that_does_not_name_an_agent_keeps_it_out(rejected: Callable
     assert "pool 'walkers' does not admit walker, whose id is " in error
 
 
+@pytest.mark.soak
 def test_agents_join_with_the_token_of_their_configuration_if_it_is_the_pools(project):
     admission = "--set", 'pools.0.admission={use="token", token={env="POOL_TOKEN"}}'
     right = run(project, *admission, environment={"POOL_TOKEN": "the right one"})

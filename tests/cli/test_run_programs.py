@@ -115,6 +115,7 @@ def python(folder: Path, *arguments: str) -> str:
     return done.stdout
 
 
+@pytest.mark.soak
 def test_a_program_runs_in_as_many_processes_as_wanted_until_it_is_stopped(program: Path) -> None:
     says = "pid, twice, join, clerk, reverse: running in 2 processes on sqlite:tasks.db"
     with running(program, "hello.py", "--store", "sqlite:tasks.db", "--processes", "2", says=says):

@@ -125,6 +125,7 @@ def notes_is(code: str) -> Callable[[StoreView], bool]:
     return lambda view: ("notes", 2, code) in [(task.id, task.attempt, view.why(task).code) for task in view.tasks()]
 
 
+@pytest.mark.soak
 def test_a_new_project_runs_explains_itself_and_survives_a_kill(tmp_path: Path) -> None:
     project, left = tmp_path / "shop", [*STEPS]
     with ExitStack() as stack:

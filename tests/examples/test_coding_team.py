@@ -22,6 +22,7 @@ def team(*arguments: str | Path) -> str:
     return CliRunner().invoke(program, [*map(str, arguments)], catch_exceptions=False).output
 
 
+@pytest.mark.soak
 def test_only_a_change_that_passes_the_tests_is_merged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = tmp_path / "my team"
     team("init", folder, "codex")

@@ -6,12 +6,15 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from converge.coordination.pool_manager import PoolManager
 from converge.extensions.storage.sqlite import SQLiteStore
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "couriers" / "couriers.py"
 
 
+@pytest.mark.soak
 def test_it_runs_alike_as_a_script_and_in_two_processes(tmp_path):
     shutil.copy(EXAMPLE, tmp_path)
     here = {"cwd": tmp_path, "env": os.environ | {"CONVERGE_STORE": "sqlite:c.db"}, "text": True}

@@ -106,6 +106,7 @@ async def test_a_client_over_stdio_submits_a_task_and_gets_its_result(config: Pa
         }
 
 
+@pytest.mark.soak
 async def test_a_client_over_http_cancels_and_lists_its_tasks(config: Path) -> None:
     async with serving_http("--store", config, "--pool", "clerks", "--max-open", "2") as url, Client(url) as client:
         forged = {"order": {"$exact": {"$bytes": "wA=="}}}

@@ -215,6 +215,7 @@ def test_the_command_is_there_when_the_cli_is_installed_and_only_then(environmen
 
 
 @pytest.mark.parametrize("environment", ways(CLI), indirect=True)
+@pytest.mark.soak
 def test_the_command_runs_wherever_it_is_installed(environment: Environment) -> None:
     assert environment.run("converge", "--version").stdout == f"converge {VERSION} (core {VERSION})\n"
     listed = json.loads(environment.run("converge", "plugins", "list", "--json").stdout)

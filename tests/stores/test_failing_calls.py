@@ -98,6 +98,7 @@ def test_an_opening_that_meets_a_failing_call_opens_or_raises_and_leaves_nothing
 
 
 @pytest.mark.parametrize(("kind", "modes"), cases("checks"))
+@pytest.mark.soak
 def test_a_check_calls_nothing_damaged_that_it_could_not_read(kind: str, modes: str) -> None:
     found = tried("checks", modes, kind)
     assert ("EIO", "read") in found.injected

@@ -98,6 +98,7 @@ def test_what_is_wrong_is_one_line_and_an_exit_code(tmp_path: Path) -> None:
         assert (code, expected in text) == (2, True), text
 
 
+@pytest.mark.soak
 def test_agents_of_two_processes_of_one_run_talk_through_it(tmp_path: Path) -> None:
     (tmp_path / "players.py").write_text(
         textwrap.dedent(
@@ -152,6 +153,7 @@ def test_agents_of_two_processes_of_one_run_talk_through_it(tmp_path: Path) -> N
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.soak
 def test_it_serves_its_health_and_metrics_on_request() -> None:
     with running("--http", "127.0.0.1:0") as said:
         with urllib.request.urlopen(said["http"] + "/health", timeout=30) as answer:

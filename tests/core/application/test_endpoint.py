@@ -188,9 +188,8 @@ async def test_a_task_is_counted_once_however_many_processes_there_are(tmp_path:
         assert metric(text, 'converge_task_oldest_pending_seconds{kind="wait"}') > 0
 
 
-@pytest.mark.parametrize(
-    ("name", "problem"), [pytest.param("SIGSTOP", "does not answer", marks=pytest.mark.soak), ("SIGKILL", "")]
-)
+@pytest.mark.parametrize(("name", "problem"), [("SIGSTOP", "does not answer"), ("SIGKILL", "")])
+@pytest.mark.soak
 async def test_a_process_that_hangs_or_dies_is_not_well(tmp_path: Path, name: str, problem: str) -> None:
     number = signal.Signals[name]
     async with running(tmp_path, "run.processes=2") as site:

@@ -101,6 +101,7 @@ async def test_a_process_that_cannot_start_ends_the_run_with_the_reason(
     )
 
 
+@pytest.mark.soak
 async def test_a_process_that_is_blocked_says_where_and_is_started_again_at_last(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

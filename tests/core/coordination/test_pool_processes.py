@@ -43,6 +43,7 @@ EXPECTED = {f"w{process}-{number}" for process in range(PROCESSES) for number in
 
 
 @KINDS
+@pytest.mark.soak
 def test_joins_and_leaves_of_processes_at_one_instant_lose_nobody(kind: str, tmp_path: Path) -> None:
     assert joined(kind, tmp_path / "s") == (EXPECTED, [True] * PROCESSES)
 
@@ -69,6 +70,7 @@ def test_of_many_votes_for_one_agent_exactly_one_counts_and_the_last_closes(kind
         assert store.list("ballot-open:") == []
 
 
+@pytest.mark.soak
 def test_an_outcome_that_all_processes_know_of_is_counted_once(tmp_path: Path) -> None:
     with opened("sqlite", str(tmp_path / "s")) as store:
         assert sum(run_all("outcomes", "sqlite", tmp_path / "s")) == AGENTS

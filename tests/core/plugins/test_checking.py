@@ -126,6 +126,7 @@ def test_a_check_that_is_given_up_leaves_no_process(
         assert all(ended(pid) for pid in map(int, pids.read_text().split()))
 
 
+@pytest.mark.soak
 def test_the_path_of_this_process_is_the_path_of_the_check(here: Site, manager: PluginManager) -> None:
     here.store("good", "import helper_beside_it\n" + GOOD)
     (here.folder / "helper_beside_it.py").write_text("")

@@ -36,6 +36,7 @@ def test_the_tests_on_the_page_pass_and_skip_what_is_declared(package: Path) -> 
     assert int(passed[1]) > 50
 
 
+@pytest.mark.soak
 def test_the_transport_on_the_page_is_a_plugin_that_carries_a_run(package: Path) -> None:
     listed = json.loads(run(package, "-m", "converge.cli", "plugins", "check", "--kind", "transport", "--json"))
     found = {plugin["name"]: plugin["status"] for plugin in listed if plugin["distribution"] == "acme-datagram"}
