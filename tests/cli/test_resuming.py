@@ -56,3 +56,10 @@ def test_the_retry_of_a_cleanup_is_not_taken_for_that_of_its_task(converge, task
     tasks.fail_task("trip~cleanup", "no")
     assert converge("retry", "tr~cleanup").out == "trip~cleanup~2\n"
     assert "there is no task trip~2" in converge("why", "trip~2").err
+
+
+def test_why_shows_the_whole_of_a_long_reason(converge, tasks):
+    tasks.fail_task("trip", "first: " + "advice\n" * 100 + "last\x1b")
+    sentence = "Failed: first: " + "advice " * 100 + "last\\x1b"
+    assert converge("why", "trip").out == f"{sentence}\n"
+    assert json.loads(converge("why", "trip", "--json").out)["why"] == sentence

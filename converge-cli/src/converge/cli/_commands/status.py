@@ -6,6 +6,7 @@ import sys
 import time
 from contextlib import suppress
 from itertools import chain, islice
+from os.path import commonprefix
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 import click
@@ -207,10 +208,21 @@ def why(task_id: str, as_json: bool, store: str | None) -> None:
     """Explain the state of a task in one sentence."""
     with open_view(store) as view:
         record = _find(view, task_id)
+        sentence = _with_whole_error(view.sentence(record), record.to_task().error or "")
         if as_json:
-            print_json(_explained(view, record))
+            print_json(_explained(view, record) | {"why": sentence})
         else:
-            click.echo(view.sentence(record))
+            click.echo(sentence)
+
+
+def _with_whole_error(sentence: str, error: str) -> str:
+    """Complete the error that `sentence` quotes, which is cut short to fit into lists."""
+    whole = printable(shorten_ids(" ".join(error.split())))
+    start, colon, rest = sentence.partition(": ")
+    shown = commonprefix([rest, whole])  # noqa: RUF071  # they are texts, not paths
+    if not shown or not rest.startswith("…", len(shown)):
+        return sentence
+    return f"{start}{colon}{whole}{rest[len(shown) + 1 :]}"
 
 
 def _find(view: StoreView, start: str) -> TaskSummary:
