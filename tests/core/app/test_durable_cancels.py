@@ -195,3 +195,45 @@ async def test_a_cleanup_ends_at_an_added_wait_if_the_task_had_left_its_try(shop
     await shop.work(15)
     assert (shop.tasks.get_task(cleanup).state.value, shop.world.effects) == ("completed", "pay ship")
     assert "cannot get past" not in caplog.text
+
+
+@cases("wait", {"event": "await receive('ok')", "sleep": "await sleep('ok', 1000)"})
+@virtual
+async def test_a_cleanup_does_not_park_at_an_added_wait_that_the_task_had_not_reached(shop, wait):
+    cleanup = await cancel_after_a_deploy(shop, ADDED.format(wait))
+    await shop.work(2)
+    assert (
+        "cannot get past the wait for 'ok', which a deploy has added before pay" in shop.tasks.get_task(cleanup).error
+    )
+    shop.deploy(program(ADDED.format(f"if changed('ok'): {wait}"), is_new=True))
+    shop.tasks.requeue(cleanup)
+    await shop.work(15)
+    assert shop.world.effects == "pay ship refund"
+
+
+@cases("wait", {"event that was sent": "await receive('ok')", "short sleep": "await sleep('ok', 0.5)"})
+@virtual
+async def test_a_cleanup_gets_past_an_added_wait_that_ends_at_once(shop, wait):
+    await cancel_after_a_deploy(shop, ADDED.format(wait), event="ok")
+    await shop.work(15)
+    assert shop.world.effects == "pay ship refund"
+
+
+async def cancel_after_a_deploy(shop, text, event="other"):
+    shop.world.seconds["ship"] = 100
+    shop.start(text)
+    await shop.crash()
+    shop.deploy(program(text, is_new=True))
+    await shop.handle.send(event)
+    shop.handle.cancel()
+    return f"{shop.task_id}~cleanup"
+
+
+@virtual
+async def test_a_cleanup_that_runs_a_renamed_step_warns_of_that(shop, caplog):
+    await cancel_after_a_deploy(
+        shop, ADDED.format("pass").replace("      await pay()", "-     await pay()\n+     await mail()")
+    )
+    await shop.work(15)
+    assert shop.world.effects == "pay ship mail refund"
+    assert caplog.text.count("has left out pay, which it had called before a deploy, and has called mail") == 1

@@ -389,3 +389,94 @@ async def test_a_call_that_a_retry_has_repeated_may_not_be_replaced_later(shop):
     shop.world.flag = False
     await shop.fail(ADVICE)
     assert shop.world.effects == "pay pay"
+
+
+PAY2 = "  @app.step\n  async def pay2(): await world.do('pay2')\n  ---\n"
+LATER = "\n  await sleep('a', 10)\n  await sleep('b', 10)"
+
+
+@cases(
+    ("text", "new", "effects"),
+    {
+        "step": ("- await pay()\n+ await ship()", "ship", "pay ship"),
+        "longer name": (f"{PAY2}- await pay()\n+ await pay2()", "pay2", "pay pay2"),
+        "loop": ("  for n in 1, 2:\n-     await pay(n)\n+     await ship(n)", "ship", "pay:1 pay:2 ship:1 ship:2"),
+        "subtask that parks it": ("- await pay()\n+ await child.submit()", "child", "pay child"),
+        "branch": ("- await gather(pay(), mail())\n+ await gather(ship(), mail())", "ship", "pay mail ship"),
+    },
+)
+@virtual
+async def test_a_renamed_call_runs_again_with_one_warning(shop, caplog, text, new, effects):
+    shop.world.seconds["child"] = 20
+    await deployed(shop, text + LATER)
+    await shop.finish()
+    assert shop.world.effects == effects
+    [warning] = [each for each in caplog.messages if "left out" in each]
+    assert warning.startswith(f"task {shop.task_id} has left out pay, ")
+    assert f"has called {new} in its place" in warning
+    assert "keep the old name, or call the new one under `if changed(…)`" in warning
+
+
+@cases(
+    ("text", "effects"),
+    {
+        "removed": ("- await pay()\n  await ship()", "pay ship"),
+        "added": ("+ await ship()\n  await pay()", "pay ship"),
+        "removed, and added elsewhere": ("- await pay()\n  await mail()\n+ await ship()", "pay mail ship"),
+        "behind changed": (
+            "  for n in 1, 2:\n-     await pay(n)\n+     if changed('x'): await ship(n)\n      await sleep('n', 10)",
+            "pay:1 ship:2",
+        ),
+    },
+)
+@virtual
+async def test_other_edits_give_no_warning(shop, caplog, text, effects):
+    await deployed(shop, text + LATER)
+    await shop.finish()
+    assert shop.world.effects == effects
+    assert "left out" not in caplog.text
+
+
+LIMITED = """
+    async def late():
+        await asyncio.sleep(5)
+        await mail()
+    async def usual(): await ship()
+    async def other(): await alert()
+    async def part(limit, is_first):
+        async with limit:
+            if is_first: await gather(pay(), late())
+            else: await gather(usual() if world.flag else other())
+    ---
+    limit = asyncio.Semaphore()
+    jobs = [asyncio.create_task(part(limit, each)) for each in (True, False)]
+    await asyncio.sleep(1)
+    await gather(*jobs)"""
+
+
+@virtual
+async def test_a_retry_goes_on_if_a_branch_had_begun_only_because_the_failure_freed_a_semaphore(shop):
+    shop.world.failures["pay"] = 1
+    shop.start(LIMITED)
+    await shop.fail("pay")
+    assert shop.world.effects == "pay ship"
+    shop.retry()
+    await shop.finish()
+    assert shop.world.effects == "pay ship pay mail"
+
+
+@virtual
+async def test_a_branch_that_had_begun_after_a_failure_takes_no_other_path_in_the_retry(shop):
+    shop.world.failures["pay"] = 1
+    shop.start(LIMITED.replace("Semaphore()", "Semaphore(2)").replace("else: ", "else: await asyncio.sleep(0.5); "))
+    await shop.fail("pay")
+    shop.world.flag = False
+    shop.retry()
+    await shop.fail("calls alert where the task had called ship")
+
+
+@virtual
+async def test_the_log_line_for_a_changed_argument_has_all_the_advice(shop, caplog):
+    await deployed(shop, "- await pay(1)\n+ await pay(2)")
+    error = await shop.fail("If a deploy has changed them, use `converge retry --changed`")
+    assert any(error.reason in each for each in caplog.messages)

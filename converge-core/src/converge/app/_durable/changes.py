@@ -33,13 +33,20 @@ class Changes:
         slot = f"{prefix}{branch.name}:{branch.count(prefix)}"
         if slot in self._unasked:
             return slot, self._unasked.pop(slot)
-        if self._facts.head is None:
+        if not self.has_passed(branch):
             return slot, True
-        others = {each.name for each in self._body.branches.values()} - {each.name for each in branch.line()}
-        ahead = (each for each in self._facts.branches_with_calls_to_make() if each not in others)
-        if not any(map(branch.is_in_line_with, ahead)):
-            return slot, True
+        others = self._others(branch)
         for recorded in self._unasked:  # a later deploy may have moved it to another branch
             if recorded.startswith(prefix) and recorded.split(":")[2] not in others:
                 return slot, self._unasked.pop(recorded)
         return slot, False
+
+    def has_passed(self, branch: Branch) -> bool:
+        """Return whether an earlier attempt has gone past the present point of `branch`."""
+        if self._facts.head is None:
+            return False
+        ahead = [each for each in self._facts.branches_with_calls_to_make() if branch.is_in_line_with(each)]
+        return bool(ahead) and not self._others(branch).issuperset(ahead)
+
+    def _others(self, branch: Branch) -> set[str]:
+        return {each.name for each in self._body.branches.values()} - {each.name for each in branch.line()}

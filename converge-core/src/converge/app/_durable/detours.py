@@ -151,10 +151,23 @@ class Detours:
         new = [call for call in self._held.calls() if call.slot not in self._entries] if head.what == MADE else []
         if not new or (name := head.entry.get("branch")) is None:
             return new if self.only_new else []
-        is_running = any(each.name == name for each in self._body.branches.values())
+        running = {each.name for each in self._body.branches.values()}
+        if head.entry.get("after_failure"):
+            # That failure may have freed a lock, for which the head now waits until other branches have got further.
+            new = [call for call in new if not _is_beside(call.branch.name, name, running)]
+        is_running = name in running
         return [
             call
             for call in new
             if call.branch.name == name
             or sum((not is_running, not self._facts.has_calls(call.branch.name), call.branch.is_in_line_with(name))) > 1
         ]
+
+
+def _is_beside(branch: str, other: str, running: set[str]) -> bool:
+    """Return whether `branch` runs beside the branch `other`, or beside the one that is still to start that."""
+    starter = max((each for each in running if f"{other}/".startswith(f"{each}/")), key=len, default="")
+    if not f"{branch}/".startswith(f"{starter}/"):
+        return True
+    own, others = (name.removeprefix(starter).removeprefix("/").partition("/")[0] for name in (branch, other))
+    return own != others and own.partition(".")[0] == others.partition(".")[0]  # two of one fan-out

@@ -104,7 +104,7 @@ class Failures:
         later = {at for at, each in enumerate(self._begun) if at >= since.get(each.call.branch, at + 1)}
         for call, *_ in self._begun[min((each.calls for each in forgotten), default=len(self._begun)) :]:
             if call.slot in entries:
-                changes.setdefault(call.slot, {})["guarded"] = False
+                changes.setdefault(call.slot, {}).update(guarded=False, after_failure=True)
         return self._without(reactions, later, changes)
 
     def after_retry(self, error: BaseException) -> dict[str, Entry]:

@@ -238,9 +238,8 @@ def _ambiguous(name: str) -> GiveUp:
 
 def divergence(name: str) -> GiveUp:
     """Return the error for a replay that makes a new call of `name` instead of a recorded one."""
-    return GiveUp(
-        f"{name} was called with other arguments before the restart, so calling it now could repeat its effect. "
-        f"Compute values that vary (time, random ids, queries) in a step. If the call is new, give it a key: "
-        f"{name}.options(key=…). Then use `converge retry`. If a deploy has changed the arguments, use "
-        "`converge retry --changed`, or start over with `converge retry --fresh`"
+    return GiveUp(  # short, because a log line keeps only the first 300 characters of a reason
+        f"{name} was called with other arguments before the restart, so its effect could repeat. If a deploy has "
+        "changed them, use `converge retry --changed` or `--fresh`. Compute what varies (time, random ids) in a step, "
+        f"or give a new call a key: {name}.options(key=…). Then use `converge retry`"
     )

@@ -131,6 +131,8 @@ class Replay:
             self.order.wake()
         elif entry is None:
             self._places[call.slot] = self._made_in(branch)
+            if call.has_effect and self._is_deployed(call) and self._changes.has_passed(branch):
+                self._places[call.slot]["inserted"] = True
         elif not entry.get(MADE) or self.facts.has_moved(call.slot, MADE):
             self.writer.note(call.slot, self._made_in(branch))
         if entry is not None and entry.get("loose") and "ended_at" in entry and call.earlier_arguments is None:
@@ -186,6 +188,19 @@ class Replay:
     def is_in_way_of_cleanup(self, call: Call) -> bool:
         """Return whether this is a cleanup that has to finish `call`, which a deploy has added, to get any further."""
         return self.cleanup is not None and call.slot in self._detours.added
+
+    def give_up_added_waits(self, until: float) -> bool:
+        """In a cleanup, stop waiting for what a deploy has added and may outlast `until`. Return whether any did."""
+        slots = {
+            call.slot
+            for task, call in self.body.awaiting.items()
+            if self.cleanup is not None and self.is_in_way_of_cleanup(call) and not self.cleanup.allows(call)
+            if not call.has_effect and isinstance(wait := self.body.suspended.get(task), Wait) and wait.until >= until
+        }
+        if slots:
+            self._detours.added -= slots
+            self.order.wake()
+        return bool(slots)
 
     def record(self, call: Call, **fields: Plain) -> None:
         """Add to the entry of `call`, in the background."""
@@ -342,6 +357,10 @@ class Replay:
         """Return the fields for a fact that happens now."""
         age = self.order.age
         return {what: self.facts.new_place(), **({"age" if what == MADE else "seen_age": age} if age else {})}
+
+    def _is_deployed(self, call: Call) -> bool:
+        """Return whether a deploy has edited the code of `call`, and recorded facts are still to come."""
+        return self.facts.head is not None and call.site is not None and self.sites.was_edited(call.site.stack)
 
     def _made_in(self, branch: Branch) -> Entry:
         """Return the fields for a call that is made now. Like a failure, a call in a handler names its task."""

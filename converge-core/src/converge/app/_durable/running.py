@@ -166,6 +166,8 @@ class Run:
         replay, body = self._replay, self._replay.body
         if self._is_draining():  # a call that was held back must not be parked with the waits beside it
             return
+        if replay.cleanup is not None and replay.give_up_added_waits(time.time() + _SHORT_SLEEP_SEC):
+            return
         blocked = [each for each in body.suspended.values() if isinstance(each, Call)]
         waits = [each for each in body.suspended.values() if isinstance(each, Wait)]
         if replay.abandoned:
@@ -314,12 +316,41 @@ class Run:
                 )
                 _log.warning("task %s has left out %s in a replay; %s", self._attempt.task.id, entry["name"], why)
 
+    def _warn_of_replacements(self) -> None:
+        """Report the effects that a deploy has replaced by others, as it does when it renames a step."""
+        replay = self._replay
+        left_out = [
+            each
+            for each in replay.facts.left_out()
+            if each.entry["kind"] in ("step", "task") and not each.entry.get("omitted")
+            if "result" in each.entry or not (each.entry.get("loose") or "error" in each.entry)  # it has not failed
+        ]
+        if not left_out:
+            return
+        inserted = {(each.get("site"), each["name"]): each for each in replay.entries.values() if each.get("inserted")}
+        replaced: dict[str, set[str]] = {}
+        for _, slot, _, old in left_out:
+            names = {new["name"] for new in inserted.values() if replay.sites.has_replaced(new, old)} - {old["name"]}
+            if names:
+                self._writer.note(slot, {"omitted": True})
+                replaced.setdefault(old["name"], set()).update(names)
+        for name, names in replaced.items():
+            _log.warning(
+                "task %s has left out %s, which it had called before a deploy, and has called %s in its place, so an "
+                "effect may have happened twice. To spare other tasks, keep the old name, or call the new one under "
+                "`if changed(…)` and the old one under `else`",
+                self._attempt.task.id,
+                name,
+                " and ".join(sorted(names)),
+            )
+
     async def _close(self) -> None:
         replay, body, main = self._replay, self._replay.body, self._replay.main
         replay.is_closing, is_over = True, main.done() and _has_result(main) and replay.error is None
         self._attempt.body = None  # it would form a cycle
         try:
             self._warn_of_omissions()
+            self._warn_of_replacements()
             replay.order.close()
             body.timers.close()
             if main.cancel():  # first, so that it winds up its own branches

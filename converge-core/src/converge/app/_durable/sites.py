@@ -130,6 +130,20 @@ class Sites:
             for version in self._versions.get(frame.function.name, ())[-1:]
         )
 
+    def was_edited(self, stack: Stack) -> bool:
+        """Return whether the journal knows another version of a function in `stack`."""
+        versions = ((frame, each) for frame in stack for each in self._versions.get(frame.function.name, ()))
+        return any(each["version"] != frame.function.version for frame, each in versions)
+
+    def has_replaced(self, new: Entry, old: Entry) -> bool:
+        """Return whether a deploy has put the statement of one recorded call where it has removed that of another."""
+        for now, then in zip(self._stack_of(new), self._stack_of(old), strict=False):
+            if now.name != then.name:
+                break
+            if now.statement != then.statement:
+                return bool(_gaps(now, then) & _gaps(then, now))
+        return False
+
     def edit(self, site: Site | None, recorded: Entry) -> Edit:
         """Compare the statements of two calls, in the outermost function in which they differ."""
         if site is None or "site" not in recorded:
@@ -227,6 +241,20 @@ class Sites:
             for version, statement, position in frames
             for function in [self._marks[f"{_FUNCTION}{version}"]]
         ]
+
+
+def _gaps(frame: _Then, other: _Then) -> set[int | None]:
+    """If `other` has lost the statement of `frame`, return the nearest one before it that both have, for each twin."""
+    if frame.statements.count(frame.statement) <= other.statements.count(frame.statement):
+        return set()
+    found: set[int | None] = set()
+    last = None
+    for each in frame.statements:
+        if each == frame.statement:
+            found.add(last)
+        elif each in other.statements:
+            last = each
+    return found
 
 
 def _stored(frame: Frame) -> list[int]:
