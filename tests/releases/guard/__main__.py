@@ -89,6 +89,7 @@ def run_tests(release, tree, tests, workers):
     (tree / "outcomes.jsonl").write_text("")
     options = ["-p", "release_plugin", "-W", "ignore::DeprecationWarning", "--continue-on-collection-errors"]
     options += ["-n", workers, "--dist", "loadfile", "-q"]
+    options += ["--no-loadscope-reorder"]  # the tests of tools count child processes, so they precede PostgreSQL's
     options += ["--tb", "native"]  # pytest's own styles parse each file, which can raise SystemError on Python 3.11
     options += ["-W", "ignore::ResourceWarning"]  # a test that fails leaves sockets, and a later one gets the blame
     files = sorted({test.partition("::")[0] for test in tests})
