@@ -5,4 +5,5 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[3] / "examples" / "audit"))
+# Last, so that its agents.py does not hide the package `agents` of the OpenAI Agents SDK from other tests.
+sys.path.append(str(Path(__file__).parents[3] / "examples" / "audit"))
