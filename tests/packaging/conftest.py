@@ -126,7 +126,7 @@ class Environments:
         """One to look at and not to change."""
         key = tuple(sorted(modes.items()))
         if key not in self._made:
-            label = "-".join(f"{name.removeprefix('converge-')}.{mode}" for name, mode in key)
+            label = "-".join(f"{name.removeprefix('converge-')}.{mode[0]}" for name, mode in key)  # at most 255 bytes
             self._made[key] = self.new(label, modes)
         return self._made[key]
 
