@@ -19,9 +19,8 @@ pytestmark = pytest.mark.soak
 
 @pytest.fixture(scope="module")
 def author(environments: Environments) -> Environment:
-    environment = environments.new(
-        "author", {"converge-core": "wheel", "converge-cli": "wheel", "converge-llm": "wheel"}, extras="[testing]"
-    )
+    names = ("converge-core", "converge-cli", "converge-llm", "converge-storage-sqlite")
+    environment = environments.new("author", dict.fromkeys(names, "wheel"), extras="[testing]")
     _link_dependencies(["editables", "hatchling", "mypy"], {""}, environment.site_packages)
     return environment
 
