@@ -186,6 +186,13 @@ def test_a_name_that_nobody_knows_gets_a_warning(converge, tasks, command, text)
     assert f"Warning: {text}" in done.err
 
 
+def test_a_search_knows_the_inputs_of_a_task_without_a_function(converge, tasks):
+    tasks.submit(Task("bare", "Tidy up", {"room": "hall"}))
+    found, mistyped = converge("tasks", "--where", "room=hall"), converge("tasks", "--where", "rom=hall")
+    assert (found.code, "Warning" in found.err, "bare" in found.out) == (0, False, True)
+    assert "no function has an input 'rom'. Did you mean 'room'?" in mistyped.err
+
+
 def test_a_selector_survives_its_text():
     selector = parse_selector("--name=export 'note=a b' --since 2030-01-31T09:00Z --failed")
     assert selector == Selector(name="export", where={"note": "a b"}, since=1896080400.0, statuses=["failed"])

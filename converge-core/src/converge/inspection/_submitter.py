@@ -248,6 +248,8 @@ class TaskSubmitter:
     def _offers(self, name: str) -> list[dict[str, Any]]:
         from converge.network.discovery import DiscoveryQuery  # as above
 
+        if not name:  # the function of a task that requires no capability
+            return []
         agents = self._discovery.query(DiscoveryQuery(capabilities=[name]), refresh_from_store=True)
         return [each.constraints for agent in agents for each in agent.capabilities if each.name == name]
 
