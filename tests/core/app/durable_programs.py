@@ -154,10 +154,31 @@ class Shop:
         """Run the workers for a while, and go on with what the store held at that moment."""
         async with self.module.app.workers():
             await asyncio.sleep(seconds)
-            records = {key: self.store.get(key) for key in self.store.list()}
+            records = self.records()
+        self.restart_from(records, self.file.read_text())
+
+    async def states_after_each_write(self):
+        """Run the workers for a while, and return all that a crash could have left in the store."""
+        states = []
+
+        def write(real, *args):
+            result = real(*args)
+            if (records := self.records()) not in states:
+                states.append(records)
+            return result
+
+        for name in ("put", "put_many", "put_if_absent", "compare_and_set", "compare_and_set_many"):
+            setattr(self.store, name, functools.partial(write, getattr(self.store, name)))
+        await self.work()
+        return states
+
+    def records(self):
+        return {key: self.store.get(key) for key in self.store.list()}
+
+    def restart_from(self, records, source):
         self.store = MemoryStore()
         self.store.put_many(records)
-        self.deploy(self.file.read_text())
+        self.deploy(source)
         for agent_id in [*self.tasks.holders()]:  # as the next process of the same agent does
             self.tasks.release_orphans(agent_id)
 

@@ -322,3 +322,45 @@ async def test_an_event_is_published_once_when_a_deploy_adds_a_field_with_a_defa
     shop.deploy(program(EVENT_GAINS_A_FIELD, is_new=True))
     await shop.finish()
     assert shop.world.effects == "mail"
+
+
+def with_prefix(records, prefix):
+    return [value for key, value in records.items() if key.startswith(prefix)]
+
+
+@virtual
+async def test_an_event_keeps_its_one_task_wherever_a_crash_precedes_that_deploy(shop):
+    shop.start(EVENT_GAINS_A_FIELD)
+    states = [each for each in await shop.states_after_each_write() if len(with_prefix(each, "task:")) == 2]
+    assert len(states) > 1
+    for records in states[:4]:  # the later ones have the record of the step
+        shop.restart_from(records, program(EVENT_GAINS_A_FIELD, is_new=True))
+        await shop.finish()
+        assert len(shop.tasks.list_tasks()) == 2
+
+
+POLLS = """
+  class Courier(Member):
+      def bid(self, item):
+          return 4
+      def vote(self, question, options):
+          return "yes"
+  couriers = app.pool("couriers", governance="democratic")
+  couriers.add(app.add("van", Courier))
+  ---
+  await couriers.{call}
+"""
+
+
+@pytest.mark.parametrize(
+    ("call", "prefix", "end"),
+    [("auction(7)", "auction:", "ended_at"), ("vote(7, ['yes', 'no'])", "ballot:", "closed_at")],
+)
+@virtual
+async def test_a_cancel_ends_the_poll_of_a_task_that_crashed_while_it_opened_it(shop, call, prefix, end):
+    shop.start(POLLS.format(call=call))
+    first = next(each for each in await shop.states_after_each_write() if with_prefix(each, prefix))
+    shop.restart_from(first, shop.file.read_text())
+    assert [poll[end] for poll in with_prefix(first, prefix)] == [None]
+    shop.tasks.cancel_task(shop.task_id)
+    assert [poll["is_withdrawn"] for poll in with_prefix(shop.records(), prefix)] == [True]

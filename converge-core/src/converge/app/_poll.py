@@ -90,12 +90,15 @@ class Poll:
         return evolve(call, parent=parent, budgets=dict(caller.budgets or {}))
 
     def _open(self, open_poll: Callable[[Call], tuple[float, float]]) -> tuple[float, float]:
+        if self._replay is None:
+            return open_poll(self._call)
+        task_id = self._replay.attempt.task.id  # a retry has another id, and is the one to wake
+        close_with_task = partial(self._replay.writer.tasks._dependents.add, "close", [(task_id, self._call.poll)])
+        close_with_task()  # first, so that no crash leaves a poll that a cancel cannot find
         times = open_poll(self._call)
-        if self._replay is not None:
-            self._replay.writer.tasks._dependents.add("close", [(self._replay.attempt.task.id, self._call.poll)])
-            task_id = self._replay.attempt.task.id  # a retry has another id, and is the one to wake
-            moved = [call for call in self._feed.calls.of(self._call.poll) if call.parent != [task_id, None]]
-            self._feed.calls.change(moved, lambda call: evolve(call, parent=[task_id, None]))
+        close_with_task()  # the task may have ended in between
+        moved = [call for call in self._feed.calls.of(self._call.poll) if call.parent != [task_id, None]]
+        self._feed.calls.change(moved, lambda call: evolve(call, parent=[task_id, None]))
         return times
 
     async def _wait(self, opened_at: float, deadline: float) -> list[Call]:

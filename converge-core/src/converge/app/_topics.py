@@ -13,6 +13,7 @@ from converge.app._functions import TaskFunction
 from converge.app._replaying import current_replay
 from converge.application._registry import Registered
 from converge.coordination._subscriptions import Subscription, subscriptions_in
+from converge.coordination.errors import TaskConflict
 from converge.core._exact_form import plain_part
 from converge.core._typed_values import ValueType
 from converge.core._user_code import call_in_thread, call_user_code
@@ -123,7 +124,11 @@ class AppTopic(Generic[_E]):
         if new := [each.task(event_id, event) for each in sorted(subscriptions)]:
             for task in new:
                 task.submitted_by = sender
-            tasks.submit_many(new)
+            try:
+                tasks.submit_many(new)
+            except TaskConflict:  # a step runs again, and a deploy has added a field to its event
+                known = {each.id for each in tasks.get_tasks(task.id for task in new)}
+                tasks.submit_many(task for task in new if task.id not in known)
 
 
 class _Tasks(Registered):
