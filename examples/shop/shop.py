@@ -76,7 +76,7 @@ async def pack(tenant: str, number: int) -> None:
 
 @app.task(durable=True)
 async def deliver(number: int) -> str:
-    sale = await couriers.auction(number, reverse=True)
+    sale = await couriers.auction(number, reverse=True, timeout=3600)  # a failover can outlast the default
     if sale is None:
         raise GiveUp(f"no courier has bid for order {number}")
     await app.agents[sale.winner].ask("Deliver it.", number=number)
