@@ -237,3 +237,34 @@ async def test_a_cleanup_that_runs_a_renamed_step_warns_of_that(shop, caplog):
     await shop.work(15)
     assert shop.world.effects == "pay ship mail refund"
     assert caplog.text.count("has left out pay, which it had called before a deploy, and has called mail") == 1
+
+
+REDONE = """
+  @app.step(undoes=child)
+  async def recall(): await world.do("recall")
+  ---
+  try:
+-     await mail()
+-     await ship()
++     await ship()
+      await child.submit()
++     await mail()
+  except (Exception, asyncio.CancelledError):
+      await recall()
+      raise
+"""
+
+
+@virtual
+async def test_a_cleanup_does_not_run_a_subtask_that_the_cancelled_retry_was_redoing(shop):
+    shop.world.failures["child"] = 1
+    shop.start(REDONE)
+    await shop.work()
+    shop.deploy(program(REDONE, is_new=True))
+    shop.retry()
+    shop.world.seconds["child"] = 20
+    await shop.crash()
+    shop.handle.cancel()
+    await shop.work(40)
+    assert shop.world.effects == "mail ship child recall child recall"
+    assert shop.tasks.get_task(f"{shop.task_id}~cleanup").state.value == "completed"

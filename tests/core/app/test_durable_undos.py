@@ -295,9 +295,8 @@ async def test_a_cancel_during_a_subtask_that_a_deploy_has_moved_forward_is_clea
     shop.deploy(program(SUBTASK_MOVED_FORWARD, is_new=True))
     await shop.crash()
     shop.handle.cancel()
-    await shop.work(115)
-    assert shop.world.effects == "pay ship child child refund"
-    assert len(shop.world.keys_of("child")) == 1
+    await shop.work(15)
+    assert shop.world.effects == "pay ship child refund"
     assert shop.tasks.get_task(f"{shop.task_id}~cleanup").state.value == "completed"
 
 

@@ -130,12 +130,18 @@ class Detours:
         if call.slot in self._entries:
             is_open = not self._facts.is_ahead(call.slot, SEEN)
             # A cleanup that stopped at such a call would never reach the `try` in which the task had effects.
-            # A wait is not finished like that, as it may never end.
-            may_finish = not self.only_new or (is_in_the_way and call.has_effect)
+            may_finish = not self.only_new or (is_in_the_way and self._may_finish_in_cleanup(call))
             return is_open and bool(self._entries[call.slot].get("added")) and may_finish
         if self.only_new:
             is_in_the_way &= call.site is not None and self._sites.has_overtaken(call.site.stack, head.entry)
         return self._may_run(call, head) and (self._is_new(call) or is_in_the_way)
+
+    def _may_finish_in_cleanup(self, call: Call) -> bool:
+        """A wait may never end. A subtask that has an undo, or a handler around it, is the work that was cancelled."""
+        entry = self._entries[call.slot]
+        if call.kind == "step":
+            return True
+        return call.has_effect and not entry.get("has_undo") and not self._sites.may_have_cleanup(entry)
 
     def _is_new(self, call: Call) -> bool:
         return call.site is not None and self._sites.is_new(call.site.stack)
