@@ -216,7 +216,7 @@ def test_the_digest_is_the_same_on_another_host_and_build(config, monkeypatch):
         with Simulation(program) as simulation:
             task_id = simulation.tasks.submit(Task(required_capabilities=["add"], inputs={"a": 1, "b": 2}))
             simulation.run(4)
+            assert (platform.node(), os.environ["CONVERGE_BUILD"]) == (place, place)  # for the user's code
         assert simulation.tasks.wait(task_id, 0).result == 3
-        assert (platform.node(), os.environ["CONVERGE_BUILD"]) == (place, place)
         digests.add(simulation.digest)
     assert len(digests) == 1

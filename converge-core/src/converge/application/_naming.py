@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import platform
 import time
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -12,6 +11,7 @@ from converge.application._keys import Member, with_new_key
 from converge.application._program_config import ProgramAgent
 from converge.coordination._calls import BID, OWN, VOTE
 from converge.coordination._names import SILENT_SEC, Enrolment, NameRecord, Names
+from converge.coordination._tasks import terms
 from converge.core._names import NAME, RETIRED, REVOKED, read_key, read_keys
 from converge.core._store.records import Follower, decoded
 from converge.core.store import DELETED
@@ -184,7 +184,7 @@ class Naming:
         for each in named:
             ways = {kind: each.runtime.agent._way_to_answer(kind) for kind in (VOTE, BID)}
             enrolment = self._enrolment(each.member, each.name)
-            enrolments.append(enrolment._replace(host=platform.node(), node=self._node_id, ways=ways))
+            enrolments.append(enrolment._replace(host=terms.host_and_build()[0], node=self._node_id, ways=ways))
         records = self.names.enrol(enrolments)
         self._records |= records
         return records

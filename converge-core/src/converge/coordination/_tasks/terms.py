@@ -37,6 +37,11 @@ def function_constraints(published: dict[str, Any]) -> dict[str, Any]:
     return {**published.get(TASK_DEFAULTS, {})}
 
 
+def host_and_build() -> tuple[str, str | None]:
+    """Return where this process runs, as records name it. A simulation replaces this function."""
+    return platform.node(), os.environ.get(BUILD_VARIABLE) or None
+
+
 class Terms:
     """Knows the functions of the running agents. Thread-safe."""
 
@@ -49,7 +54,7 @@ class Terms:
         self.app_agents: set[str] = set()
         self.details_of: dict[str, Callable[[str], Mapping[str, str] | None]] = {}
         """By agent: returns the `cause`, `traceback` and `log` of a task that is timing out. For any thread."""
-        self.place = platform.node(), os.environ.get(BUILD_VARIABLE) or None
+        self.place = host_and_build()
         """The host and the build of this process."""
         self.version = 0
         self._offered = lru_cache(1024)(self._offer)

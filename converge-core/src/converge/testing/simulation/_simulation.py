@@ -6,7 +6,6 @@ import asyncio
 import logging
 import math
 import os
-import platform
 from contextlib import ExitStack
 from contextvars import Context
 from functools import cached_property
@@ -20,7 +19,7 @@ from converge.application._plugins import ConfiguredPlugins
 from converge.application._program import config_of_target
 from converge.application.application import Application, check
 from converge.application.config import HttpConfig
-from converge.coordination._tasks.terms import BUILD_VARIABLE
+from converge.coordination._tasks import terms
 from converge.coordination.task_manager import TaskManager
 from converge.core.identity import KEY_BYTES, Identity
 from converge.core.text import did_you_mean
@@ -116,9 +115,7 @@ class Simulation:
             stack.push(self._add_note)
             loop = stack.enter_context(virtual_loop(self.seed))
             # Records name their host and build. The real ones would give each machine another digest.
-            stack.enter_context(replaced(platform, "node", lambda: "simulated"))
-            if BUILD_VARIABLE in os.environ:
-                stack.callback(os.environ.update, {BUILD_VARIABLE: os.environ.pop(BUILD_VARIABLE)})
+            stack.enter_context(replaced(terms, "host_and_build", lambda: ("simulated", None)))
             self._members = [
                 Member(entry, number, Identity._from_private_key(os.urandom(KEY_BYTES)))
                 for entry in self._config.agents
