@@ -143,6 +143,18 @@ async def test_a_cleanup_whose_added_subtask_fails_can_be_retried(shop):
     assert shop.world.effects == "pay ship child child child refund"
 
 
+@virtual
+async def test_a_cleanup_that_stops_at_an_added_subtask_with_an_undo_says_how_to_finish_it(shop):
+    text = "  @app.step(undoes=child)\n  async def recall(): ..." + ADDED
+    cleanup = await cancel_during_the_added_call(shop, text.format("await child.submit()"))
+    await shop.work(15)
+    assert "cannot get past the subtask 'child', which a deploy has added" in shop.tasks.get_task(cleanup).error
+    shop.deploy(program(text.format("if changed('c'): await child.submit()"), is_new=True))
+    shop.tasks.requeue(cleanup)
+    await shop.work(15)
+    assert shop.world.effects == "pay ship child refund"
+
+
 @cases("wait", {"event": "await receive('ok')", "sleep": "await sleep('ok', 1000)"})
 @virtual
 async def test_a_cleanup_that_stops_at_an_added_wait_says_how_to_finish_it(shop, wait, caplog):
@@ -245,8 +257,6 @@ REDONE = """
   ---
   try:
 -     await mail()
--     await ship()
-+     await ship()
       await child.submit()
 +     await mail()
   except (Exception, asyncio.CancelledError):
@@ -266,5 +276,5 @@ async def test_a_cleanup_does_not_run_a_subtask_that_the_cancelled_retry_was_red
     await shop.crash()
     shop.handle.cancel()
     await shop.work(40)
-    assert shop.world.effects == "mail ship child recall child recall"
+    assert shop.world.effects == "mail child recall child recall"
     assert shop.tasks.get_task(f"{shop.task_id}~cleanup").state.value == "completed"

@@ -332,7 +332,7 @@ async def test_an_event_keeps_its_one_task_wherever_a_crash_precedes_that_deploy
     shop.start(EVENT_GAINS_A_FIELD)
     states = [each for each in await shop.states_after_each_write() if len(with_prefix(each, "task:")) == 2]
     assert len(states) > 1
-    for records in states[:4]:  # the later ones have the record of the step
+    for records in states:
         shop.restart_from(records, program(EVENT_GAINS_A_FIELD, is_new=True))
         await shop.finish()
         assert len(shop.tasks.list_tasks()) == 2

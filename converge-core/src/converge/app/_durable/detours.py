@@ -137,7 +137,10 @@ class Detours:
         return self._may_run(call, head) and (self._is_new(call) or is_in_the_way)
 
     def _may_finish_in_cleanup(self, call: Call) -> bool:
-        """A wait may never end. A subtask that has an undo, or a handler around it, is the work that was cancelled."""
+        """Return whether a cleanup may finish an added call that the cancel has interrupted.
+
+        A wait may never end. A subtask with an undo, or inside a `try` that cleans up, must stay cancelled.
+        """
         entry = self._entries[call.slot]
         if call.kind == "step":
             return True

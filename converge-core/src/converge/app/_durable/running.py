@@ -210,7 +210,7 @@ class Run:
         except GiveUp as doubt:
             raise _give_up(f"{reason_of(error)}; {doubt}", error) from None
         if not isinstance(error, Retry) and failures.is_inherited(error, self._attempt.task.id):
-            error = Retry()  # whoever asked for this retry wants the work tried again, and that is still to come
+            error = Retry()  # the error is from before this retry, which has not tried the work yet
         elif is_final and not isinstance(error, GiveUp | Retry):
             error = _give_up(reason_of(error), error)
         elif was_hidden and not isinstance(error, GiveUp | Retry):  # this retry has only finished its handler
@@ -263,7 +263,7 @@ class Run:
         self._record(changes | {CANCEL: {"seen": None}, cleanup.done_mark: {}})
 
     def _check_reach(self, cleanup: Cleanup) -> None:
-        """Report a cleanup that was cancelled in an added wait, on its way to a `try` that the task was in.
+        """Report a cleanup that was cancelled in an added wait or subtask, on its way to a `try` that the task was in.
 
         If it has run nothing, it fails, so that it can be retried. Otherwise a retry could undo a call twice.
         """
@@ -275,15 +275,16 @@ class Run:
             last = [each.entry for each in behind if not each.entry.get(SEEN) or each is behind[-1]]  # where it was
             if not any(each.get("undoes") or sites.may_have_cleanup(each) for each in last):
                 continue
+            what = "subtask" if wait["kind"] == "task" else "wait for"
             problem = (
-                f"its cleanup cannot get past the wait for {wait['name']!r}, which a deploy has added before "
+                f"its cleanup cannot get past the {what} {wait['name']!r}, which a deploy has added before "
                 f"{behind[0].entry['name']}, so no later `finally` or `except` has run"
             )
             if not cleanup.reactions:
                 self._record({slot: {"again": True}, CANCEL: {"seen": None}})
                 raise GiveUp(
-                    f"{problem}. Put the wait behind changed(…) and use `converge retry {self._attempt.task.id}`; "
-                    "with `--changed`, it skips them"
+                    f"{problem}. Put that call behind changed(…) and use `converge retry {self._attempt.task.id}`; "
+                    "add `--changed` to skip those blocks instead"
                 )
             _log.warning("task %s: %s; if there is one, do its work by hand", self._attempt.task.id, problem)
 

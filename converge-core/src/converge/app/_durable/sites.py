@@ -244,7 +244,7 @@ class Sites:
 
 
 def _gaps(frame: _Then, other: _Then) -> set[int | None]:
-    """If `other` has lost the statement of `frame`, return the nearest one before it that both have, for each twin."""
+    """If `other` lacks the statement of `frame`, return the last shared statement before each occurrence of it."""
     if frame.statements.count(frame.statement) <= other.statements.count(frame.statement):
         return set()
     found: set[int | None] = set()
