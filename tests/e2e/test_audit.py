@@ -134,7 +134,6 @@ def test_an_interrupted_run_stops_cleanly_and_goes_on_later(audit: Audit, number
     audit.check_report()
 
 
-@pytest.mark.soak
 def test_a_disk_that_is_full_for_a_while_costs_time_and_nothing_else(audit: Audit) -> None:
     process = audit.start()
     audit.wait_until_in_the_middle(random.Random(2))

@@ -221,7 +221,6 @@ def test_an_answer_that_makes_no_sense_harms_nobody(collector: Collector) -> Non
     assert telemetry.counters == {"spans_exported": 2}
 
 
-@pytest.mark.soak
 def test_of_a_hundred_thousand_spans_for_a_silent_collector_a_bounded_number_waits(
     collector: Collector, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
 class TestFileStore(StoreContract):
     random_histories = examples(30)
-    processes = 4 if THOROUGH else 2
     kills = 12 if THOROUGH else 4
     many_keys = MANY_KEYS
     patience = 300.0 if THOROUGH else 30.0  # each key is a file to flush

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
 class TestSQLiteStore(StoreContract):
     random_histories = examples(30)
-    processes = 4 if THOROUGH else 2
     kills = 12 if THOROUGH else 4
     many_keys = MANY_KEYS
 

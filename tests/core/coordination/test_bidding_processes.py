@@ -63,7 +63,6 @@ def answers(path: Path, kind: str) -> list[list[Any]]:
         return race("answer", path, kind)
 
 
-@pytest.mark.soak
 def test_bids_and_ends_at_one_instant_have_one_winner_that_all_see(tmp_path: Path) -> None:
     rounds = auctions(tmp_path / "s.db", "store")
     with SQLiteStore(tmp_path / "s.db") as store:

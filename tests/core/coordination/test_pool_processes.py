@@ -43,7 +43,6 @@ EXPECTED = {f"w{process}-{number}" for process in range(PROCESSES) for number in
 
 
 @KINDS
-@pytest.mark.soak
 def test_joins_and_leaves_of_processes_at_one_instant_lose_nobody(kind: str, tmp_path: Path) -> None:
     assert joined(kind, tmp_path / "s") == (EXPECTED, [True] * PROCESSES)
 

@@ -68,7 +68,6 @@ def end_race(path: Path, kind: str, count: int) -> dict[str, list[str]]:
         return {name: [f"w{number}" for number, mine in enumerate(ended) if name in mine] for name in ids}
 
 
-@pytest.mark.soak
 def test_a_task_reported_and_cancelled_at_one_instant_is_ended_by_one_process(tmp_path: Path) -> None:
     winners = end_race(tmp_path / "s.db", "store", 300)
     assert {len(names) for names in winners.values()} == {1}

@@ -181,7 +181,6 @@ def spent_together(path: Path, kind: type[SharedLimiter]) -> int:
     return int(total)
 
 
-@pytest.mark.soak
 def test_four_processes_spend_a_budget_exactly(tmp_path: Path) -> None:
     assert spent_together(tmp_path / "store.db", SharedLimiter) == 300
 
