@@ -23,6 +23,7 @@ from converge.core.text import shorten_ids
 from converge.core.tools import current_call
 from converge.network.errors import Undeliverable
 from converge.observability.tracing import get_current_traceparent
+from converge.runtime._work.job import Attempt
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -62,6 +63,8 @@ class Poll:
 
     async def hold(self, open_poll: Callable[[Call], tuple[float, float]], close: Callable[[str], _T]) -> _T:
         """Return what `close` makes of the poll's id. `open_poll` returns the times at which it began and ends."""
+        if (attempt := Attempt.current()) is not None:
+            attempt.waits += 1
         call = self._call = await self._identified()
         try:
             opened_at, deadline = await self._on_store(partial(self._open, open_poll))

@@ -330,7 +330,10 @@ class Replay:
         try:
             with nullcontext() if call.kind == "step" else self.looking(call, task):
                 if not self.has_ended(call):
+                    waits = self.attempt.waits
                     outcome = await perform()
+                    if "error" in outcome or (call.kind == "step" and self.attempt.waits != waits):
+                        await self._stop_if_lost()
                     if "error" in outcome:
                         outcome["by"] = self.attempt.task.id
                     if not self.has_ended(call):
@@ -344,6 +347,11 @@ class Replay:
                 return entry
         finally:
             del body.awaiting[task]
+
+    async def _stop_if_lost(self) -> None:
+        """A cancel or a release ends what the attempt waits for. The next one must not replay that as an outcome."""
+        if not await self.writer.holds_task():
+            await asyncio.Future()  # until its worker notices
 
     def note_seen(self, slot: str, entries: dict[str, Entry], **more: Plain) -> None:
         """Take note that the body sees the end of a call or mark among `entries`. If that is new, record it."""

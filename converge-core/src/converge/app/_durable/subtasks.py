@@ -164,13 +164,9 @@ class Subtask(Handle[R_co]):
         elif self._is_protected and not self._is_shared:  # an awaited task in `except` is a fallback, and no cleanup
             await replay.writer.on_store(dependents.add, "abandon", [(parent.id, self._task.id)])
         ended, due = await self._end()
-        if ended.state is TaskState.CANCELLED:  # perhaps with its parent, which must not record that as a result
-            ended_parent = await replay.writer.on_store(replay.writer.tasks._ended_tasks, [parent.id])
-            if ended_parent:
-                await asyncio.Future()  # until its worker notices
-            if is_in_the_way and parent_of(ended.constraints) != parent:  # the cleanup runs it as its own subtask
-                replay.record(self._call, again=True)
-                return await self._outcome()
+        if ended.state is TaskState.CANCELLED and is_in_the_way and parent_of(ended.constraints) != parent:
+            replay.record(self._call, again=True)  # the cleanup runs it as its own subtask
+            return await self._outcome()
         return {"due": due} | self._outcome_of(ended)
 
     async def _end(self) -> tuple[Task, float]:

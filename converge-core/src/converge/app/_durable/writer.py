@@ -72,6 +72,11 @@ class JournalWriter:
         """Make a repeatable call of the store, waiting out an outage: the body must not take that for a result."""
         return cast("_T", await outlast_outage(self._task.id, lambda: self._call(call, *args)))
 
+    async def holds_task(self) -> bool:
+        """Read whether this attempt still holds its task."""
+        found = await self.on_store(self.tasks._tasks.read_many, [self._task.id])
+        return any(record.is_assigned and record.attempt == self._task.attempt for record, _ in found.values())
+
     async def ended_task(self, task_id: str) -> tuple[Task, float] | None:
         """Return a task and the Unix time of its end, if it has ended. Branches that ask together share one read."""
         if self._to_read is None:

@@ -180,6 +180,8 @@ class Attempt(AgentJob):
     """The asyncio task that runs the user's code, if that is not `future`."""
     is_lost = False
     """Whether the worker no longer holds the task."""
+    waits = 0
+    """How often it has begun to wait for another task, a vote or an auction."""
     _subtasks: list[Task] | None = None  # awaited, and not tied to this attempt yet
     _tying: asyncio.Task[None] | None = None
     _followed: dict[str, asyncio.Task[None]] | None = None  # by the id of each task that plain code waits for
@@ -252,6 +254,7 @@ class Attempt(AgentJob):
         if not is_waiting and task_id in followed:
             followed.pop(task_id).cancel()
         elif is_waiting and task_id not in followed and not self._has_ended:
+            self.waits += 1  # it may end before `_follow` begins
             followed[task_id] = asyncio.create_task(self._follow(task_id))
 
     def note_awaited(self, subtask: Task) -> None:
@@ -267,6 +270,7 @@ class Attempt(AgentJob):
             self._subtasks[:] = [each for each in self._subtasks if each is not subtask]
 
     def _note_waits(self, *, has_more: bool) -> None:
+        self.waits += has_more
         self.slot.slots.note_waits(has_more=has_more)
 
     async def _follow(self, task_id: str) -> None:
