@@ -80,7 +80,7 @@ def test_exactly_the_tasks_that_all_controls_allow_start(seed, monkeypatch):
     rng, clock, store = random.Random(seed), Clock(), MemoryStore()
     limits = [[], [{"running": 4}], [{"running": 2, "per": "tenant"}]][seed % 3]
     managers = workers(store, clock, monkeypatch, limits)
-    waiting, running = {}, {}
+    waiting, running, released = {}, {}, set()
     for step in range(14):
         clock.now += 10
         for number in range(rng.randrange(8)):
@@ -89,8 +89,13 @@ def test_exactly_the_tasks_that_all_controls_allow_start(seed, monkeypatch):
             task = Task(f"{step}-{number}", name, {"tenant": tenant}, constraints=rules, required_capabilities=[name])
             TaskManager(store, clock=clock).submit(task)
         for task_id in [each for each in running if rng.random() < 0.5]:
-            host, _ = running.pop(task_id)
-            managers[host].report(host, task_id, None)
+            host, task = running.pop(task_id)
+            if rng.random() < 0.3 and task_id not in released:  # a second release has a pause
+                managers[host].release_task(host, task_id)
+                released.add(task_id)
+                waiting[task_id] = task
+            else:
+                managers[host].report(host, task_id, None)
         managers["web-1"].sync()  # which gives out slots under the old controls
         random_control(rng, clock.now).save(store)
         for tasks in managers.values():
@@ -103,6 +108,24 @@ def test_exactly_the_tasks_that_all_controls_allow_start(seed, monkeypatch):
         held = [each for _, each in running.values()]
         left = [task for task in waiting.values() if any(may_start(task, it, held, active, limits) for it in PLACES)]
         assert left == [], active
+
+
+def test_a_new_limit_counts_each_running_task_for_its_own_value_and_lets_it_run_again(monkeypatch):
+    clock, store = Clock(), MemoryStore()
+    managers = {"web-1": (tasks := workers(store, clock, monkeypatch)["web-1"])}
+
+    def submit(*task_ids):
+        tasks.submit_many(Task(each, inputs={"tenant": each[0]}, required_capabilities=["export"]) for each in task_ids)
+
+    submit("a1")
+    assert [*start_all(managers)] == ["a1"]
+    Control(name="export", running=1, per="tenant").save(store)
+    submit("a2", "b1")
+    assert [*start_all(managers)] == ["b1"]
+    tasks.cancel_task("a2")
+    start_all(managers)
+    tasks.release_task("web-1", "a1")
+    assert [*start_all(managers)] == ["a1"]
 
 
 def test_a_build_gets_its_share_and_all_that_no_other_build_may_do(tmp_path, monkeypatch):

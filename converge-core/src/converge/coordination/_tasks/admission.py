@@ -147,7 +147,11 @@ class Admission:
         limits, holders = self._limits[name], self._holders.setdefault(name, set())
         ledger, version = self._read(name)
         if name in self._revised:
-            version = self._withdraw(name, ledger, version)
+            stored = ledger.to_plain()
+            self._withdraw(ledger)
+            self._count_running(name, ledger)
+            if (revised := ledger.to_plain()) != stored:
+                version = self._tasks.store.compare_and_set(SLOTS + name, revised, version)
             self._revised.remove(name)
         if limits and self._enqueue(name, self._strays(name, ledger)):
             return 0.0  # there may be more, and older ones than those in the queues
@@ -178,16 +182,27 @@ class Admission:
         is_incomplete = any(id_of(entry) not in holders for entry in chosen)  # cancelled meanwhile, or unreadable
         return 0.0 if is_incomplete else free_at - now
 
-    def _withdraw(self, name: str, ledger: _Ledger, version: int) -> int:
-        """Take back the slots of tasks that have not started, and return the version of the ledger."""
+    def _withdraw(self, ledger: _Ledger) -> None:
+        """Take back the slots of tasks that have not started."""
         unused = {key: slot for key, slot in ledger.slots.items() if not slot.has_started}
         results = self._writer.apply([Change(key, _unmark, (slot,)) for key, slot in unused.items()])
         records = [raised(each).record for each in results if not isinstance(each, UnknownTask)]
-        if not (freed := [each.id for each in records if _is_unmarked(each, unused[each.id])]):
-            return version
-        for key in freed:
-            del ledger.slots[key]
-        return self._tasks.store.compare_and_set(SLOTS + name, ledger.to_plain(), version)
+        for each in records:
+            if _is_unmarked(each, unused[each.id]):
+                del ledger.slots[each.id]
+
+    def _count_running(self, name: str, ledger: _Ledger) -> None:
+        """Give each running task a slot for its values. It may have started under other limits, or under none."""
+        heads = self._cache.heads
+        held = [entry for entries in heads.first(heads.held()).values() for entry, _ in entries]
+        for record in self._tasks.records(held):
+            if record.is_assigned and name in record.required_capabilities and not record.is_award_only:
+                slot = ledger.slots.get(record.id)
+                if slot is None or slot[:2] != (record.attempt, record.submitted_at):
+                    slot = Slot(record.attempt, record.submitted_at, "", has_started=True)
+                for each in self._tasks.whole([record]):
+                    queue = queue_for(name, self._limits[name], each.inputs, slot.queue)
+                    ledger.slots[record.id] = slot._replace(queue=queue)
 
     def _read(self, name: str) -> tuple[_Ledger, int]:
         found: Any = self._tasks.store.get_versioned(SLOTS + name)
@@ -234,8 +249,9 @@ class Admission:
 
     def _strays(self, name: str, ledger: _Ledger) -> Iterator[LaneEntry]:
         """Yield the ready tasks without a slot: their submitter did not know of the limits."""
+        admitted = {key for key, slot in ledger.slots.items() if not slot.has_started}
         for lane in [lane for lane in self._cache.heads.ready if name in self._cache.ready.required_by(lane)]:
-            yield from (entry for entry in self._tasks.entries(lane) if id_of(entry) not in ledger.slots)
+            yield from (entry for entry in self._tasks.entries(lane) if id_of(entry) not in admitted)
 
     def _enqueue(self, name: str, entries: Iterable[LaneEntry]) -> bool:
         """Move a page of these tasks to the queues for their values. Return whether there were any."""
