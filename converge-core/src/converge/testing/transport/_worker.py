@@ -52,14 +52,17 @@ async def echo(transport: Transport, identity: Identity) -> None:
 
 
 async def hold(transport: Transport, identity: Identity) -> None:
-    """Report each message, acknowledge it, and report the acknowledgement."""
+    """Report each message, acknowledge it, and report the acknowledgement. After six, wait to be killed."""
     say(identity.fingerprint)
-    while True:
+    left = 6  # of ten, so that even a late kill leaves some
+    while left:
         message = await transport.receive_verified()
         if message is not None:
             say(["received", message.payload["n"]])
             await transport.acknowledge([message])
             say(["acknowledged", message.payload["n"]])
+            left -= 1
+    await asyncio.Event().wait()
 
 
 async def send(transport: Transport, identity: Identity, recipient: str) -> None:
