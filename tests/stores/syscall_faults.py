@@ -59,7 +59,7 @@ _SET_MODE_FILTER, _NEW_LISTENER = 1, 8  # seccomp(2)
 _RECEIVE, _SEND, _SET_FLAGS = 0xC0502100, 0xC0182101, 0x40082104  # ioctl(2) of a listener
 _SYNC_WAKE_UP = 1
 _GO_ON = 1  # SECCOMP_USER_NOTIF_FLAG_CONTINUE
-_PIDFD_GETFD = 438
+_PIDFD_OPEN, _PIDFD_GETFD = 434, 438
 _NOTIFICATION = struct.Struct("=QIIiIQ6Q")  # id, pid, flags; number, architecture, instruction pointer, arguments
 _ANSWER = struct.Struct("=QqiI")  # id, value, error, flags
 _ALLOW, _NOTIFY = 0x7FFF0000, 0x7FC00000
@@ -206,6 +206,13 @@ def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None, use_errno=True)
 
 
+def _opened(descriptor: int, call: str) -> int:
+    """Check the result of a call that `os` lacks, at least in conda's Python."""
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), call)
+    return descriptor
+
+
 # ---- the supervisor
 
 
@@ -220,7 +227,7 @@ def run(
         raise Unsupported("calls of the system can be failed on Linux on x86_64 and aarch64 only")
     deadline = time.monotonic() + timeout_sec
     ours, theirs = socket.socketpair()
-    shared = os.memfd_create("fault")
+    shared = _opened(_libc().memfd_create(b"fault", 1), "memfd_create")  # 1: close on exec
     os.ftruncate(shared, mmap.PAGESIZE)
     memory = mmap.mmap(shared, mmap.PAGESIZE)
     with ours, tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as err:
@@ -281,7 +288,7 @@ class _Supervisor:
         self._listener = listener
         with suppress(OSError):  # before Linux 6.6 it is only slower
             fcntl.ioctl(listener, _SET_FLAGS, _SYNC_WAKE_UP)
-        self._process = os.pidfd_open(self._pid)
+        self._process = _opened(_libc().syscall(_PIDFD_OPEN, self._pid, 0), "pidfd_open")
         poller = select.poll()
         poller.register(listener, select.POLLIN)
         poller.register(self._process, select.POLLIN)
@@ -341,9 +348,7 @@ class _Supervisor:
         """Do the first half of a write in the place of the process; how many bytes."""
         number, address, size, offset = arguments[:4]
         data = memory.read(address, max(1, size // 2))
-        descriptor = _libc().syscall(_PIDFD_GETFD, self._process, number & 0xFFFFFFFF, 0)
-        if descriptor < 0:
-            raise OSError(ctypes.get_errno(), "pidfd_getfd")
+        descriptor = _opened(_libc().syscall(_PIDFD_GETFD, self._process, number & 0xFFFFFFFF, 0), "pidfd_getfd")
         try:
             return os.write(descriptor, data) if call.name == "write" else os.pwrite(descriptor, data, offset)
         finally:

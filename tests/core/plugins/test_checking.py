@@ -1,7 +1,5 @@
 from __future__ import annotations
 
-import os
-import select
 import sys
 import time
 from typing import TYPE_CHECKING
@@ -141,11 +139,9 @@ def test_a_timeout_is_positive(manager: PluginManager, timeout: float) -> None:
 
 def ended(pid: int) -> bool:
     """Whether the process ends within ten seconds: a killed one needs a moment to be gone."""
-    try:
-        handle = os.pidfd_open(pid)
-    except ProcessLookupError:
-        return True
-    try:
-        return bool(select.select([handle], [], [], 10.0)[0])
-    finally:
-        os.close(handle)
+    from tests.e2e.conftest import is_alive  # it needs POSIX
+
+    end = time.monotonic() + 10.0
+    while is_alive(pid) and time.monotonic() < end:
+        time.sleep(0.02)
+    return not is_alive(pid)
