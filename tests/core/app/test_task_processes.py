@@ -138,7 +138,7 @@ async def test_off_linux_the_default_is_spawn_and_it_needs_nothing_of_linux(tmp_
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setattr(pool, "sys", SimpleNamespace(platform="darwin"))
     for name in ("socket.SOCK_SEQPACKET", "os.memfd_create"):
-        monkeypatch.delattr(name)
+        monkeypatch.delattr(name, raising=False)
     async with app:
         await tasks.overrun.submit(str(tmp_path / "notes"))
     assert (tmp_path / "notes").read_text().split() == ["began", "cleaned", "began"]
