@@ -426,6 +426,21 @@ async def test_trust_follows_the_name_and_a_distrusted_bidder_wins_only_without_
 # -- keys
 
 
+@pytest.mark.parametrize("machines", [1, 3])
+@on_machines
+async def test_a_key_that_is_about_to_be_rotated_begins_no_answer(cluster, machines):
+    asked, thought = [], asyncio.Event()
+    cluster.define = board_of(thought, asked=asked, governance="democratic")
+    for _ in range(machines):
+        machine = await cluster.start()
+    await asyncio.sleep(2.3)
+    cluster.members.rotate("a")
+    handle = machine.parts.decide.submit(1)
+    await asyncio.sleep(5)
+    thought.set()
+    assert (await handle, len(asked)) == ("yes", 1)
+
+
 @on_machines
 async def test_a_rotated_key_is_replaced_on_each_machine_and_can_do_nothing_more(cluster):
     cluster.define = board_of("yes", "yes", governance={"use": "quorum", "quorum": 1})

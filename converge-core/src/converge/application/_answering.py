@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from converge.application._naming import Named, Naming
     from converge.coordination._calls import Call
-    from converge.coordination._names import Replica
+    from converge.coordination._names import NameRecord, Replica
     from converge.coordination.pool_manager import PoolManager
     from converge.runtime._calls import CallFeed
 
@@ -122,6 +122,7 @@ class Answering:
             for call in calls
             if call.pool in wanted[call.who] and call.who in records
             if records[call.who].holders[call.pool] == here[call.who].key
+            if not _is_due(records[call.who], here[call.who].key)  # its rotation would cut the answer short
         ]
         self._feed.calls.change(held, lambda call: self._taken(call, here[call.who]))
 
@@ -142,3 +143,7 @@ class Answering:
             messaged=call.messaged if call.by == named.key else None,
             is_voter=way == OWN,
         )
+
+
+def _is_due(record: NameRecord, key: str) -> bool:
+    return key in record.replicas and record.replicas[key].is_due
