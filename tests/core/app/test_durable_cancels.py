@@ -1,5 +1,7 @@
 """Cancels that come at an awkward moment: during an undo, or during a call that a deploy has added."""
 
+import pytest
+
 from tests.core.app import durable_programs
 from tests.core.app.durable_programs import cases, program, virtual
 
@@ -278,3 +280,103 @@ async def test_a_cleanup_does_not_run_a_subtask_that_the_cancelled_retry_was_red
     await shop.work(40)
     assert shop.world.effects == "mail child recall child recall"
     assert shop.tasks.get_task(f"{shop.task_id}~cleanup").state.value == "completed"
+
+
+OUTLIVED = """
+  @app.step(undoes=child)
+  async def recall(): await world.do("recall")
+  ---
+  try:
+      await pay()
+-     await mail()
+      await child.submit()
+  except (Exception, asyncio.CancelledError):
+      await recall()
+      await refund()
+      raise
+"""
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+@pytest.mark.parametrize(
+    ("slow", "failing", "effects"),
+    [
+        ("pay", "", "pay recall refund"),
+        ("pay", "pay", "pay recall refund"),
+        ("child", "", "pay child recall refund"),
+        ("recall", "child", "pay child recall recall refund"),
+        ("refund", "child", "pay child recall refund refund"),
+    ],
+)
+@virtual
+async def test_a_cleanup_ends_where_its_retry_was_although_an_earlier_try_got_further(
+    shop, caplog, slow, failing, effects, crashes
+):
+    world = shop.world
+    world.failures["child"] = 1
+    shop.start(OUTLIVED)
+    await shop.work()
+    shop.deploy(program(OUTLIVED, is_new=True))
+    shop.retry()
+    world.seconds, world.failures[failing] = {slow: 100}, 1
+    await shop.crash(5)
+    world.seconds.clear()
+    shop.handle.cancel()
+    if crashes:
+        world.seconds["refund"] = 100
+        await shop.crash(5)
+        world.seconds.clear()
+    await shop.work(40)
+    assert world.effects == f"pay mail child recall refund {effects}" + " refund" * crashes
+    assert shop.tasks.get_task(f"{shop.task_id}~cleanup").state.value == "completed"
+    assert "by hand" not in caplog.text
+
+    world.failures.clear()
+    shop.retry()
+    await shop.finish()
+    assert world.effects.endswith("refund pay child")
+    assert (len(world.keys_of("pay")), len(world.keys_of("refund"))) == (3, 2)
+
+
+FAILING = """
+  @app.step(undoes={0})
+  async def recall(): await world.do("recall")
+  ---
+  try:
+      await pay()
++     await {1}
+      await mail()
+  except (Exception, asyncio.CancelledError):
+      await recall()
+      await refund()
+      raise
+"""
+
+
+@pytest.mark.parametrize("slow", ["recall", "refund"])
+@pytest.mark.parametrize(("name", "call"), [("ship", "ship()"), ("child", "child.submit()")])
+@virtual
+async def test_a_cleanup_does_not_repeat_an_added_call_that_has_failed_and_was_undone(shop, caplog, name, call, slow):
+    world, text = shop.world, FAILING.format(name, call)
+    world.seconds["mail"] = 100
+    shop.start(text)
+    await shop.crash()
+    shop.deploy(program(text, is_new=True))
+    world.seconds, world.failures[name] = {slow: 100}, 1
+    await shop.crash(5)
+    world.seconds.clear()
+    shop.handle.cancel()
+    await shop.work(15)
+    cleanup = shop.tasks.get_task(f"{shop.task_id}~cleanup")
+    if slow == "recall":  # no attempt has come to the refund
+        assert "clean up from here with `converge retry --changed`" in cleanup.error
+        cleanup = shop.tasks.get_task(shop.tasks.requeue(cleanup.id, changed=True))
+        await shop.work(15)
+    assert shop.tasks.get_task(cleanup.id).state.value == "completed"
+    assert f"cannot get past {name}, which a deploy has added and which has failed" in caplog.text
+    undos = " ".join(sorted(["recall", "refund", slow]))
+    assert world.effects == f"pay mail {name} {undos}"
+
+    shop.retry()
+    await shop.finish()
+    assert world.effects == f"pay mail {name} {undos} pay {name} mail"

@@ -34,6 +34,11 @@ class Fact(NamedTuple):
         """How many whole seconds its attempt had run. Version 0.2 stored neither that, nor any marks."""
         return self.entry.get("age" if self.what == MADE else "seen_age", 0) if "branch" in self.entry else None
 
+    @property
+    def is_left_over(self) -> bool:
+        """Whether it is about a call that ended in an earlier try, and that no retry has come to since."""
+        return bool(self.entry.get("loose")) and "ended_at" in self.entry and not self.entry.get("accepted")
+
 
 class Facts:
     """The facts of earlier attempts."""
@@ -121,6 +126,13 @@ class Facts:
         if head.what == MADE:
             self.passed[head.slot] = len(self.passed)
         self._end(self._next)
+
+    def drop_left_overs(self) -> None:
+        """Let the replay end where the latest try was, although an earlier one got further."""
+        for at in reversed(range(len(self._facts))):
+            if not self._facts[at].is_left_over:
+                return
+            self._end(at)
 
     def left_out(self) -> list[Fact]:
         """Return the calls that were skipped, and have not been made since."""

@@ -58,6 +58,11 @@ class Failures:
         causes = self._causes(error)
         return [each.slot for each in self._raised if id(each.error) in causes and each.slot in self._entries]
 
+    def was_undone(self, slot: str) -> bool:
+        """Return whether the body has begun an undo because the call in `slot` has failed."""
+        handled = (each.handling for each in self._begun if each.call.undoes)
+        return any(error is not None and slot in self.escaped(error) for error in handled)
+
     def is_inherited(self, error: BaseException, task_id: str) -> bool:
         """Return whether `error` dates from before the retry `task_id`, as when a cancel has cut its handler short."""
         causes = self._causes(error)

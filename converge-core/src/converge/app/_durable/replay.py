@@ -62,6 +62,8 @@ class Replay:
         cancelled = attempt.task.constraints.get("cleans_up")
         self.cleanup = None if cancelled is None else Cleanup(str(cancelled))
         self.facts, self.sites, held = Facts({**self.entries, **self.marks}), Sites(self.marks), Held()
+        if self.cleanup is not None:
+            self.facts.drop_left_overs()
         self._calls = Calls(self.entries, self.sites, self.facts)
         self.failures = Failures(self.entries)
         self.body = Body(self, Timers(lambda timer: self.order.time_out(timer)), project.owns)

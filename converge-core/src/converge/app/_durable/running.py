@@ -252,8 +252,16 @@ class Run:
         was_cancelled = self._writer.log.marks.get(CANCEL, {}).get(SEEN)  # an earlier cleanup leaves the mark empty
         if error is not None and _restart_in(error) is None and (failed or is_cut_short or was_cancelled):
             added = [slot for slot in replay.failures.escaped(error) if replay.entries[slot].get("added")]
-            self._record({slot: {"again": True} for slot in (*failed, *added) if replay.has_failed(slot)})
-            raise error
+            undone = [slot for slot in added if replay.has_failed(slot) and replay.failures.was_undone(slot)]
+            if failed or was_cancelled or not undone:
+                self._record({slot: {"again": True} for slot in (*failed, *added) if replay.has_failed(slot)})
+                raise error
+            _log.warning(  # a retry would make that call again, but not the undo that has followed it
+                "task %s: its cleanup cannot get past %s, which a deploy has added and which has failed, so no later "
+                "`finally` or `except` has run; if there is one, do its work by hand",
+                self._attempt.task.id,
+                replay.entries[undone[0]]["name"],
+            )
         self._check_reach(cleanup)
         if error is None and not was_cancelled and not cleanup.has_cancelled.is_set():
             self._cancel_at_last_result()
@@ -267,7 +275,8 @@ class Run:
 
         If it has run nothing, it fails, so that it can be retried. Otherwise a retry could undo a call twice.
         """
-        entries, sites, missed = self._replay.entries, self._replay.sites, self._replay.facts.left_out()
+        entries, sites = self._replay.entries, self._replay.sites
+        missed = [each for each in self._replay.facts.left_out() if not each.is_left_over]
         for slot in cleanup.interrupted:
             if not (wait := entries.get(slot, {})).get("added"):
                 continue
