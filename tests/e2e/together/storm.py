@@ -191,7 +191,8 @@ class Storm(ExitStack):
 
     def cancel(self):
         _, number = self.call_in_flight(("charge", "pack", "ship", "refund", "recall"))
-        self.converge("cancel", "--name", "order", "--where", f"tenant={self.orders[number]['tenant']}", "--yes")
+        tenant = f"tenant={self.orders[number]['tenant']}"
+        self.converge("cancel", "--name", "order", "--where", tenant, "--yes", refusal="~cleanup.*: it cleans up")
         if self.chance.random() < 0.5:
             self.converge("cancel", "--name", "complain", "--where", f"number={self.complaints[-1]}", "--yes")
 
