@@ -113,12 +113,12 @@ def sqlite_large(folder: Path, rounds: int) -> Iterator[Figure]:
         for start in range(0, size, 10_000):
             store.put_many({f"task:{number:08}": value(number) for number in range(start, min(size, start + 10_000))})
     small, large = stores.values()
-    figure = compare_numbered(
+    yield compare_numbered(
         "within 2: SQLite get among 1,000,000 keys / among 1,000", 2.0, rounds, 2000,
         lambda _: large.get(f"task:{chance.randrange(1_000_000):08}"),
         lambda _: small.get(f"task:{chance.randrange(KEYS):08}"),
+        at_most=True,
     )  # fmt: skip
-    yield figure._replace(ratio=1 / figure.ratio)
     for store in stores.values():
         store.close()
 
