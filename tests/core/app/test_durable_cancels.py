@@ -2,6 +2,7 @@
 
 import pytest
 
+from converge.inspection import StoreView
 from tests.core.app import durable_programs
 from tests.core.app.durable_programs import cases, program, virtual
 
@@ -10,6 +11,11 @@ shop = durable_programs.shop
 SAGA = "try:\n    await pay()\n    {}\nexcept {}:\n    await refund()\n    {}"
 ANY = "(Exception, asyncio.CancelledError)"
 TIMED = "async with asyncio.timeout(0.5): await ship()"
+
+
+def why(shop, task_id):
+    view = StoreView(shop.tasks.store)
+    return view.sentence(view.task(task_id))
 
 
 async def cancel_during_the_undo(shop, text):
@@ -191,6 +197,7 @@ async def test_a_cleanup_that_begins_at_an_added_wait_warns_of_what_lies_behind_
     await shop.work(15)
     assert (shop.tasks.get_task(cleanup).state.value, shop.world.effects) == ("completed", "pay ship refund")
     assert "no later `finally` or `except` has run; if there is one, do its work by hand" in caplog.text
+    assert "is done, but it cannot get past the wait for 'ok'" in why(shop, shop.task_id)
 
 
 @virtual
@@ -209,6 +216,7 @@ async def test_a_cleanup_ends_at_an_added_wait_if_the_task_had_left_its_try(shop
     await shop.work(15)
     assert (shop.tasks.get_task(cleanup).state.value, shop.world.effects) == ("completed", "pay ship")
     assert "cannot get past" not in caplog.text
+    assert why(shop, shop.task_id).endswith("~cleanup is done.")
 
 
 @cases("wait", {"event": "await receive('ok')", "sleep": "await sleep('ok', 1000)"})
@@ -380,3 +388,40 @@ async def test_a_cleanup_does_not_repeat_an_added_call_that_has_failed_and_was_u
     shop.retry()
     await shop.finish()
     assert world.effects == f"pay mail {name} {undos} pay {name} mail"
+
+
+OWN_TRY = """
+  @app.step(undoes=ship)
+  async def recall(): await world.do("recall")
+  ---
++ try: await ship()
++ except TaskFailed: await recall(); raise
+  try:
+      await pay()
+      await mail()
+  except asyncio.CancelledError:
+      await refund()
+      raise
+"""
+
+
+@virtual
+async def test_why_tells_of_an_undo_that_a_completed_cleanup_could_not_reach(shop):
+    world = shop.world
+    world.seconds["mail"] = 100
+    shop.start(OWN_TRY)
+    await shop.crash()
+    shop.deploy(program(OWN_TRY, is_new=True))
+    world.seconds, world.failures["ship"] = {"recall": 100}, 1
+    await shop.crash(5)
+    world.seconds.clear()
+    shop.handle.cancel()
+    await shop.work(15)
+
+    cleanup = shop.tasks.get_task(f"{shop.task_id}~cleanup")
+    assert (cleanup.state.value, world.effects) == ("completed", "pay mail ship recall recall")
+    for task_id in (shop.task_id, cleanup.id):
+        assert why(shop, task_id).endswith(
+            ", but it cannot get past ship, which a deploy has added and which has failed, so no later `finally` or "
+            "`except` has run; if there is one, do its work by hand."
+        )

@@ -27,6 +27,8 @@ class Cleanup:
         """The calls that were made because of the cancel."""
         self.interrupted: list[str] = []
         """The calls that the body awaited when it was cancelled."""
+        self.gap: str | None = None
+        """Why it may have left work for a person. It is the result of the cleanup, which `converge why` shows."""
         self._owed: set[str] = set()
 
     def note_call(self, call: Call) -> None:

@@ -50,6 +50,7 @@ _IDLE_DIVERGED_SEC, _BUSY_DIVERGED_SEC = 3.0, 60.0
 _DRAIN_SEC = 30.0  # for the steps that still run when the body has ended
 _CLEANUP_SEC = 5.0
 _UNDONE = MARK + "undone"  # an attempt has undone its calls; `is_latest` until the next one begins
+_STOPPED_BY = "cannot get past {}, so no later `finally` or `except` has run"
 _log = logging.getLogger(__name__)
 
 
@@ -78,14 +79,14 @@ class Run:
                 return None
         replay = self._replay = Replay(self._attempt, writer, self._project, self._is_draining)
         writer.on_error, self._has_begun = replay.fail, True
-        if replay.cleanup is not None and replay.cleanup.done_mark in writer.log.marks:
-            return None
+        if replay.cleanup is not None and (done := writer.log.marks.get(replay.cleanup.done_mark)) is not None:
+            return done.get("gap")
         self._start(work)
         try:
             await self._watch()
             if replay.cleanup is not None:
                 self._end_cleanup(replay.cleanup)
-                return None
+                return replay.cleanup.gap
             if (restart := _restart_in(replay.main.exception())) is None:
                 return await self._end()
         finally:
@@ -256,19 +257,19 @@ class Run:
             if failed or was_cancelled or not undone:
                 self._record({slot: {"again": True} for slot in (*failed, *added) if replay.has_failed(slot)})
                 raise error
-            _log.warning(  # a retry would make that call again, but not the undo that has followed it
-                "task %s: its cleanup cannot get past %s, which a deploy has added and which has failed, so no later "
-                "`finally` or `except` has run; if there is one, do its work by hand",
-                self._attempt.task.id,
-                replay.entries[undone[0]]["name"],
-            )
+            name = replay.entries[undone[0]]["name"]  # a retry would call it again, but not the undo that followed it
+            self._report_gap(cleanup, f"{name}, which a deploy has added and which has failed")
         self._check_reach(cleanup)
         if error is None and not was_cancelled and not cleanup.has_cancelled.is_set():
             self._cancel_at_last_result()
         changes: dict[str, Entry] = {}
         with suppress(GiveUp):  # a retry is refused when it leaves out the undo
             changes = replay.failures.after_cleanup(cleanup.reactions)
-        self._record(changes | {CANCEL: {"seen": None}, cleanup.done_mark: {}})
+        self._record(changes | {CANCEL: {"seen": None}, cleanup.done_mark: {"gap": cleanup.gap} if cleanup.gap else {}})
+
+    def _report_gap(self, cleanup: Cleanup, obstacle: str) -> None:
+        cleanup.gap = f"{_STOPPED_BY.format(obstacle)}; if there is one, do its work by hand"
+        _log.warning("task %s: its cleanup %s", self._attempt.task.id, cleanup.gap)
 
     def _check_reach(self, cleanup: Cleanup) -> None:
         """Report a cleanup that was cancelled in an added wait or subtask, on its way to a `try` that the task was in.
@@ -285,17 +286,14 @@ class Run:
             if not any(each.get("undoes") or sites.may_have_cleanup(each) for each in last):
                 continue
             what = "subtask" if wait["kind"] == "task" else "wait for"
-            problem = (
-                f"its cleanup cannot get past the {what} {wait['name']!r}, which a deploy has added before "
-                f"{behind[0].entry['name']}, so no later `finally` or `except` has run"
-            )
+            obstacle = f"the {what} {wait['name']!r}, which a deploy has added before {behind[0].entry['name']}"
             if not cleanup.reactions:
                 self._record({slot: {"again": True}, CANCEL: {"seen": None}})
                 raise GiveUp(
-                    f"{problem}. Put that call behind changed(…) and use `converge retry {self._attempt.task.id}`; "
-                    "add `--changed` to skip those blocks instead"
+                    f"its cleanup {_STOPPED_BY.format(obstacle)}. Put that call behind changed(…) and use "
+                    f"`converge retry {self._attempt.task.id}`; add `--changed` to skip those blocks instead"
                 )
-            _log.warning("task %s: %s; if there is one, do its work by hand", self._attempt.task.id, problem)
+            self._report_gap(cleanup, obstacle)
 
     def _cancel_at_last_result(self) -> None:
         """Have a body that has returned replayed once more, with the cancel in the place of the last result it saw.
