@@ -4,7 +4,7 @@ import collections
 import random
 from datetime import date
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import pydantic
 import pytest
@@ -165,3 +165,15 @@ async def test_a_waiting_task_gets_the_default_of_a_field_that_a_deploy_has_adde
     async with App(store) as old, App(store) as new:
         inputs = echo(old, before).typed.to_inputs((before(),), {})
         assert await echo(new, after).typed.call(inputs) == after(name="a")
+
+
+@pytest.mark.parametrize("sent", ["A+", 12, True, None])
+def test_a_literal_may_mix_types(sent):
+    app = App(MemoryStore())
+    task_id = echo(app, Literal["A+", 12, True] | None).submit(sent).id
+    assert repr(app.tasks.get_task(task_id).inputs["value"]) == repr(sent)
+
+
+def test_the_refusal_of_a_literal_does_not_blame_a_value_that_is_allowed():
+    with pytest.raises(TypeError, match="Literal may only contain"):
+        echo(App(MemoryStore()), Literal["A+", b"x"])

@@ -148,7 +148,7 @@ def for_msgspec(hint: Any) -> Any:  # noqa: ANN401  # a hint
                 return _delegated(hint, partial(_validate, _adapter(hint)))
         if origin in (typing.Union, UnionType):
             return _delegated(hint, partial(_best_of, [*map(for_msgspec, args)]))
-        if origin is None:
+        if origin in (None, typing.Literal):  # the arguments of a Literal are values, not hints
             raise
     if origin is typing.Annotated:
         return for_msgspec(args[0])
