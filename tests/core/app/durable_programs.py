@@ -20,6 +20,7 @@ from converge.testing.simulation import run_in_virtual_time
 from tests.thorough import THOROUGH
 
 MODULE = "deployed_shop"
+_VERSIONS = itertools.count(1)  # of all tests: pytest may reuse a folder, and source is cached by path, time and size
 HEAD = """\
 import asyncio, contextlib, dataclasses, time
 from asyncio import gather
@@ -118,7 +119,6 @@ class Shop:
         self.world = World()
         self.module = None
         self.task_id = None
-        self._versions = itertools.count(1)
 
     @property
     def tasks(self):
@@ -135,7 +135,7 @@ class Shop:
     def deploy(self, source):
         """Replace the file, and import it as a new process would."""
         self.file.write_text(source)
-        os.utime(self.file, (version := next(self._versions), version))  # two writes may share a tick of the clock
+        os.utime(self.file, (version := next(_VERSIONS), version))  # two writes may share a tick of the clock
         self.module = sys.modules[MODULE] = module_from_spec(spec_from_file_location(MODULE, self.file))
         self.module.store, self.module.world = self.store, self.world
         exec(compile(source, self.file, "exec"), vars(self.module))  # an import would cache bytecode
