@@ -60,9 +60,12 @@ class TestWebSocketTransport(TransportContract):
         peer.outbox.offer(data)
 
     def lost(self, parties: Iterable[Party]) -> int:
-        """Also what the hub counts: what was for all, and found an agent full."""
+        """Also what the hub counts: what was for all, and found an agent full.
+
+        Not `lost_unconfirmed`: an agent that stops still reads those messages, and counts them itself.
+        """
         return super().lost(parties) + sum(
             number
             for name, number in self.hub.counters.items()
-            if name in ("dropped_outbox_messages", "dropped_outbox_bytes", "dropped_disconnected", "lost_unconfirmed")
+            if name in ("dropped_outbox_messages", "dropped_outbox_bytes", "dropped_disconnected")
         )
