@@ -168,10 +168,11 @@ async def test_a_waiting_task_gets_the_default_of_a_field_that_a_deploy_has_adde
 
 
 @pytest.mark.parametrize("sent", ["A+", 12, True, None])
-def test_a_literal_may_mix_types(sent):
+async def test_a_literal_may_mix_types(sent):
     app = App(MemoryStore())
-    task_id = echo(app, Literal["A+", 12, True] | None).submit(sent).id
-    assert repr(app.tasks.get_task(task_id).inputs["value"]) == repr(sent)
+    task = echo(app, Literal["A+", 12, True] | None)
+    async with app:
+        assert repr(await task.submit(sent)) == repr(sent)
 
 
 def test_the_refusal_of_a_literal_does_not_blame_a_value_that_is_allowed():
