@@ -54,6 +54,8 @@ if not THOROUGH and "TMPDIR" not in os.environ and has_room(MEMORY):
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # The shell has started the tests in the background. What they start themselves has to hear a Ctrl-C.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+if os.name != "nt" and signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+    signal.signal(signal.SIGHUP, lambda *_: None)  # under nohup: unlike SIG_IGN, a child does not inherit a handler
 
 
 def pytest_xdist_auto_num_workers() -> int:
