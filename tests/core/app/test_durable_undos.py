@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from converge.coordination.errors import InvalidTransition
+from converge.core.errors import StoreUnavailable
 from converge.extensions.storage.memory import MemoryStore
 from tests.core.app import durable_programs
 from tests.core.app.durable_programs import cases, program, virtual
@@ -363,3 +364,35 @@ async def test_a_cancel_ends_the_poll_of_a_task_that_crashed_while_it_opened_it(
     assert [poll[end] for poll in with_prefix(first, prefix)] == [None]
     shop.tasks.cancel_task(shop.task_id)
     assert [poll["is_withdrawn"] for poll in with_prefix(shop.records(), prefix)] == [True]
+
+
+@pytest.mark.parametrize(
+    ("text", "prefix"),
+    [
+        (EVENT_GAINS_A_FIELD.replace("---\n", "---\n  await pay()\n"), "task:"),
+        (POLLS.format(call="auction(7)").replace("---\n", "---\n  await pay()\n"), "auction:"),
+        (POLLS.format(call="vote(7, ['yes', 'no'])").replace("---\n", "---\n  await pay()\n"), "ballot:"),
+        ("await pay()\nawait child.submit()", "task:"),
+    ],
+    ids=["event", "auction", "vote", "subtask"],
+)
+@virtual
+async def test_an_effect_in_the_store_does_not_overtake_the_record_of_its_call(shop, text, prefix):
+    """Or a crash between the two, and a deploy that changes the arguments, would repeat the effect unnoticed."""
+    shop.start(text)
+    write, is_stalled = shop.store.compare_and_set, True
+
+    def stall_after_pay(key, value, version):
+        if is_stalled and key.startswith("journal:") and any(f.get("name", "pay") != "pay" for _, f in value["calls"]):
+            raise StoreUnavailable("the journal is slow")
+        return write(key, value, version)
+
+    def effects():
+        return [key for key in shop.store.list(prefix) if key != f"task:{shop.task_id}"]
+
+    shop.store.compare_and_set = stall_after_pay
+    async with shop.module.app.workers():
+        await asyncio.sleep(2)
+        during_the_stall, is_stalled = effects(), False
+        await asyncio.sleep(20)
+    assert (during_the_stall, len(effects())) == ([], 1)

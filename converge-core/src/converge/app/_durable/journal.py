@@ -270,7 +270,13 @@ def recorded(name: str, about: Plain, effect: Callable[[], Awaitable[Plain]], va
     check_text(name, "the name of a step")
     check(arguments := {"about": about})
     earlier = tuple if value is None else partial(forms_without_defaults, arguments, {"about": value}, {})
-    return current_journal()._identified(Request("step", name, arguments, None, earlier), effect, False)()
+    journal = current_journal()
+
+    async def once_stored() -> Plain:
+        await journal._replay.writer.flush()  # its caller has no key to give, so it must not overlap with its record
+        return await effect()
+
+    return journal._identified(Request("step", name, arguments, None, earlier), once_stored, False)()
 
 
 def sleep(name: str, duration: float | timedelta) -> Coroutine[Any, Any, object]:
