@@ -35,17 +35,12 @@ def check_answers(output):
     assert set(names) == AGENTS
 
 
-SLOW_IMPORT = (
-    r".* has been blocked for 10 s; it is at \S+ in <module>.*\n.* is no longer blocked\n"  # on a busy machine
-)
-
-
 def test_without_a_terminal_it_ends_by_itself_and_can_be_run_again(folder):
     for _ in range(2):
         command = [sys.executable, folder / "demo.py"]
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=True)
         check_answers(done.stdout)
-        assert re.fullmatch(rf"Dashboard: \S+\n({SLOW_IMPORT})?", done.stderr)
+        assert re.fullmatch(r"Dashboard: \S+\n", done.stderr)
 
 
 def test_the_dashboard_shows_each_agent_and_its_work_until_ctrl_c(folder):

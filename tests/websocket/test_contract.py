@@ -60,12 +60,9 @@ class TestWebSocketTransport(TransportContract):
         peer.outbox.offer(data)
 
     def lost(self, parties: Iterable[Party]) -> int:
-        """Also what the hub counts: what was for all, and found an agent full.
-
-        Not `lost_unconfirmed`: an agent that stops still reads those messages, and counts them itself.
-        """
+        """Also what the hub counts: what was for all, and found an agent full."""
         return super().lost(parties) + sum(
             number
             for name, number in self.hub.counters.items()
-            if name in ("dropped_outbox_messages", "dropped_outbox_bytes", "dropped_disconnected")
+            if name in ("dropped_outbox_messages", "dropped_outbox_bytes", "dropped_disconnected", "lost_unconfirmed")
         )
