@@ -304,6 +304,22 @@ async def test_what_waits_is_sent_before_a_stop_is_over(hub: WebSocketHub, agent
     assert hub.counters["lost_unconfirmed"] == 0
 
 
+@pytest.mark.parametrize("turns", range(8))
+async def test_a_message_on_its_way_to_an_agent_that_stops_is_counted_once(hub, agents, turns):
+    alice, bob = await agents(hub, ALICE), await agents(hub, BOB)
+    await alice.send(to(BOB, ALICE))
+    await bob.receive(5)
+    for n in range(3):
+        await alice.send(to(BOB, ALICE, n))
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    await bob.stop()
+    await alice.stop()
+    await until(lambda: hub.metrics()["connections"] == 0)
+    at_the_hub = hub.counters["lost_unconfirmed"] + hub.counters["dropped_disconnected"]
+    assert alice.counters["messages_lost"] + at_the_hub + bob.counters["dropped_at_stop"] == 3
+
+
 async def test_what_was_not_received_is_counted_at_a_stop_and_who_waits_is_woken(
     hub: WebSocketHub, agents: Agents
 ) -> None:

@@ -312,6 +312,8 @@ class WebSocketHub:
 
     def _leave(self, member: _Member) -> None:
         self._router.leave(member.peer)
+        if unconfirmed := member.peer.outbox.unconfirmed:  # only now: an agent still confirms after its `leave`
+            self.counters["lost_unconfirmed"] += unconfirmed
         if self._members.get(member.peer.id) is member:
             del self._members[member.peer.id]
 

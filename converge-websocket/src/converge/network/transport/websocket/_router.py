@@ -104,7 +104,6 @@ class Router:
         self._forget(peer)
         self.release(peer)
         self._count("dropped_disconnected", len(peer.outbox.take_all()))
-        self._count("lost_unconfirmed", peer.outbox.unconfirmed)
         if self._peers.get(peer.id) is peer:
             del self._peers[peer.id]
             notice = encode_ids(Kind.GONE, [peer.id])

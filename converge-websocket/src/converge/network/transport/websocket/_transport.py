@@ -182,6 +182,8 @@ class WebSocketTransport(Transport):
                 outbox.confirm()
                 await outbox.drained.wait()
                 await session.request("leave")
+                outbox.confirm()  # what was on its way
+                await outbox.drained.wait()
         except (TimeoutError, HubUnreachable) as error:
             _log.info("%s is stopping with unsent messages: %s", self.agent_id, str(error) or "timed out")
 
