@@ -111,6 +111,7 @@ class = "clerks:Clerk"
 """
 
 
+@pytest.mark.soak
 def test_an_agent_of_a_run_waits_for_the_answer_of_another_process(converge: Converge, tmp_path: Path) -> None:
     (tmp_path / "clerks.py").write_text(AGENTS)
     (tmp_path / "converge.toml").write_text(CONFIG)

@@ -63,6 +63,7 @@ def test_the_generated_tests_pass_and_leave_the_store_alone(project):
     assert not [*project.glob("converge.db*"), *project.glob(".converge")]
 
 
+@pytest.mark.soak
 def test_a_new_function_runs_without_a_change_to_the_config_also_from_a_folder_below(project):
     append(project / "jobs.py", ADDED)
     (project / "below").mkdir()

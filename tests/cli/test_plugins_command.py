@@ -112,6 +112,7 @@ def test_check_succeeds_when_every_plugin_can_be_imported(install: Install) -> N
     assert rows(result.output)["shelf"][-1] == "ok"
 
 
+@pytest.mark.soak
 def test_check_fails_and_names_each_plugin_that_does_not_work(
     install: Install, monkeypatch: pytest.MonkeyPatch
 ) -> None:

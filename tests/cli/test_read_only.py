@@ -213,6 +213,7 @@ QUICK = {("sqlite", "log of a killed writer")}
 @pytest.mark.parametrize(
     ("kind", "state"), [pytest.param(*each, marks=() if each in QUICK else soak) for each in STATES]
 )
+@pytest.mark.soak
 def test_files_are_read_as_a_writer_would_and_stay_as_they_are(kind, state, read_all, scene, tmp_path):
     folder, twin, name = tmp_path / "real", tmp_path / "twin", f"{kind}:store"
     arrange(kind, state, folder, scene)

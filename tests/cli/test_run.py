@@ -98,6 +98,7 @@ def test_the_agents_of_the_file_run_until_they_are_done(project: Path, processes
     assert (done.returncode, done.stdout) == (0, "2 steps, pools ['walkers']\n"), done.stderr
 
 
+@pytest.mark.soak
 def test_the_environment_overrides_the_file_and_a_setting_overrides_both(project: Path) -> None:
     environment = {"CONVERGE_SETTINGS__STEPS": "3"}
     assert run(project, environment=environment).stdout.startswith("3 steps")
@@ -154,6 +155,7 @@ asyncio.run(main())
     assert "importing 'walkers' failed: MissingMainGuard: put the lines that start the program under" in failed.stderr
 
 
+@pytest.mark.soak
 def test_paths_of_the_store_and_of_keys_are_relative_to_the_file(project: Path, tmp_path: Path) -> None:
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()
@@ -245,6 +247,7 @@ def test_a_pool_that_exists_refuses_a_veto_holder_who_is_no_member(project: Path
     assert "'x' is no member of pool 'walkers'" in failed.stderr
 
 
+@pytest.mark.soak
 def test_debug_shows_the_traceback(project: Path) -> None:
     assert "Traceback" in run(project, "--debug", "--set", "store.use=sqlit").stderr
 

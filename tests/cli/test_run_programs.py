@@ -123,6 +123,7 @@ def test_a_program_runs_in_as_many_processes_as_wanted_until_it_is_stopped(progr
         assert python(program, SUBMIT, "tasks.db", "reverse") == "cba\n"
 
 
+@pytest.mark.soak
 def test_a_configuration_names_functions_with_and_without_a_decorator_and_workers(program: Path) -> None:
     (program / "converge.toml").write_text(
         '[store]\nuse = "sqlite"\npath = "tasks.db"\n'

@@ -297,6 +297,7 @@ def test_get_as_json_has_key_and_version(converge: Converge) -> None:
     assert json.loads(converge("store", "get", "shelf:t", "k", "--json").out)["version"] is None
 
 
+@pytest.mark.soak
 def test_get_raw_writes_bytes_and_text_as_they_are(converge: Converge) -> None:
     name = made("sqlite:s", {"bytes": b"\0\x1b\xff", "text": "é\x1b[0m", "number": 1})
     assert process("store", "get", name, "text", "--raw", PYTHONIOENCODING="ascii").stdout == "é\x1b[0m"

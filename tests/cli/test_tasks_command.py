@@ -154,6 +154,7 @@ class Adder(Agent):
 """
 
 
+@pytest.mark.soak
 def test_an_agent_of_a_run_does_what_a_shell_submits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "adders.py").write_text(ADDER)
     (tmp_path / "converge.toml").write_text(

@@ -28,6 +28,7 @@ def test_a_thousand_traders_end_as_on_the_page(folder: Path) -> None:
     assert f"```text\n{run(folder, 'simulate.py')}```" in PAGE.text
 
 
+@pytest.mark.soak
 def test_a_small_market_accounts_for_every_coin(folder: Path) -> None:
     (folder / "market.toml").write_text(PAGE.files["market.toml"].replace("1000", "20"))
     *_, more, total = run(folder, "simulate.py").splitlines()
@@ -38,6 +39,7 @@ def test_a_small_market_accounts_for_every_coin(folder: Path) -> None:
     assert (header, len(rows)) == ("agent,process,sent,received,lost,coins", 20)
 
 
+@pytest.mark.soak
 def test_the_double_charge_is_found(folder: Path) -> None:
     done = subprocess.run([sys.executable, "check_billing.py"], cwd=folder, capture_output=True, text=True, check=False)
     failure = done.stderr[done.stderr.index("AssertionError") :]

@@ -14,6 +14,7 @@ from converge.extensions.llm import Reply, ScriptedProvider, ToolCall
 PAGE = Path(__file__).parents[2] / "docs/llm-team.md"
 
 
+@pytest.mark.soak
 def test_the_team_gives_a_typed_answer_and_a_transcript(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

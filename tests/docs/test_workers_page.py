@@ -75,6 +75,7 @@ def test_the_first_steps_print_their_result(program: str, printed: str) -> None:
     [pytest.param((EXAMPLES / "model.py").read_text(), marks=pytest.mark.soak), LLM_BLOCKS[0]],
     ids=["example", "page"],
 )
+@pytest.mark.soak
 def test_the_agent_with_a_model_uses_its_tool(
     program: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 5))]
 
 
+@pytest.mark.soak
 def test_a_run_in_one_process_accounts_for_every_file_exactly_once(audit: Audit) -> None:
     out = audit.finish(audit.start(processes=1))
     assert f"Auditing {audit.files} files" in out

@@ -106,6 +106,7 @@ def marked(folder: Path) -> list[int]:
 
 
 @pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.soak)])
+@pytest.mark.soak
 def test_a_tool_that_hangs_is_ended_with_what_it_started_and_the_run_goes_on(
     start: Callable[..., subprocess.Popen[str]], tmp_path: Path, processes: int
 ) -> None:

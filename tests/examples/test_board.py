@@ -47,6 +47,7 @@ def run_alone(folder):
     return subprocess.check_output([sys.executable, "board.py"], cwd=folder, text=True, timeout=120)
 
 
+@pytest.mark.soak
 def test_it_prints_what_its_readme_shows(tmp_path):
     assert f"$ python board.py\n{run_alone(tmp_path / 'alone')}```" in (EXAMPLE / "README.md").read_text()
 

@@ -154,6 +154,7 @@ async def test_what_a_client_may_not_have_is_refused_with_a_reason(config: Path,
         assert "there is no pool 'nowhere' yet" in await refusal(client, "submit_task", objective="x", pool="nowhere")
 
 
+@pytest.mark.soak
 async def test_tools_that_are_named_are_served_and_run_with_their_limits(config: Path, tmp_path: Path) -> None:
     write_plugin(tmp_path)
     served = serving_http("--store", config, "--tool", "shout", PYTHONPATH=str(tmp_path))

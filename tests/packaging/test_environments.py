@@ -140,6 +140,7 @@ def modules_of(built: Built) -> set[str]:
     return {name for name in dotted if not name.startswith(("converge.testing", "converge.extensions.llm.testing"))}
 
 
+@pytest.mark.soak
 def test_every_module_and_documented_name_can_be_imported_with_the_declared_dependencies_only(
     environment: Environment, built: dict[str, Built]
 ) -> None:

@@ -331,6 +331,7 @@ def assert_repairs(path: Path, contents: list[bytes]) -> None:
     assert all(content in left for content in contents), "damaged bytes are never destroyed"
 
 
+@pytest.mark.soak
 def test_a_repair_killed_at_any_call_can_be_done_again(tmp_path: Path) -> None:
     calls = 0
     while True:

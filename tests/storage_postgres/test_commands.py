@@ -39,6 +39,7 @@ def test_commands_take_few_round_trips(url: str, monkeypatch: pytest.MonkeyPatch
         assert 0 < calls.count(command) < 40, command
 
 
+@pytest.mark.soak
 def test_commands_that_only_read_create_nothing(server, url, schema, tmp_path):
     config = tmp_path / "converge.toml"
     config.write_text(f'[store]\nuse = "postgres"\nurl = "{url}"\n')

@@ -98,6 +98,7 @@ def test_an_error_gives_the_reason_of_each_host(server, closed_port, monkeypatch
         )
 
 
+@pytest.mark.soak
 def test_a_user_who_owns_a_schema_connects_with_a_password_and_tls(monkeypatch: pytest.MonkeyPatch) -> None:
     if not shutil.which("openssl"):
         pytest.skip("needs openssl to make a certificate")

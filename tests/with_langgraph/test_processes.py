@@ -72,6 +72,7 @@ def project(tmp_path):
             process.wait()
 
 
+@pytest.mark.soak
 async def test_a_kill_in_the_third_of_three_calls_gives_four_calls_and_one_payment(project):
     first = await project.run_until("call3")
     first.kill()

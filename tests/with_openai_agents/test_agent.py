@@ -308,6 +308,7 @@ async def test_run_config_and_max_turns_reach_the_run(vendor):
     assert [each["temperature"] for each in vendor.requests] == [0.25]
 
 
+@pytest.mark.soak
 async def test_a_rule_covers_the_tool_of_an_mcp_server_that_the_worker_connects(vendor):
     command = {"command": sys.executable, "args": ["-m", "mcp_server_time", "--local-timezone", "UTC"]}
     server = MCPServerStdio(command, client_session_timeout_seconds=60)

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task, TaskState
 from converge.extensions.storage.sqlite import SQLiteStore
@@ -42,6 +44,7 @@ agent = Logged().agent
 """
 
 
+@pytest.mark.soak
 async def test_a_kill_in_the_third_of_three_calls_gives_four_calls_and_one_payment(tmp_path):
     (tmp_path / "converge.toml").write_text(CONFIG)
     (tmp_path / "support.py").write_text(SUPPORT)

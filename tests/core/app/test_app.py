@@ -494,6 +494,7 @@ def test_a_script_without_a_main_guard_works_and_says_so_in_one_line(tmp_path: P
     assert 'under `if __name__ == "__main__":`' in ran.stderr
 
 
+@pytest.mark.soak
 def test_run_without_an_argument_works_until_it_is_told_to_stop(tmp_path: Path) -> None:
     program = PROGRAM.replace("print(app.run(add.submit(1, 2)))", "app.run()")
     (tmp_path / "work.py").write_text(program)

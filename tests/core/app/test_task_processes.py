@@ -82,6 +82,7 @@ async def test_what_a_task_logs_reaches_the_handlers_of_the_program_once(tmp_pat
 
 
 @both_backends
+@pytest.mark.soak
 async def test_a_task_does_not_fail_because_an_idle_process_or_its_supervisor_was_killed():
     async with app:
         for find, number in ((int, signal.SIGKILL), (int, signal.SIGINT), (parent_of, signal.SIGKILL)):
@@ -129,6 +130,7 @@ async def test_a_process_is_replaced_after_max_tasks_or_above_max_memory_mb(conf
 
 
 @pytest.mark.parametrize("configure", ["spawn"], indirect=True)
+@pytest.mark.soak
 async def test_off_linux_the_default_is_spawn_and_it_needs_nothing_of_linux(tmp_path, monkeypatch):
     (tmp_path / "converge.toml").unlink()
     (tmp_path / "sitecustomize.py").write_text(

@@ -147,6 +147,7 @@ async def test_one_process_says_how_its_agents_are(tmp_path: Path) -> None:
         assert (await site.get("/"))[0] == 404
 
 
+@pytest.mark.soak
 async def test_an_agent_that_keeps_failing_shows_and_so_does_one_that_is_well_again(tmp_path: Path) -> None:
     (tmp_path / "fail").touch()
     async with running(tmp_path) as site:

@@ -89,6 +89,7 @@ async def test_a_process_that_dies_again_and_again_does_not_end_the_run(
     assert [record.message for record in caplog.records if record.levelno >= logging.WARNING] == [told] * deaths
 
 
+@pytest.mark.soak
 async def test_a_process_that_cannot_start_ends_the_run_with_the_reason(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

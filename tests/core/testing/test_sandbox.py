@@ -236,6 +236,7 @@ def test_it(seeded, converge_sandbox): ...
 """
 
 
+@pytest.mark.soak
 def test_a_fixture_of_a_wider_scope_cannot_submit_to_the_real_store(tmp_path):
     (tmp_path / "test_wide.py").write_text(WIDE_FIXTURE)
     command = [sys.executable, "-m", "pytest", "-q", "-pconverge.testing._pytest_plugin", "--disable-plugin-autoload"]
@@ -280,6 +281,7 @@ def test_correct_code_survives_a_crash_at_each_step_sleep_and_subtask(converge_s
     ]
 
 
+@pytest.mark.soak
 def test_compensation_survives_each_crash(converge_sandbox):
     async def scenario():
         ledger.clear()
@@ -291,6 +293,7 @@ def test_compensation_survives_each_crash(converge_sandbox):
     assert "order crashed after the step 'refund', before its record" in converge_sandbox.crash_at_every_step(scenario)
 
 
+@pytest.mark.soak
 def test_the_cleanup_after_a_cancel_survives_each_crash(converge_sandbox):
     own = App()
 
@@ -314,6 +317,7 @@ def test_the_cleanup_after_a_cancel_survives_each_crash(converge_sandbox):
     assert "booking crashed before its result was stored" in converge_sandbox.crash_at_every_step(scenario)
 
 
+@pytest.mark.soak
 def test_branches_timeouts_and_restarts_survive_each_crash(converge_sandbox):
     own = App()
 

@@ -34,6 +34,7 @@ def converge(folder: Path, *arguments: str, **environment: str) -> subprocess.Co
     )  # fmt: skip
 
 
+@pytest.mark.soak
 def test_a_scripted_run_publishes_an_answer_whose_sources_are_there(copy: Path) -> None:
     done = converge(copy, "scripted.toml")
     assert (done.returncode, done.stdout) == (0, "the answer is in answer.md\n"), done.stderr
