@@ -235,6 +235,7 @@ def test_a_drain_times_out_while_a_task_runs(converge, tasks):
     assert (done.code, "with 1 task running; the pause stays" in done.err) == (124, True)
 
 
+@pytest.mark.soak
 async def test_a_worker_is_steered_through_an_incident(converge, store, monkeypatch):
     monkeypatch.setenv("CONVERGE_BUILD", "41")
     app, is_up, gate, started = App(store), False, asyncio.Event(), []

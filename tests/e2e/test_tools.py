@@ -125,6 +125,7 @@ def test_a_tool_that_hangs_is_ended_with_what_it_started_and_the_run_goes_on(
 
 @pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=["SIGTERM", "SIGKILL"])
+@pytest.mark.soak
 def test_nothing_of_a_tool_is_left_when_the_run_ends(
     start: Callable[..., subprocess.Popen[str]], tmp_path: Path, processes: int, number: signal.Signals
 ) -> None:

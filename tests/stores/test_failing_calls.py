@@ -89,7 +89,6 @@ def test_a_read_that_meets_a_failing_call_is_true_or_raises(kind: str, modes: st
 
 
 @pytest.mark.parametrize(("kind", "modes"), cases("openings"))
-@pytest.mark.soak
 def test_an_opening_that_meets_a_failing_call_opens_or_raises_and_leaves_nothing(kind: str, modes: str) -> None:
     found = tried("openings", modes, kind)
     expected = {("EIO", call) for call in ("create", "mkdir", "open", "read", "stat", "write")}

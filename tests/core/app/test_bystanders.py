@@ -43,6 +43,7 @@ def store(tmp_path):
         yield store
 
 
+@pytest.mark.soak
 async def test_a_result_that_waits_for_the_store_does_not_time_out(store):
     async def work(task):
         store.refuses_until = time.monotonic() + 1.2

@@ -250,6 +250,7 @@ class FullDisk(MemoryStore):
             raise OSError(28, "No space left on device")
 
 
+@pytest.mark.soak
 async def test_a_result_waits_for_room_on_the_disk_and_nothing_else_is_done_twice(world: World) -> None:
     store, peer = FullDisk(), await world.peer()
     tasks = TaskManager(store)

@@ -397,6 +397,7 @@ def planted(fault):
         ("state", "left out the step 'note'", "buy crashed"),
     ],
 )
+@pytest.mark.soak
 def test_a_planted_fault_is_found_and_its_step_is_named(converge_sandbox, fault, error, point):
     with pytest.raises(AssertionError, match=error) as raised:
         converge_sandbox.crash_at_every_step(planted(fault))

@@ -136,6 +136,7 @@ def history(seed, store, span, tmp_path):
 @pytest.mark.parametrize(
     ("seed", "span"), [(0, 1200), *(pytest.param(seed, 8000, marks=pytest.mark.soak) for seed in range(1, 7))]
 )
+@pytest.mark.soak
 def test_everything_happens_when_it_does_with_every_poll(seed, span, tmp_path):
     fast, slow = (history(seed, store, span, tmp_path) for store in (MemoryStore(), PolledStore()))
     assert [what for what, _ in fast] == [what for what, _ in slow]
