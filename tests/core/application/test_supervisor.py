@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
+import sys
+import sysconfig
 import time
 import urllib.error
 import urllib.request
@@ -145,6 +147,25 @@ async def test_the_only_process_of_a_run_logs_what_blocks_it(caplog: pytest.LogC
     assert f"{__file__}:" in blocked.partition("\n")[0]
     assert "in block" in blocked.partition("\n")[0]
     assert goes_on == "the event loop is no longer blocked"
+
+
+@pytest.mark.parametrize(
+    "library",
+    [sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "/usr/lib/python3/dist-packages"],
+    ids=["standard", "installed", "of Debian"],
+)
+@pytest.mark.parametrize(
+    "project",
+    [f"{sys.prefix}-shop", f"{sys.base_prefix}/src/shop", f"{sysconfig.get_path('purelib')}-shop"],
+    ids=["beside Python", "below Python", "beside the libraries"],
+)
+async def test_what_blocks_is_found_in_the_project_wherever_its_folder_is(project, library, caplog):
+    names = {"caplog": caplog, "sleep": time.sleep}
+    exec(compile("def wait():\n  while not caplog.records: sleep(0.001)", f"{library}/slow.py", "exec"), names)
+    exec(compile("def decide():\n  wait()", f"{project}/agents.py", "exec"), names)
+    with watch_loop(0.01):
+        names["decide"]()
+    assert caplog.messages[0].partition("\n")[0].endswith(f"; it is at {project}/agents.py:2 in decide")
 
 
 def read(url: str) -> str:

@@ -245,7 +245,8 @@ def _is_own(frame: FrameSummary) -> bool:
 
 @cache
 def _libraries() -> tuple[str, ...]:
-    return (*converge.__path__, *map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), "<frozen")
+    folders = (*converge.__path__, *map(sysconfig.get_path, ("stdlib", "purelib", "platlib")))
+    return (*(folder + os.sep for folder in folders), "<frozen")
 
 
 def is_worth_logging(failures: int) -> bool:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import re
 import sys
+import sysconfig
 import threading
 import time
 import traceback
@@ -15,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from converge.coordination._tasks.moves import FailMove
 from converge.coordination.errors import TaskError
 from converge.core._store.notices import as_of_now
-from converge.core._user_code import _is_own, describe
+from converge.core._user_code import _is_own, _libraries, describe
 from converge.core.tools import ToolCall, _current
 
 if TYPE_CHECKING:
@@ -178,5 +180,6 @@ def watch_loop(interval_sec: float = CHECK_SEC) -> Iterator[LoopWatch]:
 def place_in(stack: str) -> str:
     """Describe the innermost frame outside libraries. `stack` lists the innermost frame first."""
     calls = re.findall(r'File "(.+)", line (\d+),? in (.+)', stack)
-    own = [call for call in calls if not call[0].startswith((sys.prefix, sys.base_prefix, "<"))]
+    installed = (*_libraries(), sysconfig.get_path("scripts") + os.sep, "<")
+    own = [call for call in calls if not call[0].startswith(installed) and "/dist-packages/" not in call[0]]
     return "; it is at {}:{} in {}".format(*(own or calls)[0]) if calls else ""
