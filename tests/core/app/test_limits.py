@@ -10,6 +10,7 @@ from contextlib import suppress
 import pytest
 
 from converge.app import App, Limit, Worker
+from converge.coordination.controls import Control
 from converge.coordination.errors import TaskConflict
 from converge.coordination.task_manager import ReleaseMove, TaskManager
 from converge.core.identity import Identity
@@ -157,8 +158,9 @@ class Killed(BaseException):
     pass
 
 
+@pytest.mark.parametrize("has_pauses", [False, True])
 @pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(5, 200))])
-def test_limits_hold_when_processes_race_and_die_at_any_write(store, seed):
+def test_limits_hold_when_processes_race_and_die_at_any_write(store, seed, has_pauses):
     chance, limits = random.Random(seed), (Limit(running=2, per="tenant"), Limit(running=3))
     idle = [Process(store, *limits) for _ in range(3)]
     names = [f"{chance.choice('aabc')}{number}" for number in range(20)]
@@ -178,9 +180,18 @@ def test_limits_hold_when_processes_race_and_die_at_any_write(store, seed):
         idle.append(successor)
         dead.append(process.id)
 
+    def pause():
+        """That of a tenant takes unused slots back. That of the function leaves them unused."""
+        where, now = chance.choice([None, *(("tenant", each) for each in "abc")]), store.clock.now
+        store.before_write = lambda: None
+        Control(name="job", where=where, at=now, until=now + chance.choice([0.05, 0.25])).save(store)
+        store.before_write = interfere
+
     def interfere():
         running = tenants("assigned")
         excess.append(running.total() > 3 or max(running.values(), default=0) > 2)
+        if has_pauses and chance.random() < 0.1:
+            pause()
         if idle and chance.random() < 0.3:
             step()
         if chance.random() < 0.03:

@@ -2,7 +2,7 @@
 
 Such a task waits in the queue for its values, where no worker sees it. The record `task-slots:<function>` lists the
 attempts that have a slot, so one compare-and-set decides on all limits. The task is marked afterwards, by any process.
-Nobody returns a slot: it is free once the task's record shows that the attempt is over.
+Nobody returns a slot: it is free once the task's record shows that the attempt is over, or the slot withdrawn.
 """
 
 from __future__ import annotations
@@ -51,8 +51,9 @@ class _Ledger:
     turn: str = ""  # the queue that was served last
 
     def to_plain(self) -> dict[str, Any]:
-        slots = [[task_id, *slot] for task_id, slot in self.slots.items()]
-        return {"slots": slots, "starts": [*map(list, self.starts)], "turn": self.turn}
+        slots = [[task_id, *slot[:4]] for task_id, slot in self.slots.items()]  # 0.2 refuses a longer entry
+        withdrawals = {task_id: slot.withdrawals for task_id, slot in self.slots.items() if slot.withdrawals}
+        return {"slots": slots, "starts": [*map(list, self.starts)], "turn": self.turn, "withdrawals": withdrawals}
 
 
 class Admission:
@@ -170,7 +171,9 @@ class Admission:
         chosen = [*islice(self._choose([each for each in queues if each not in outdated], usage, ledger, most), most)]
         for record in self._tasks.records(chosen):
             ledger.turn = str(record.queue)
-            ledger.slots[record.id] = Slot(record.attempt + 1, record.submitted_at, ledger.turn)
+            ledger.slots[record.id] = Slot(
+                record.attempt + 1, record.submitted_at, ledger.turn, withdrawals=record.withdrawals
+            )
             records[record.id] = record
         if (after := ledger.to_plain()) != before:
             self._written.add((SLOTS + name, self._tasks.store.compare_and_set(SLOTS + name, after, version)))
@@ -183,13 +186,11 @@ class Admission:
         return 0.0 if is_incomplete else free_at - now
 
     def _withdraw(self, ledger: _Ledger) -> None:
-        """Take back the slots of tasks that have not started."""
-        unused = {key: slot for key, slot in ledger.slots.items() if not slot.has_started}
-        results = self._writer.apply([Change(key, _unmark, (slot,)) for key, slot in unused.items()])
-        records = [raised(each).record for each in results if not isinstance(each, UnknownTask)]
-        for each in records:
-            if _is_unmarked(each, unused[each.id]):
-                del ledger.slots[each.id]
+        """Make the slots of tasks that have not started void, so that no process that still sees one can use it."""
+        changes = [Change(key, _unmark, (slot,)) for key, slot in ledger.slots.items() if not slot.has_started]
+        for result in self._writer.apply(changes):
+            if not isinstance(result, UnknownTask):
+                raised(result)
 
     def _count_running(self, name: str, ledger: _Ledger) -> None:
         """Give each running task a slot for its values. It may have started under other limits, or under none."""
@@ -211,6 +212,8 @@ class Admission:
         value, version = found
         try:
             slots = {task_id: Slot(*slot) for task_id, *slot in value["slots"]}
+            for task_id, count in value.get("withdrawals", {}).items():
+                slots[task_id] = slots[task_id]._replace(withdrawals=int(count))
             return _Ledger(slots, [(float(at), queue) for at, queue in value["starts"]], value["turn"]), version
         except UNREADABLE as error:
             raise ForeignRecord(SLOTS + name, f"it does not list slots: {error!r}") from None
@@ -294,6 +297,8 @@ def _release(ledger: _Ledger, records: dict[str, TaskRecord], limits: Limits, no
 
 def _held_until(record: TaskRecord, slot: Slot) -> float:
     """Return the Unix time until which a task keeps its slot, unless it changes."""
+    if _awaits(record, slot) and not record.is_admitted and record.withdrawals > slot.withdrawals:
+        return -math.inf
     if record.is_open and record.attempt + record.is_pending == slot.attempt:
         return math.inf
     for at, event, _, attempt, reason in record.events()[-1:]:
@@ -307,8 +312,12 @@ def _start_of(queue: str) -> str:
     return queue[: queue.rindex("/") + 1]
 
 
+def _awaits(record: TaskRecord, slot: Slot) -> bool:
+    return record.is_pending and (record.attempt + 1, record.submitted_at) == slot[:2]
+
+
 def _is_unmarked(record: TaskRecord, slot: Slot) -> bool:
-    return record.is_pending and not record.is_admitted and (record.attempt + 1, record.submitted_at) == slot[:2]
+    return _awaits(record, slot) and not record.is_admitted and record.withdrawals == slot.withdrawals
 
 
 def _mark(record: TaskRecord, slot: Slot, now: float) -> TaskRecord:
@@ -316,8 +325,7 @@ def _mark(record: TaskRecord, slot: Slot, now: float) -> TaskRecord:
 
 
 def _unmark(record: TaskRecord, slot: Slot, _now: float) -> TaskRecord:
-    is_marked = record.is_pending and record.is_admitted and (record.admitted, record.submitted_at) == slot[:2]
-    return record.relabelled(admitted=None) if is_marked else record
+    return record.relabelled(admitted=None, withdrawals=record.withdrawals + 1) if _awaits(record, slot) else record
 
 
 def _move(record: TaskRecord, submitted_at: float, queue: str, _now: float) -> TaskRecord:

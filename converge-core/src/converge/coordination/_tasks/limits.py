@@ -34,6 +34,7 @@ class Slot(NamedTuple):
     submitted_at: float  # an id may be used again
     queue: str
     has_started: bool = False
+    withdrawals: int = 0  # those of the task when it got the slot; the next one makes the slot void
 
 
 def check_limits(limits: object, capabilities: list[str]) -> Limits:

@@ -101,7 +101,7 @@ _SHAPE: dict[str, tuple[type, ...]] = {
     **dict.fromkeys(("outputs", "topic"), (dict, NoneType)),
     **dict.fromkeys(("stamp", "adopted", "error_types"), (list, NoneType)),
     **dict.fromkeys(("required_capabilities", "depends_on", "history"), (list,)),
-    **dict.fromkeys(("priority", "attempt", "failures", "not_started", "input_bytes"), (int,)),
+    **dict.fromkeys(("priority", "attempt", "failures", "not_started", "input_bytes", "withdrawals"), (int,)),
     **dict.fromkeys(("claimed_at", "lease_expires_at", "not_before", "finish_by"), (int, float, NoneType)),
     "submitted_at": (int, float),
 }
@@ -229,6 +229,8 @@ class TaskRecord(_WithRules):
     """The lane in which it waits for the limits of its function; see `Admission`."""
     admitted: int | None = None
     """The latest attempt that those limits have allowed."""
+    withdrawals: int = 0
+    """How often a change of the controls has taken its slot back."""
     adopted: list[str] | None = None
     """The constraints that came from a claimant, not from the submitter."""
     journal_kind: str | None = None
@@ -982,7 +984,7 @@ _DEFAULTS: dict[str, Any] = {each.name: None for each in fields(TaskRecord)} | {
     "constraints": {},
     "required_capabilities": [],
     "depends_on": [],
-    **dict.fromkeys(("priority", "attempt", "failures", "not_started", "input_bytes"), 0),
+    **dict.fromkeys(("priority", "attempt", "failures", "not_started", "input_bytes", "withdrawals"), 0),
 }
 """The value of each field that is not stored. Records never change, so they can share these."""
 _FIELDS = frozenset(_DEFAULTS)
