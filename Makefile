@@ -31,7 +31,8 @@ soak: export CONVERGE_TESTS = thorough
 soak: $(VENV)/developing  ## the long runs, a real model, and the tests of `make test` with all of their random examples
 	$(BIN)/python -m pip install --quiet --group docs --group real-model
 	$(BIN)/python -m pytest tests/real_model  # skipped without llama-server
-	$(BIN)/python -m pytest -n auto --no-loadscope-reorder --timeout 3600 --ignore tests/real_model --ignore tests/real_clients --ignore tests/releases
+	$(BIN)/python -m pytest -m alone --ignore tests/real_model --ignore tests/real_clients --ignore tests/releases
+	$(BIN)/python -m pytest -m "not alone" -n auto --no-loadscope-reorder --timeout 3600 --ignore tests/real_model --ignore tests/real_clients --ignore tests/releases
 	$(MAKE) releases GUARD=--changed  # what the present suite has unchanged has just run
 	$(MAKE) lowest
 

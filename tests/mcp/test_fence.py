@@ -64,7 +64,7 @@ def test_nothing_runs_without_the_claim(tasks: TaskManager, tmp_path: Path) -> N
     assert not (tmp_path / "pushed").exists()
 
 
-@pytest.mark.parametrize("seconds", [60, pytest.param(1, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("seconds", [60, pytest.param(1, marks=[pytest.mark.soak, pytest.mark.alone])])
 def test_a_takeover_ends_the_command_and_all_that_it_started(tasks: TaskManager, seconds: float) -> None:
     with fenced(STUBBORN) as (process, pids):
         take_over(tasks)
