@@ -41,7 +41,7 @@ async def test_it_streams(provider: OpenAIProvider) -> None:
 
 
 async def test_it_stops_at_the_limit(provider: OpenAIProvider) -> None:
-    assert (await provider.complete(QUESTION, max_output_tokens=2)).finish == "length"
+    assert (await provider.complete(QUESTION, max_output_tokens=2, temperature=0.0)).finish == "length"
 
 
 async def test_it_follows_a_schema(provider: OpenAIProvider) -> None:
@@ -57,7 +57,7 @@ async def test_it_says_that_the_context_is_full(provider: OpenAIProvider) -> Non
 
 async def test_a_schema_that_the_server_cannot_use_is_left_out(provider: OpenAIProvider) -> None:
     too_long = {"type": "object", "properties": {"text": {"type": "string", "minLength": 9000}}, "required": ["text"]}
-    assert (await provider.complete(QUESTION, schema=too_long, max_output_tokens=5)).text
+    assert (await provider.complete(QUESTION, schema=too_long, max_output_tokens=5, temperature=0.0)).text
 
 
 async def test_a_cancelled_call_does_not_keep_the_server_busy(provider: OpenAIProvider) -> None:
