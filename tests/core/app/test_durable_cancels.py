@@ -376,11 +376,7 @@ async def test_a_cleanup_does_not_repeat_an_added_call_that_has_failed_and_was_u
     shop.handle.cancel()
     await shop.work(15)
     cleanup = shop.tasks.get_task(f"{shop.task_id}~cleanup")
-    if slow == "recall":  # no attempt has come to the refund
-        assert "clean up from here with `converge retry --changed`" in cleanup.error
-        cleanup = shop.tasks.get_task(shop.tasks.requeue(cleanup.id, changed=True))
-        await shop.work(15)
-    assert shop.tasks.get_task(cleanup.id).state.value == "completed"
+    assert cleanup.state.value == "completed"
     assert f"cannot get past {name}, which a deploy has added and which has failed" in caplog.text
     undos = " ".join(sorted(["recall", "refund", slow]))
     assert world.effects == f"pay mail {name} {undos}"
@@ -388,6 +384,86 @@ async def test_a_cleanup_does_not_repeat_an_added_call_that_has_failed_and_was_u
     shop.retry()
     await shop.finish()
     assert world.effects == f"pay mail {name} {undos} pay {name} mail"
+
+
+UNDOING = """
+  @app.step(undoes={name})
+  async def recall(): await world.do("recall")
+  ---
+  try:
+{calls}
+      await mail()
+  except (Exception, asyncio.CancelledError):
+      await recall()
+      await refund()
+      raise
+"""
+IN_THE_WAY = {
+    "added first": "+     await {call}\n      await pay()",
+    "added later": "      await pay()\n+     await {call}",
+    "moved ahead": "+     await {call}\n      await pay()\n      await alert()\n-     await {call}",
+}
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+@pytest.mark.parametrize("trouble", ["none", "crash in recall", "crash in refund", "failure of refund"])
+@pytest.mark.parametrize(("name", "call"), [("ship", "ship()"), ("child", "child.submit()")])
+@cases("calls", IN_THE_WAY)
+@virtual
+async def test_a_cleanup_runs_the_undos_if_an_added_call_fails_in_it(shop, calls, name, call, trouble, is_rolled_back):
+    world, text = shop.world, UNDOING.format(name=name, calls=calls.format(call=call))
+    world.seconds = {"alert": 100, "mail": 100}
+    shop.start(text)
+    await shop.crash()
+    shop.deploy(program(text, is_new=True))
+    what, undo = trouble.split()[0], trouble.split()[-1]
+    world.seconds = {undo: 100} if what == "crash" else {}
+    world.failures.update([name, undo] if what == "failure" else [name])
+    shop.handle.cancel()
+    cleanup = f"{shop.task_id}~cleanup"
+    if what == "crash":
+        await shop.crash(5)
+        world.seconds.clear()
+    await shop.work(40)
+    if what == "failure":
+        cleanup = shop.tasks.requeue(cleanup)
+        await shop.work(15)
+    assert shop.tasks.get_task(cleanup).state.value == "completed"
+    assert world.labels[2:] == [name, *sorted(["recall", "refund", *([] if trouble == "none" else [undo])])]
+    assert [len(world.keys_of(each)) for each in ("pay", "recall", "refund")] == [1, 1, 1]
+
+    if is_rolled_back:
+        shop.deploy(program(text))
+    shop.retry()
+    await shop.finish()
+    assert [len(world.keys_of(each)) for each in ("pay", "recall", "refund")] == [2, 1, 1]
+
+
+FINALLY = """
+  try:
++     await ship()
+      await pay()
+  finally:
+      await child.submit()
+      await refund()
+"""
+
+
+@pytest.mark.parametrize("seconds", [0, 20], ids=["at once", "parked"])
+@virtual
+async def test_a_cleanup_runs_the_finally_once_if_an_added_call_fails_in_it(shop, seconds):
+    shop.world.seconds = {"pay": 100, "child": seconds}
+    shop.start(FINALLY)
+    await shop.crash()
+    shop.deploy(program(FINALLY, is_new=True))
+    shop.world.failures["ship"] = 1
+    shop.handle.cancel()
+    await shop.work(40)
+    assert shop.world.effects == "pay ship child refund"
+    assert shop.tasks.get_task(f"{shop.task_id}~cleanup").state.value == "completed"
+    shop.retry()
+    await shop.finish()
+    assert len(shop.world.keys_of("pay")) == 2
 
 
 OWN_TRY = """
@@ -425,3 +501,28 @@ async def test_why_tells_of_an_undo_that_a_completed_cleanup_could_not_reach(sho
             ", but it cannot get past ship, which a deploy has added and which has failed, so no later `finally` or "
             "`except` has run; if there is one, do its work by hand."
         )
+
+
+REMOVED = """
+  try:
+      await pay()
+-     await ship()
+  except (Exception, asyncio.CancelledError):
+      await refund()
+      raise
+"""
+
+
+@virtual
+async def test_a_retry_pays_again_after_a_cancel_during_the_undo_if_a_deploy_has_removed_the_failed_call(shop):
+    shop.world.seconds, shop.world.failures["ship"] = {"refund": 10}, 1
+    shop.start(REMOVED)
+    await shop.crash(3)
+    shop.world.seconds.clear()
+    shop.handle.cancel()
+    await shop.work(15)
+    shop.deploy(program(REMOVED, is_new=True))
+    shop.retry()
+    await shop.finish()
+    assert shop.world.effects == "pay ship refund refund pay"
+    assert len(shop.world.keys_of("pay")) == 2

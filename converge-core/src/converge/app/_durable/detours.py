@@ -40,6 +40,8 @@ class Detours:
         self.only_new = False
         self.added: set[str] = set()
         """The calls that this attempt has let in before recorded facts."""
+        self.owed: set[str] = set()
+        """In a cleanup, the undos and `finally` calls to which the failure of an added call has led."""
 
     def skip(self) -> bool:
         """Go past the head, and return True."""
@@ -132,7 +134,7 @@ class Detours:
             # A cleanup that stopped at such a call would never reach the `try` in which the task had effects.
             may_finish = not self.only_new or (is_in_the_way and self._may_finish_in_cleanup(call))
             return is_open and bool(self._entries[call.slot].get("added")) and may_finish
-        if self.only_new:
+        if self.only_new and call.slot not in self.owed:
             is_in_the_way &= call.site is not None and self._sites.has_overtaken(call.site.stack, head.entry)
         return self._may_run(call, head) and (self._is_new(call) or is_in_the_way)
 

@@ -123,6 +123,8 @@ class Replay:
         self.failures.note_call(Begun(call, sys.exception(), request.parts()))
         if self.cleanup is not None:
             self.cleanup.note_call(call)
+            if self.cleanup.allows(call) and self._handles_added_failure():
+                self._detours.owed.add(call.slot)
         entry = self.entries.get(call.slot)
         if self.facts.is_ahead(call.slot, MADE):
             assert entry is not None  # it has a fact
@@ -367,6 +369,12 @@ class Replay:
         """Return the fields for a fact that happens now."""
         age = self.order.age
         return {what: self.facts.new_place(), **({"age" if what == MADE else "seen_age": age} if age else {})}
+
+    def _handles_added_failure(self) -> bool:
+        """Return whether the caller handles the error of a call that a deploy has added."""
+        error = sys.exception()
+        causes = () if error is None else self.failures.escaped(error)
+        return any(self.entries[slot].get("added") and self.has_failed(slot) for slot in causes)
 
     def _is_deployed(self, call: Call) -> bool:
         """Return whether a deploy has edited the code of `call`, and recorded facts are still to come."""

@@ -246,7 +246,7 @@ class Run:
         return [record.id, record.failures]
 
     def _end_cleanup(self, cleanup: Cleanup) -> None:
-        replay = self._replay
+        replay, failures = self._replay, self._replay.failures
         error = None if replay.main.cancelled() else replay.main.exception()
         failed = [] if error is None else [slot for slot in replay.failures.escaped(error) if cleanup.is_owed(slot)]
         is_cut_short = replay.facts.next_call() is not None  # the replay has failed before the place of the cancel
@@ -264,7 +264,10 @@ class Run:
             self._cancel_at_last_result()
         changes: dict[str, Entry] = {}
         with suppress(GiveUp):  # a retry is refused when it leaves out the undo
-            changes = replay.failures.after_cleanup(cleanup.reactions)
+            if error is not None and any(map(failures.was_undone, failures.escaped(error))):
+                changes = failures.after_error(error)  # a retry in other code may not meet that failure again
+            else:
+                changes = failures.after_cleanup(cleanup.reactions)
         self._record(changes | {CANCEL: {"seen": None}, cleanup.done_mark: {"gap": cleanup.gap} if cleanup.gap else {}})
 
     def _report_gap(self, cleanup: Cleanup, obstacle: str) -> None:
