@@ -526,3 +526,47 @@ async def test_a_retry_pays_again_after_a_cancel_during_the_undo_if_a_deploy_has
     await shop.finish()
     assert shop.world.effects == "pay ship refund refund pay"
     assert len(shop.world.keys_of("pay")) == 2
+
+
+UNREACHED = """
+  @app.step(undoes={undone})
+  async def recall(): await world.do("recall")
+  ---
+  try:
+      await pay()
+-     await alert()
+      await {call}
+  except (Exception, asyncio.CancelledError):
+      await recall()
+      await refund()
+      raise
+"""
+
+
+@pytest.mark.parametrize("slow", ["recall", "refund"])
+@pytest.mark.parametrize("has_undo", [True, False])
+@pytest.mark.parametrize(("name", "call"), [("ship", "ship()"), ("child", "child.submit()")])
+@virtual
+async def test_a_retry_does_not_undo_again_for_a_failure_that_the_cleanup_has_not_reached(
+    shop, name, call, has_undo, slow
+):
+    world, text = shop.world, UNREACHED.format(undone=name if has_undo else "pay", call=call)
+    world.seconds["alert"] = 100
+    shop.start(text)
+    await shop.crash()
+    shop.deploy(program(text, is_new=True))
+    world.seconds, world.failures[name] = {slow: 100}, 1
+    await shop.crash(5)
+    world.seconds.clear()
+    shop.deploy(program(text))
+    shop.handle.cancel()
+    await shop.work(15)
+    assert shop.tasks.get_task(f"{shop.task_id}~cleanup").state.value == "completed"
+    before = len(world.labels)
+    assert world.labels[-1] == "refund"
+
+    shop.deploy(program(text, is_new=True))
+    shop.retry()
+    await shop.finish()
+    assert world.labels[before:] == ["pay", name]
+    assert len(world.keys_of("pay")) == 2
