@@ -570,3 +570,36 @@ async def test_a_retry_does_not_undo_again_for_a_failure_that_the_cleanup_has_no
     await shop.finish()
     assert world.labels[before:] == ["pay", name]
     assert len(world.keys_of("pay")) == 2
+
+
+@virtual
+async def test_a_retry_keeps_a_failure_with_a_fallback_that_the_cleanup_has_not_reached(shop):
+    fallback = "ship()\n      except TaskFailed: await mail()\n      await receive('never')"
+    text = UNREACHED.replace("await {call}", "try: await {call}").format(undone="pay", call=fallback)
+    shop.world.seconds["alert"] = 100
+    shop.start(text)
+    await shop.crash()
+    shop.deploy(program(text, is_new=True))
+    shop.world.failures["ship"] = 1
+    await shop.crash(5)
+    shop.deploy(program(text))
+    shop.handle.cancel()
+    await shop.work(15)
+    shop.deploy(program(text, is_new=True))
+    shop.retry()
+    await shop.work(15)
+    assert shop.world.effects == "pay alert ship mail recall refund pay"
+
+
+@virtual
+async def test_a_cleanup_fails_at_a_step_that_is_no_undo_in_the_handler_of_an_added_call(shop):
+    text = FAILING.format("ship", "ship()").replace("await recall()", "await alert()")
+    shop.world.seconds["mail"] = 100
+    shop.start(text)
+    await shop.crash()
+    shop.deploy(program(text, is_new=True))
+    shop.world.failures["ship"] = 1
+    shop.handle.cancel()
+    await shop.work(40)
+    assert "`converge retry --changed`" in shop.tasks.get_task(f"{shop.task_id}~cleanup").error
+    assert shop.world.effects == "pay mail ship"

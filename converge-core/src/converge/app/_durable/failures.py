@@ -125,23 +125,18 @@ class Failures:
             slot: {"again": True} for slot, each in self._entries.items() if "ended_at" not in each
         }
         reactions = {at for at, each in enumerate(self._begun) if each.call.slot in is_cleanup}
-        if any(self._begun[at].call.undoes for at in reactions):  # or the retry would run those undos once more
-            changes |= {slot: {"again": True, "until": None, **_LOOSE} for slot in self._unmet(is_cleanup)}
+        if any(self._begun[at].call.undoes for at in reactions) and (unmet := self._unmet(is_cleanup)) is not None:
+            changes[unmet] = {"again": True, "until": None, **_LOOSE}  # or the retry would run those undos once more
         return self._without(reactions, (), changes)
 
-    def _unmet(self, is_cleanup: Container[str]) -> list[str]:
-        """Return the failed calls that this attempt has not made, and that no effect but an undo has followed."""
+    def _unmet(self, is_cleanup: Container[str]) -> str | None:
+        """Return the failed call that this attempt has not made, and that no effect but an undo has followed."""
         made = {each.call.slot for each in self._begun}
-        effects = {slot: each for slot, each in self._entries.items() if each["kind"] in ("step", "task")}
-        forward = {slot: each for slot, each in effects.items() if slot not in is_cleanup and not each.get("undoes")}
-        latest = max(
-            (each["at"] for slot, each in forward.items() if not (slot in made and each.get("added"))), default=0
-        )
-        return [
-            slot
-            for slot, each in forward.items()
-            if "error" in each and slot not in made and not each.get("undone") and each["ended_at"] >= latest
-        ]
+        for slot, entry in reversed([*self._entries.items()]):  # by the order of recording, as clocks may differ
+            is_aside = slot in is_cleanup or entry.get("undoes") or (slot in made and entry.get("added"))
+            if entry["kind"] in ("step", "task") and not is_aside:
+                return slot if "error" in entry and slot not in made and not entry.get("undone") else None
+        return None
 
     def _without(
         self, reactions: Collection[int], later: Collection[int], changes: dict[str, Entry]
