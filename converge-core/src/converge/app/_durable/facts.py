@@ -138,6 +138,11 @@ class Facts:
         """Return the calls that were skipped, and have not been made since."""
         return [self._facts[self._index[each]] for each in sorted(self._skipped) if each[1] == MADE]
 
+    def unreached(self) -> list[Fact]:
+        """Return the calls that are still to come."""
+        ahead = range(self._next, len(self._facts))
+        return [self._facts[at] for at in ahead if self._facts[at].what == MADE and not self._is_over[at]]
+
     def is_overtaken(self, *, by_any_branch: bool = False) -> bool:
         """Return whether the branch of the head, or any, has come to a later fact."""
         branch = None if by_any_branch else self._facts[self._next].entry.get("branch", "?")

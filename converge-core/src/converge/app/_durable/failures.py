@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Container, Mapping
 
     from converge.app._durable.branches import Branch
+    from converge.app._durable.source import Stack
     from converge.coordination._journal import Entry
 
 __all__ = ["Failures", "causes_of", "end_of"]
@@ -44,6 +45,10 @@ class Failures:
     def count(self) -> int:
         """How many calls have failed or were cancelled, and how many timeouts have fired."""
         return len(self._raised)
+
+    def stacks(self) -> list[Stack]:
+        """Return where the body has begun its calls."""
+        return [*{each.call.site.id: each.call.site.stack for each in self._begun if each.call.site}.values()]
 
     def note_call(self, begun: Begun) -> None:
         """Record that the body begins a call."""

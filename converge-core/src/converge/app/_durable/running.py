@@ -17,6 +17,7 @@ from converge.app._durable.facts import MADE, SEEN
 from converge.app._durable.identity import Call, divergence
 from converge.app._durable.idleness import branches_of
 from converge.app._durable.order import CANCEL
+from converge.app._durable.reach import added_obstacles, missed_place, unreached_effects
 from converge.app._durable.replay import Replay
 from converge.app._durable.timers import follow_timers
 from converge.app._durable.writer import JournalWriter
@@ -50,7 +51,7 @@ _IDLE_DIVERGED_SEC, _BUSY_DIVERGED_SEC = 3.0, 60.0
 _DRAIN_SEC = 30.0  # for the steps that still run when the body has ended
 _CLEANUP_SEC = 5.0
 _UNDONE = MARK + "undone"  # an attempt has undone its calls; `is_latest` until the next one begins
-_STOPPED_BY = "cannot get past {}, so no later `finally` or `except` has run"
+_NOT_RUN = "so no later `finally` or `except` has run"
 _log = logging.getLogger(__name__)
 
 
@@ -258,8 +259,8 @@ class Run:
                 self._record({slot: {"again": True} for slot in (*failed, *added) if replay.has_failed(slot)})
                 raise error
             name = replay.entries[undone[0]]["name"]  # a retry would call it again, but not the undo that followed it
-            self._report_gap(cleanup, f"{name}, which a deploy has added and which has failed")
-        self._check_reach(cleanup)
+            self._report_gap(cleanup, f"cannot get past {name}, which a deploy has added and which has failed")
+        self._check_reach(cleanup, has_raised=error is not None)
         if error is None and not was_cancelled and not cleanup.has_cancelled.is_set():
             self._cancel_at_last_result()
         changes: dict[str, Entry] = {}
@@ -271,32 +272,26 @@ class Run:
         self._record(changes | {CANCEL: {"seen": None}, cleanup.done_mark: {"gap": cleanup.gap} if cleanup.gap else {}})
 
     def _report_gap(self, cleanup: Cleanup, obstacle: str) -> None:
-        cleanup.gap = f"{_STOPPED_BY.format(obstacle)}; if there is one, do its work by hand"
+        cleanup.gap = f"{obstacle}, {_NOT_RUN}; if there is one, do its work by hand"
         _log.warning("task %s: its cleanup %s", self._attempt.task.id, cleanup.gap)
 
-    def _check_reach(self, cleanup: Cleanup) -> None:
-        """Report a cleanup that was cancelled in an added wait or subtask, on its way to a `try` that the task was in.
+    def _check_reach(self, cleanup: Cleanup, *, has_raised: bool) -> None:
+        """Report a cleanup that has not come to a `try` that the task was in.
 
         If it has run nothing, it fails, so that it can be retried. Otherwise a retry could undo a call twice.
         """
-        entries, sites = self._replay.entries, self._replay.sites
-        missed = [each for each in self._replay.facts.left_out() if not each.is_left_over]
-        for slot in cleanup.interrupted:
-            if not (wait := entries.get(slot, {})).get("added"):
-                continue
-            behind = sorted(each for each in missed if each.place > wait[MADE] and not each.entry.get("accepted"))
-            last = [each.entry for each in behind if not each.entry.get(SEEN) or each is behind[-1]]  # where it was
-            if not any(each.get("undoes") or sites.may_have_cleanup(each) for each in last):
-                continue
-            what = "subtask" if wait["kind"] == "task" else "wait for"
-            obstacle = f"the {what} {wait['name']!r}, which a deploy has added before {behind[0].entry['name']}"
+        retry = f"`converge retry {self._attempt.task.id}`; add `--changed` to skip those blocks instead"
+        for slot, obstacle in added_obstacles(self._replay, cleanup):
             if not cleanup.reactions:
                 self._record({slot: {"again": True}, CANCEL: {"seen": None}})
-                raise GiveUp(
-                    f"its cleanup {_STOPPED_BY.format(obstacle)}. Put that call behind changed(…) and use "
-                    f"`converge retry {self._attempt.task.id}`; add `--changed` to skip those blocks instead"
-                )
+                raise GiveUp(f"its cleanup {obstacle}, {_NOT_RUN}. Put that call behind changed(…) and use {retry}")
             self._report_gap(cleanup, obstacle)
+        if not has_raised and (name := missed_place(self._replay, cleanup)) is not None:
+            self._record({CANCEL: {"seen": None}})
+            raise GiveUp(
+                f"its cleanup takes a path that does not come to {name!r}, where the task was, {_NOT_RUN}. "
+                f"Restore that code, or put the new code behind changed(…), and use {retry}"
+            )
 
     def _cancel_at_last_result(self) -> None:
         """Have a body that has returned replayed once more, with the cancel in the place of the last result it saw.
@@ -326,6 +321,15 @@ class Run:
                     "its effect stays" if entry.get("accepted") else "its code is the same; compute conditions in steps"
                 )
                 _log.warning("task %s has left out %s in a replay; %s", self._attempt.task.id, entry["name"], why)
+
+    def _warn_of_early_end(self) -> None:
+        if names := unreached_effects(self._replay):
+            _log.warning(
+                "task %s has returned in a replay before it came to %s, which it had called; that is not undone. "
+                "Compute conditions in steps, and put new ones behind changed(…)",
+                self._attempt.task.id,
+                " and ".join(names),
+            )
 
     def _warn_of_replacements(self) -> None:
         """Report the effects that a deploy has replaced by others, as it does when it renames a step."""
@@ -360,6 +364,8 @@ class Run:
         replay.is_closing, is_over = True, main.done() and _has_result(main) and replay.error is None
         self._attempt.body = None  # it would form a cycle
         try:
+            if is_over and replay.cleanup is None:
+                self._warn_of_early_end()
             self._warn_of_omissions()
             self._warn_of_replacements()
             replay.order.close()

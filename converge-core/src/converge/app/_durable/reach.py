@@ -1,0 +1,77 @@
+"""What a body that has ended has not come to, although its task had. No I/O."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from converge.app._durable.facts import MADE, SEEN
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from converge.app._durable.cleanup import Cleanup
+    from converge.app._durable.facts import Fact
+    from converge.app._durable.replay import Replay
+    from converge.coordination._journal import Entry
+
+__all__ = ["added_obstacles", "missed_place", "unreached_effects"]
+
+
+def added_obstacles(replay: Replay, cleanup: Cleanup) -> Iterator[tuple[str, str]]:
+    """Yield the slot and a description of each added wait or subtask that has kept a cleanup from a `try`."""
+    missed = _binding(replay.facts.left_out())
+    for slot in cleanup.interrupted:
+        if not (wait := replay.entries.get(slot, {})).get("added"):
+            continue
+        behind = [each for each in missed if each.place > wait[MADE]]
+        if any(_needs_cleanup(replay, each.entry) for each in behind if not each.entry.get(SEEN) or each is behind[-1]):
+            what = "subtask" if wait["kind"] == "task" else "wait for"
+            added = f"the {what} {wait['name']!r}, which a deploy has added before {behind[0].entry['name']}"
+            yield slot, f"cannot get past {added}"
+
+
+def missed_place(replay: Replay, cleanup: Cleanup) -> str | None:
+    """Return the name of the call in a `try` at which the task was, if its cleanup has gone another way."""
+    facts, has_returned = replay.facts, not cleanup.has_cancelled.is_set()
+    missed = _binding([*facts.left_out(), *facts.unreached()])
+    if cleanup.reactions or all(each.entry.get("loose") for each in missed):
+        return None
+    if not has_returned:  # the task may not have come to a call of an earlier try either
+        missed = [each for each in missed if not each.entry.get("loose")]
+    placed = {slot: each for slot, each in replay.entries.items() if each.get(MADE)}
+    if any(cleanup.is_owed(slot) and (each.get(SEEN) or []) > missed[-1].place for slot, each in placed.items()):
+        return None  # it has come to an undo or a `finally` behind those calls
+    own = [
+        each
+        for slot, each in placed.items()
+        if facts.is_recorded(slot, MADE) and not each.get("added") and not each.get("loose")
+    ]
+    last = max((each[MADE] for each in own), default=None)
+    places = [each.entry for each in missed if not each.entry.get(SEEN) or each.place == last]
+    if not (places := [each for each in places if _needs_cleanup(replay, each)]):
+        return None
+    if has_returned and all(_is_removed(replay, each) for each in places):
+        result = max((each for each in own if each.get(SEEN)), key=lambda each: each[SEEN], default=None)
+        if result is not None and _needs_cleanup(replay, result) and all(each.entry is not result for each in missed):
+            return None  # only the end of the `try` is gone, and the cancel can take the place of that result
+    return str(places[-1]["name"])
+
+
+def unreached_effects(replay: Replay) -> list[str]:
+    """Return the names of the recorded steps and subtasks that lay ahead of the body, unless a deploy removed them."""
+    ahead = [each.entry for each in _binding(replay.facts.unreached()) if each.entry["kind"] in ("step", "task")]
+    by_site = {(each.get("site"), each["name"]): each for each in ahead if "error" not in each}
+    return [*dict.fromkeys(each["name"] for each in by_site.values() if not _is_removed(replay, each))]
+
+
+def _binding(facts: list[Fact]) -> list[Fact]:
+    """Return, in order, the calls that no retry has freed the body from."""
+    return sorted(each for each in facts if not each.is_left_over and not each.entry.get("accepted"))
+
+
+def _needs_cleanup(replay: Replay, entry: Entry) -> bool:
+    return bool(entry.get("undoes")) or replay.sites.may_have_cleanup(entry)
+
+
+def _is_removed(replay: Replay, entry: Entry) -> bool:
+    return any(replay.sites.is_gone(stack, entry) for stack in replay.failures.stacks())

@@ -1,0 +1,168 @@
+"""A replay that takes another path than its task had must not lose an undo in silence."""
+
+import pytest
+
+from tests.core.app import durable_programs
+from tests.core.app.durable_programs import cases, program, virtual
+from tests.core.app.test_durable_cancels import cancel_after_a_deploy, why
+
+shop = durable_programs.shop
+
+CHECKS = {
+    "a step decides": "if await mail(): return 0",
+    "a subtask decides": "if await child.submit(): return 0",
+    "a value decides": "if world.flag: return 0",
+    "a failure is caught": "try: await mail('bad')\n+ except TaskFailed: return 0",
+}
+SAGAS = {
+    "except": "  try:\n      await pay()\n      await ship()\n  except BaseException: await refund(); raise\n",
+    "finally": "  try:\n      await pay()\n      await ship()\n  finally: await refund()\n",
+    "a later try": "  await pay()\n  try: await ship()\n  except BaseException: await refund(); raise\n",
+}
+MISSED = "takes a path that does not come to 'ship', where the task was"
+
+
+@pytest.mark.parametrize("way_out", ["rollback", "accept"])
+@pytest.mark.parametrize("before", ["", "  await alert()\n", "  try: pass\n  finally: await alert()\n"])
+@cases("saga", SAGAS)
+@cases("check", CHECKS)
+@virtual
+async def test_a_cleanup_that_returns_before_the_try_fails_and_can_be_retried(shop, check, saga, before, way_out):
+    text = f"{before}+ {check}\n{saga}"
+    shop.world.failures["mail:bad"] = 9
+    cleanup = await cancel_after_a_deploy(shop, text)
+    await shop.work(15)
+    assert MISSED in shop.tasks.get_task(cleanup).error
+    assert why(shop, shop.task_id).endswith("~cleanup failed.")
+    if way_out == "rollback":
+        shop.deploy(program(text))
+    again = shop.tasks.requeue(cleanup, changed=way_out == "accept")
+    await shop.work(15)
+    assert shop.tasks.get_task(again).state.value == "completed"
+    assert [shop.world.labels.count(each) for each in ("pay", "ship", "refund")] == [1, 1, way_out == "rollback"]
+
+
+@cases("saga", SAGAS)
+@virtual
+async def test_the_cleanup_of_a_retry_that_returns_before_the_try_fails(shop, saga):
+    text = f"+ if world.flag: return 0\n{saga}"
+    shop.world.failures["ship"] = 1
+    shop.start(text)
+    await shop.fail("ship")
+    shop.retry()
+    shop.world.seconds["ship"] = 100
+    await shop.crash(5)
+    shop.deploy(program(text, is_new=True))
+    shop.handle.cancel()
+    await shop.work(15)
+    assert "takes a path that does not come to" in shop.tasks.get_task(f"{shop.task_id}~cleanup").error
+    shop.deploy(program(text))
+    shop.tasks.requeue(f"{shop.task_id}~cleanup")
+    await shop.work(15)
+    assert shop.world.effects == "pay ship refund pay ship refund"
+
+
+@virtual
+async def test_a_retry_that_is_cancelled_before_the_try_of_an_earlier_one_has_missed_nothing(shop):
+    shop.world.failures["ship"] = 1
+    shop.start(SAGAS["a later try"])
+    await shop.fail("ship")
+    shop.retry()
+    shop.world.seconds["pay"] = 100
+    await shop.crash(5)
+    shop.world.seconds.clear()
+    shop.handle.cancel()
+    await shop.work(15)
+    assert [len(shop.world.keys_of(each)) for each in ("pay", "refund")] == [2, 2]
+    assert why(shop, shop.task_id).endswith("~cleanup is done.")
+
+
+@virtual
+async def test_a_cleanup_gets_to_the_try_once_the_new_check_is_behind_changed(shop):
+    cleanup = await cancel_after_a_deploy(shop, "+ if await mail(): return 0\n" + SAGAS["except"])
+    await shop.work(15)
+    shop.deploy(program("+ if changed('c') and await mail(): return 0\n" + SAGAS["except"], is_new=True))
+    shop.tasks.requeue(cleanup)
+    await shop.work(15)
+    assert shop.world.effects == "pay ship mail refund"
+
+
+MOVED = """
+  @app.task(durable=True)
+  async def inner():
+      try: await pay(); await ship()
+      except BaseException: await refund(); raise
+  ---
++ await inner.submit()
+- try: await pay(); await ship()
+- except BaseException: await refund(); raise
+"""
+
+
+@virtual
+async def test_a_cleanup_fails_if_a_deploy_has_moved_its_try_into_a_subtask(shop):
+    cleanup = await cancel_after_a_deploy(shop, MOVED)
+    await shop.work(15)
+    assert MISSED in shop.tasks.get_task(cleanup).error
+    shop.deploy(program(MOVED))
+    shop.tasks.requeue(cleanup)
+    await shop.work(15)
+    assert shop.world.effects == "pay ship refund"
+
+
+NESTED = """
+  try:
++     if await mail(): return 0
+      try: await pay(); await ship()
+      except BaseException: await refund(); raise
+  finally: await alert()
+"""
+
+
+@virtual
+async def test_a_cleanup_that_would_run_only_an_outer_finally_fails(shop):
+    cleanup = await cancel_after_a_deploy(shop, NESTED)
+    await shop.work(15)
+    assert "cannot get to where the task was" in shop.tasks.get_task(cleanup).error
+    shop.deploy(program(NESTED))
+    shop.tasks.requeue(cleanup)
+    await shop.work(15)
+    assert shop.world.effects == "pay ship mail refund alert"
+
+
+SHORTER = "try:\n    await pay()\n    await mail()\n-   await ship()\n"
+HANDLER, FINALLY = "except BaseException: await refund(); raise", "finally: await refund()"
+
+
+@pytest.mark.parametrize("rest", [f"{HANDLER}\nreturn 0", f"{FINALLY}\nreturn 0", FINALLY])
+@virtual
+async def test_a_cleanup_runs_if_a_deploy_has_removed_only_the_call_at_which_the_task_was(shop, rest):
+    await cancel_after_a_deploy(shop, SHORTER + rest)
+    await shop.work(15)
+    assert shop.world.effects == "pay mail ship refund"
+    assert why(shop, shop.task_id).endswith("~cleanup is done.")
+
+
+@virtual
+async def test_a_cleanup_fails_if_the_new_code_leaves_the_try_before_it_is_cancelled(shop):
+    cleanup = await cancel_after_a_deploy(shop, SHORTER + HANDLER)
+    await shop.work(15)
+    assert MISSED in shop.tasks.get_task(cleanup).error
+    shop.deploy(program(SHORTER + HANDLER))
+    shop.tasks.requeue(cleanup)
+    await shop.work(15)
+    assert shop.world.effects == "pay mail ship refund"
+
+
+@cases("check", CHECKS)
+@virtual
+async def test_a_task_that_returns_before_its_recorded_effects_warns_of_them(shop, caplog, check):
+    text = f"+ {check}\n{SAGAS['except']}"
+    shop.world.failures["mail:bad"] = 9
+    shop.world.seconds["ship"] = 100
+    shop.start(text)
+    await shop.crash()
+    shop.deploy(program(text, is_new=True))
+    await shop.work(15)
+    assert shop.tasks.get_task(shop.task_id).state.value == "completed"
+    assert caplog.text.count("has returned in a replay before it came to pay and ship") == 1
