@@ -154,6 +154,21 @@ async def test_a_cleanup_fails_if_the_new_code_leaves_the_try_before_it_is_cance
     assert shop.world.effects == "pay mail ship refund"
 
 
+@pytest.mark.parametrize("after", ["await alert()", "await child.submit()\nawait alert()", "await sleep('s', 1000)"])
+@virtual
+async def test_a_cleanup_has_missed_nothing_if_the_task_had_gone_past_a_removed_call(shop, after):
+    text = f"{SHORTER}{HANDLER}\n{after}"
+    shop.world.seconds = {"ship": 100, "alert": 100}
+    shop.start(text)
+    await shop.crash()
+    shop.deploy(program(text, is_new=True))
+    await shop.crash(5)
+    shop.handle.cancel()
+    await shop.work(15)
+    assert "refund" not in shop.world.labels
+    assert why(shop, shop.task_id).endswith("~cleanup is done.")
+
+
 @cases("check", CHECKS)
 @virtual
 async def test_a_task_that_returns_before_its_recorded_effects_warns_of_them(shop, caplog, check):

@@ -41,18 +41,21 @@ def missed_place(replay: Replay, cleanup: Cleanup) -> str | None:
     placed = {slot: each for slot, each in replay.entries.items() if each.get(MADE)}
     if any(cleanup.is_owed(slot) and (each.get(SEEN) or []) > missed[-1].place for slot, each in placed.items()):
         return None  # it has come to an undo or a `finally` behind those calls
-    own = [
-        each
+    own = {
+        slot: each
         for slot, each in placed.items()
         if facts.is_recorded(slot, MADE) and not each.get("added") and not each.get("loose")
-    ]
-    last = max((each[MADE] for each in own), default=None)
-    places = [each.entry for each in missed if not each.entry.get(SEEN) or each.place == last]
+    }
+    last = max((each[MADE] for each in own.values()), default=None)
+    reached = [own[slot] for slot in own.keys() - {each.slot for each in missed}]
+    progress: list[int] = max((each.get(SEEN) or each[MADE] for each in reached), default=[])
+    behind = [each for each in missed if each.place > progress]  # the task had gone past the others
+    places = [each.entry for each in behind if not each.entry.get(SEEN) or each.place == last]
     if not (places := [each for each in places if _needs_cleanup(replay, each)]):
         return None
     if has_returned and all(_is_removed(replay, each) for each in places):
-        result = max((each for each in own if each.get(SEEN)), key=lambda each: each[SEEN], default=None)
-        if result is not None and _needs_cleanup(replay, result) and all(each.entry is not result for each in missed):
+        result = max((each for each in own.values() if each.get(SEEN)), key=lambda each: each[SEEN], default=None)
+        if result is not None and result[SEEN] == progress and _needs_cleanup(replay, result):
             return None  # only the end of the `try` is gone, and the cancel can take the place of that result
     return str(places[-1]["name"])
 
