@@ -1,5 +1,7 @@
 """A replay that takes another path than its task had must not lose an undo in silence."""
 
+from textwrap import indent
+
 import pytest
 
 from tests.core.app import durable_programs
@@ -128,6 +130,66 @@ async def test_a_cleanup_that_would_run_only_an_outer_finally_fails(shop):
     shop.tasks.requeue(cleanup)
     await shop.work(15)
     assert shop.world.effects == "pay ship mail refund alert"
+
+
+INNER = {
+    "except": "try: await pay(); await ship()\nexcept BaseException: await refund(); raise",
+    "finally": "try: await pay(); await ship()\nfinally: await refund()",
+    "async with": "async with refunding(): await pay(); await ship()",
+}
+AROUND = {
+    "an outer except": "try: await part()\nexcept BaseException: await alert(); raise",
+    "an outer finally": "try: await part()\nfinally: await alert()",
+    "a branch in a try": "try: await gather(part(), beside())\nfinally: await alert()",
+    "a branch beside a later call": "await gather(part(), beside())",
+}
+HELPERS = """\
+@contextlib.asynccontextmanager
+async def refunding():
+    try: yield
+    finally: await refund()
+async def beside():
+    await asyncio.sleep(0.1)
+    await mail('beside')
+    await receive("never")
+"""
+NOT_PASSED = "does not pass through a `try` or `async with` in which the task was at 'ship'"
+
+
+def with_part(inner, around, new):
+    """Return a program whose function `part` is `inner`, until a deploy replaces that by `new`."""
+    moved = f"@app.task(durable=True)\nasync def inner():\n{indent(inner, '    ')}\n"
+    part = f"async def part():\n{indent(inner, '-     ')}\n{indent(new, '+     ')}\n"
+    return f"{indent(HELPERS + moved, '  ')}  {part}  ---\n{indent(around, '  ')}\n"
+
+
+@pytest.mark.parametrize("is_killed", [False, pytest.param(True, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("new", ["await inner.submit()", "await child.submit()", "await receive('new')", "pass"])
+@cases("around", AROUND)
+@cases("inner", INNER, 3)
+@virtual
+async def test_a_cleanup_that_misses_one_of_several_blocks_says_so(shop, inner, around, new, is_killed):
+    await cancel_after_a_deploy(shop, with_part(inner, around, new))
+    source, before = shop.file.read_text(), shop.world.labels[:]
+    for records in await shop.states_after_each_write() if is_killed else [shop.records()]:
+        shop.restart_from(records, source)
+        await shop.work(15)
+        cleanup = shop.tasks.get_task(f"{shop.task_id}~cleanup")
+        assert MISSED in (cleanup.error or "") or NOT_PASSED in why(shop, shop.task_id)
+    assert set(shop.world.labels) - set(before) <= {"alert"}
+
+
+@pytest.mark.parametrize(
+    "new", [("await ship()", "await receive('new')"), ("await pay()", "await pay(); await child.submit()")]
+)
+@cases("around", AROUND)
+@cases("inner", INNER, 3)
+@virtual
+async def test_a_cleanup_that_passes_through_every_block_is_done(shop, inner, around, new):
+    await cancel_after_a_deploy(shop, with_part(inner, around, inner.replace(*new)))
+    await shop.work(15)
+    assert shop.world.labels.count("refund") == 1
+    assert why(shop, shop.task_id).endswith("~cleanup is done.")
 
 
 SHORTER = "try:\n    await pay()\n    await mail()\n-   await ship()\n"

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from converge.app._durable.source import Stack
 
-__all__ = ["Branch", "follow_branches", "holding_end", "is_call"]
+__all__ = ["Branch", "are_in_line", "follow_branches", "holding_end", "is_call"]
 
 
 class Branch:
@@ -44,7 +44,7 @@ class Branch:
 
     def is_in_line_with(self, name: str) -> bool:
         """Return whether the branch `name` is this one, an ancestor or a descendant."""
-        return f"{name}/".startswith(f"{self.name}/") or self.name.startswith(f"{name}/")
+        return are_in_line(self.name, name)
 
     def line(self) -> list[Branch]:
         """Return this branch and its ancestors."""
@@ -71,6 +71,11 @@ class _Factory:
         if replay is None or replay.is_ending or not inspect.iscoroutine(coro):
             return start(coro)
         return replay.loop_events.start_branch(coro, start)
+
+
+def are_in_line(one: str, other: str) -> bool:
+    """Return whether two names are of the same branch, or of a branch and its ancestor."""
+    return f"{other}/".startswith(f"{one}/") or one.startswith(f"{other}/")
 
 
 def follow_branches(loop: asyncio.AbstractEventLoop) -> None:

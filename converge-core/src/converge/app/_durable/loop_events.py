@@ -82,7 +82,7 @@ class LoopEvents:
         if any(map(cleanup.allows, replay.body.awaiting.values())) and not replay.facts.is_ahead(CANCEL, SEEN):
             return False
         replay.note_seen(CANCEL, replay.marks, kind="cancel", branch="")
-        cleanup.interrupted = [call.slot for call in replay.body.awaiting.values()]
+        cleanup.note_cancel([*replay.body.awaiting.values()])
         replay.main.cancel()
         cleanup.has_cancelled.set()
         return True
@@ -109,4 +109,6 @@ class LoopEvents:
         else:
             task.get_loop().call_soon(setattr, self, "_last_end", None)
         self._last_end = branch.parent, fact[SEEN]
+        if replay.cleanup is not None:
+            fact["in_cleanup"] = True
         replay.writer.note(slot, fact | {"kind": "end", "branch": branch.name})

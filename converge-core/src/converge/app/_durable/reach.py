@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import TYPE_CHECKING
 
+from converge.app._durable.branches import are_in_line
 from converge.app._durable.facts import MADE, SEEN
 
 if TYPE_CHECKING:
@@ -14,7 +16,7 @@ if TYPE_CHECKING:
     from converge.app._durable.replay import Replay
     from converge.coordination._journal import Entry
 
-__all__ = ["added_obstacles", "missed_place", "unreached_effects"]
+__all__ = ["added_obstacles", "missed_blocks", "missed_place", "unreached_effects"]
 
 
 def added_obstacles(replay: Replay, cleanup: Cleanup) -> Iterator[tuple[str, str]]:
@@ -58,6 +60,32 @@ def missed_place(replay: Replay, cleanup: Cleanup) -> str | None:
         if result is not None and result[SEEN] == progress and _needs_cleanup(replay, result):
             return None  # only the end of the `try` is gone, and the cancel can take the place of that result
     return str(places[-1]["name"])
+
+
+def missed_blocks(replay: Replay, cleanup: Cleanup) -> list[str]:
+    """Return the names of the calls at which the task was, in a `try` that its cleanup has not passed through."""
+    facts = replay.facts
+    made: defaultdict[str, list[int]] = defaultdict(list)  # the place of the task's last call, by branch
+    seen: defaultdict[str, list[int]] = defaultdict(list)  # a call behind a removed one is made in its place
+    for slot, each in replay.entries.items():
+        if each.get(MADE) and facts.is_recorded(slot, MADE) and not each.get("loose") and not cleanup.is_owed(slot):
+            branch = each.get("branch", "")
+            made[branch] = max(made[branch], each[MADE])
+            if each.get(SEEN) and not each.get("added"):
+                seen[branch] = max(seen[branch], each[SEEN])
+    ended = {
+        each["branch"]
+        for each in replay.marks.values()
+        if each.get("kind") == "end" and not each.get("in_cleanup") and not each.get("loose")
+    }
+    names: list[str] = []
+    for place, _, _, entry in _binding([*facts.left_out(), *facts.unreached()]):
+        if entry.get("loose") or not replay.sites.cleanups_of(entry) - cleanup.blocks or entry["name"] in names:
+            continue
+        has_gone_on = (branch := entry["branch"]) in ended or seen[branch] > (entry.get(SEEN) or place)
+        if not has_gone_on and not any(at > place and are_in_line(branch, other) for other, at in made.items()):
+            names.append(entry["name"])
+    return names
 
 
 def unreached_effects(replay: Replay) -> list[str]:

@@ -17,7 +17,7 @@ from converge.app._durable.facts import MADE, SEEN
 from converge.app._durable.identity import Call, divergence
 from converge.app._durable.idleness import branches_of
 from converge.app._durable.order import CANCEL
-from converge.app._durable.reach import added_obstacles, missed_place, unreached_effects
+from converge.app._durable.reach import added_obstacles, missed_blocks, missed_place, unreached_effects
 from converge.app._durable.replay import Replay
 from converge.app._durable.timers import follow_timers
 from converge.app._durable.writer import JournalWriter
@@ -263,6 +263,9 @@ class Run:
         self._check_reach(cleanup, has_raised=error is not None)
         if error is None and not was_cancelled and not cleanup.has_cancelled.is_set():
             self._cancel_at_last_result()
+        if cleanup.gap is None and (names := missed_blocks(replay, cleanup)):
+            block = f"a `try` or `async with` in which the task was at {' and '.join(map(repr, names))}"
+            self._report_gap(cleanup, f"does not pass through {block}", "so no handler of that block has run")
         changes: dict[str, Entry] = {}
         with suppress(GiveUp):  # a retry is refused when it leaves out the undo
             if error is not None and any(map(failures.was_undone, failures.escaped(error))):
@@ -271,8 +274,8 @@ class Run:
                 changes = failures.after_cleanup(cleanup.reactions)
         self._record(changes | {CANCEL: {"seen": None}, cleanup.done_mark: {"gap": cleanup.gap} if cleanup.gap else {}})
 
-    def _report_gap(self, cleanup: Cleanup, obstacle: str) -> None:
-        cleanup.gap = f"{obstacle}, {_NOT_RUN}; if there is one, do its work by hand"
+    def _report_gap(self, cleanup: Cleanup, obstacle: str, effect: str = _NOT_RUN) -> None:
+        cleanup.gap = f"{obstacle}, {effect}; if there is one, do its work by hand"
         _log.warning("task %s: its cleanup %s", self._attempt.task.id, cleanup.gap)
 
     def _check_reach(self, cleanup: Cleanup, *, has_raised: bool) -> None:

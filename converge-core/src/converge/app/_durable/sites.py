@@ -2,14 +2,14 @@
 
 The journal describes each site and each version of a function once, as marks:
 
-    #site:<id>           {"project": version, "stack": [[version, statement, position], …], "has_cleanup": …}
+    #site:<id>           {"project": version, "stack": [[version, statement, position], …], "cleanups": […]}
     #function:<version>  {"name": …, "statements": […]}
 """
 
 from __future__ import annotations
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from enum import Enum, auto
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
@@ -42,6 +42,11 @@ class Site(NamedTuple):
     is_in_finally: bool
     is_repeated: bool
     """Whether it is in a loop or a comprehension."""
+
+    @property
+    def cleanups(self) -> list[int]:
+        """The blocks around it that may make calls after a cancel."""
+        return [block for each in self.stack for block in each.function.cleanups_at(each.position)]
 
 
 class Edit(Enum):
@@ -104,12 +109,15 @@ class Sites:
                 if (slot := f"{_FUNCTION}{function.version}") not in self._marks:
                     yield slot, {"name": function.name, "version": function.version, "statements": function.statements}
             mark = {"project": site.project, "stack": [*map(_stored, site.stack)]}
-            has_cleanup = any(each.function.has_cleanup_at(each.position) for each in site.stack)
-            yield _SITE + site.id, mark | {"has_cleanup": has_cleanup}
+            yield _SITE + site.id, mark | {"cleanups": site.cleanups}
 
     def may_have_cleanup(self, recorded: Entry) -> bool:
         """Return whether a cancel at a recorded call may lead to other calls. Earlier releases did not store that."""
-        return bool(self._marks.get(f"{_SITE}{recorded.get('site')}", {}).get("has_cleanup", True))
+        return bool(self._marks.get(f"{_SITE}{recorded.get('site')}", {}).get("cleanups", True))
+
+    def cleanups_of(self, recorded: Entry) -> Counter[int]:
+        """Return the `cleanups` of the site of a recorded call, as far as they are stored."""
+        return Counter(self._marks.get(f"{_SITE}{recorded.get('site')}", {}).get("cleanups", ()))
 
     def is_same_code(self, site: Site | None, recorded: Entry) -> bool:
         """Return whether no deploy lies between a recorded call and one at `site`."""

@@ -49,13 +49,14 @@ class Function:
         """Whether it may make a call because it is cancelled."""
         return bool(self._with_cleanup)
 
-    def has_cleanup_at(self, position: int) -> bool:
-        """Return whether it may make a call because it is cancelled at `position`."""
-        return any(position in span for span in self._with_cleanup)
+    def cleanups_at(self, position: int) -> list[int]:
+        """Return a checksum for each block around `position` that may make calls after a cancel: that of its calls."""
+        return [calls for span, calls in self._with_cleanup if position in span]
 
     @cached_property
-    def _with_cleanup(self) -> list[range]:
-        return [self._spans[each] for each in self._nodes if _cleans_up(each)]
+    def _with_cleanup(self) -> list[tuple[range, int]]:
+        blocks = ((each, _cleanup_of(each)) for each in self._nodes)
+        return [(self._spans[each], checksum(repr(calls))) for each, calls in blocks if calls]
 
     def position_of(self, start: tuple[int, int], end: tuple[int, int]) -> int:
         """Return the position of the innermost node around the text between two lines and columns."""
@@ -143,16 +144,17 @@ def checksum(text: str) -> int:
     return zlib.crc32(text.encode(errors="backslashreplace"))
 
 
-def _cleans_up(node: ast.AST) -> bool:
-    """Return whether this is a statement that may make a call when a cancellation passes through it."""
+def _cleanup_of(node: ast.AST) -> list[str]:
+    """Return the text of each call that a statement may make when a cancellation passes through it."""
     if isinstance(node, ast.AsyncWith):
         managers = (ast.unparse(item.context_expr) for item in node.items)
-        return not all(any(word in each for word in _WITHOUT_CLEANUP) for each in managers)
+        return [each for each in managers if not any(word in each for word in _WITHOUT_CLEANUP)]
     if not isinstance(node, ast.Try | ast.TryStar):
-        return False
+        return []
     handlers = (each.body for each in node.handlers if _names(each) & {"BaseException", "CancelledError"})
     parts = (part for block in (node.finalbody, *handlers) for statement in block for part in ast.walk(statement))
-    return any(isinstance(part, ast.Await) or getattr(part, "attr", "").startswith("submit") for part in parts)
+    calls = (part for part in parts if isinstance(part, ast.Await) or getattr(part, "attr", "").startswith("submit"))
+    return [*map(ast.unparse, calls)]
 
 
 def _heads(node: ast.AST) -> list[ast.AST]:
