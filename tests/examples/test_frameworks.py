@@ -35,6 +35,7 @@ def check_answers(output):
     assert set(names) == AGENTS
 
 
+@pytest.mark.alone  # imports that block the event loop for 10 s are logged
 def test_without_a_terminal_it_ends_by_itself_and_can_be_run_again(folder):
     for _ in range(2):
         command = [sys.executable, folder / "demo.py"]
