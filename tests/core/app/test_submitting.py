@@ -220,6 +220,26 @@ async def test_tasks_left_in_memory_are_reported_soon_and_at_the_close(caplog, m
     assert f"nobody works on {late.id} (hang)" in caplog.text
 
 
+@pytest.mark.parametrize("option", ["transport", "executor", "hooks"])
+@pytest.mark.parametrize("entry", ["run", "open", "workers"])
+def test_a_task_left_by_a_failed_start_is_reported_with_the_error_as_its_cause(caplog, entry, option):
+    app = App(MemoryStore(), **{option: "nonsense"})
+
+    @app.task
+    async def work() -> None: ...
+
+    async def enter():
+        async with app if entry == "open" else app.workers():
+            pass
+
+    left = work.submit()
+    with pytest.raises(Exception, match="nonsense") as failed:
+        app.run(left) if entry == "run" else asyncio.run(enter())
+    (report,) = [message for message in caplog.messages if message.startswith(f"nobody works on {left.id} (work)")]
+    assert f"the app stopped with {failed.type.__name__}" in report
+    assert "app.run" not in report
+
+
 async def test_a_task_that_another_app_on_the_store_will_do_is_not_reported(caplog):
     store = MemoryStore()
     (working, _, _), (submitting, double, _) = program(store), program(store)

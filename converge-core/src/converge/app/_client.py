@@ -492,14 +492,18 @@ class Client:
         self.keeps_tasks = False
         if works:
             self._workers.add(run)
+        failure = None
         try:
             yield
+        except Exception as error:
+            failure = error
+            raise
         finally:
             self._workers.discard(run)
             if not self._workers and not self.is_shared:
                 self._end_waits(lambda _: True)
             if self._stranded is not None:
-                self._stranded.report()
+                self._stranded.report(failure=failure)
 
     @asynccontextmanager
     async def using(self, agent: Agent) -> AsyncIterator[None]:

@@ -23,6 +23,7 @@ NO_WORKERS = (
     "`app.run(...)`, or use a store that processes share, such as CONVERGE_STORE=sqlite:converge.db, and start workers "
     "with `converge run`. In a coroutine, you can also write `async with app:` around this and await the result"
 )
+_AFTER_FAILURE = "the app stopped with {}, and its store is in the memory of this process. Fix that error first"
 _GRACE_SEC = 5.0  # `app.run(add.submit(1, 2))` submits before it starts the workers
 _log = logging.getLogger(__name__)
 
@@ -45,8 +46,8 @@ class StrandedTasks:
                 with suppress(RuntimeError):  # the process is exiting, which reports too
                     self._timer.start()
 
-    def report(self, *, is_exiting: bool = False) -> None:
-        """Report now."""
+    def report(self, *, is_exiting: bool = False, failure: Exception | None = None) -> None:
+        """Report now. `failure` is the error that stopped the app, or kept it from starting."""
         with self._lock:
             if self._timer is not None:
                 self._timer.cancel()
@@ -59,7 +60,8 @@ class StrandedTasks:
             new = [task for task in left if task.id not in self._reported]
             self._reported = {task.id for task in left}
         if new:
-            _log.error("nobody works on %s, which will be lost when this process ends: %s", names_of(new), NO_WORKERS)
+            advice = NO_WORKERS if failure is None else _AFTER_FAILURE.format(type(failure).__name__)
+            _log.error("nobody works on %s, which will be lost when this process ends: %s", names_of(new), advice)
 
     def _not_offered(self, tasks: list[Task]) -> list[Task]:
         if not tasks:
