@@ -246,7 +246,7 @@ def require_one_instant(copied: dict[str, Plain]) -> None:
     assert len(window) in (min(last, 20), min(last, 21))
 
 
-@pytest.mark.parametrize("kind", ["sqlite", pytest.param("file", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("kind", ["sqlite", "file"])
 @pytest.mark.soak
 def test_a_copy_of_a_store_in_use_is_the_store_at_one_instant(
     converge: Converge, writing: Callable[[str], subprocess.Popen[bytes]], kind: str

@@ -72,7 +72,7 @@ def test_the_first_steps_print_their_result(program: str, printed: str) -> None:
 
 @pytest.mark.parametrize(
     "program",
-    [pytest.param((EXAMPLES / "model.py").read_text(), marks=pytest.mark.soak), LLM_BLOCKS[0]],
+    [(EXAMPLES / "model.py").read_text(), LLM_BLOCKS[0]],
     ids=["example", "page"],
 )
 @pytest.mark.soak

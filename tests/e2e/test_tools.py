@@ -105,7 +105,7 @@ def marked(folder: Path) -> list[int]:
     return [pid for mark in folder.glob("*.mark") for pid in json.loads(mark.read_text())]
 
 
-@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.soak
 def test_a_tool_that_hangs_is_ended_with_what_it_started_and_the_run_goes_on(
     start: Callable[..., subprocess.Popen[str]], tmp_path: Path, processes: int
@@ -123,7 +123,7 @@ def test_a_tool_that_hangs_is_ended_with_what_it_started_and_the_run_goes_on(
     assert [pid for pid in marked(tmp_path) if is_alive(pid)] == []
 
 
-@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=["SIGTERM", "SIGKILL"])
 @pytest.mark.soak
 def test_nothing_of_a_tool_is_left_when_the_run_ends(

@@ -133,9 +133,7 @@ def history(seed, store, span, tmp_path):
     return sorted(run_in_virtual_time(main(), seed=seed))
 
 
-@pytest.mark.parametrize(
-    ("seed", "span"), [(0, 1200), *(pytest.param(seed, 8000, marks=pytest.mark.soak) for seed in range(1, 7))]
-)
+@pytest.mark.parametrize(("seed", "span"), [(0, 1200), *((seed, 8000) for seed in range(1, 7))])
 @pytest.mark.soak
 def test_everything_happens_when_it_does_with_every_poll(seed, span, tmp_path):
     fast, slow = (history(seed, store, span, tmp_path) for store in (MemoryStore(), PolledStore()))
