@@ -125,6 +125,22 @@ def test_only_the_tests_that_need_a_private_name_are_excused(tmp_path):
 
 
 @pytest.mark.soak
+def test_the_first_failure_of_a_test_that_passes_alone_is_shown(tmp_path, capsys):
+    once = """
+        from pathlib import Path
+        def test_once():
+            has_run = Path("mark").exists()
+            Path("mark").touch()
+            assert has_run, "a process was left"
+    """
+    tests, _ = guard.select(suite_of(tmp_path, {"tests/test_old.py": once}), set())
+    problems = guard.check(FIRST_RELEASE, tmp_path, tests, tests, "0")
+    assert not [problem for problem in problems if "test_once" in problem]
+    _, _, shown = capsys.readouterr().out.partition("passed only when run alone: tests/test_old.py::test_once")
+    assert "AssertionError: a process was left" in shown
+
+
+@pytest.mark.soak
 def test_other_code_than_the_present_is_refused(tmp_path, monkeypatch):
     guard.assert_present_code(tmp_path)
     suite_of(tmp_path, {"site/converge/__init__.py": "", "site/converge/core.py": ""})

@@ -105,6 +105,10 @@ def run_tests(release, tree, tests, workers):
     return outcomes
 
 
+def last_lines(outcome):
+    return outcome[1].splitlines()[-25:]
+
+
 def check(release, tree, tests, known, workers):
     """Run `tests`, and return what is wrong. The release has the tests `known`."""
     differences = read_differences(FOLDER / release / "differences.toml")
@@ -115,10 +119,10 @@ def check(release, tree, tests, known, workers):
     unlisted, _ = compare(outcomes, differences, known)
     again = [test for test in unlisted if "::" in test]
     if 0 < len(again) <= MOST_REPEATED:
-        outcomes |= run_tests(release, tree, again, "0")
+        first, outcomes = outcomes, outcomes | run_tests(release, tree, again, "0")
         for test in again:
             if outcomes[test][0] == "passed":
-                print(f"{release}: passed only when run alone: {test}")
+                print(f"{release}: passed only when run alone: {test}", *last_lines(first[test]), sep="\n")
     counts = Counter(outcome for outcome, _ in outcomes.values())
     unlisted, stale = compare(outcomes, differences, known)
     print(
@@ -126,7 +130,7 @@ def check(release, tree, tests, known, workers):
         f"{len(unlisted)} differ unlisted, {counts['private']} need a private name, {counts['skipped']} skipped"
     )
     for test in unlisted:
-        print(f"\n____ {release} {test}", *outcomes[test][1].splitlines()[-25:], sep="\n")
+        print(f"\n____ {release} {test}", *last_lines(outcomes[test]), sep="\n")
     problems = [f"{release}: differs, and is not listed: {test}" for test in unlisted]
     return problems + [f"{release}: is listed, but does not differ: {test}" for test in stale]
 
