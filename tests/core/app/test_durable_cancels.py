@@ -56,10 +56,10 @@ async def test_a_retry_after_a_cancel_during_an_undo_tries_only_once(shop):
     shop.world.failures["ship"] = 9
     await cancel_during_the_undo(shop, SAGA.format("await ship()", ANY, "await alert(); raise"))
     await shop.fail("ship")
-    assert shop.world.effects == "pay ship refund refund alert pay ship refund"
+    assert shop.world.effects == "pay ship refund refund alert pay ship refund alert"
     shop.retry()
     await shop.fail("ship")
-    assert shop.world.effects == "pay ship refund refund alert pay ship refund pay ship refund"
+    assert shop.world.effects == "pay ship refund refund alert pay ship refund alert pay ship refund alert"
 
 
 @virtual

@@ -396,3 +396,49 @@ async def test_an_effect_in_the_store_does_not_overtake_the_record_of_its_call(s
         during_the_stall, is_stalled = effects(), False
         await asyncio.sleep(20)
     assert (during_the_stall, len(effects())) == ([], 1)
+
+
+@pytest.mark.parametrize("endings", ["f", "c", "ff", "fc", "cf", "cc"])
+@cases(
+    ("handlers", "failed", "completed"),
+    {
+        "finally": ("except BaseException: await refund(); raise\nfinally: await alert()", "refund alert", " alert"),
+        "after the undo": ("except BaseException: await refund(); await alert(); raise", "refund alert", ""),
+        "before the undo": ("except BaseException: await alert(); await refund(); raise", "alert refund", ""),
+    },
+)
+@virtual
+async def test_a_retry_that_redoes_a_call_runs_its_marked_handlers_again(shop, handlers, failed, completed, endings):
+    shop.start(f"try: await pay(); await ship()\n{handlers}")
+    for ending in endings:
+        if ending == "f":
+            shop.world.failures["ship"] = 1
+            await shop.fail("ship")
+        else:
+            shop.world.seconds["ship"] = 100
+            await shop.crash(5)
+            shop.world.seconds.clear()
+            shop.handle.cancel()
+            await shop.work(15)
+        shop.retry()
+    await shop.finish()
+    assert shop.world.effects == f"pay ship {failed} " * len(endings) + f"pay ship{completed}"
+    assert len(shop.world.keys_of("alert")) == shop.world.labels.count("alert")
+
+
+@cases(
+    ("handler", "effects"),
+    {
+        "no undo": ("await alert()", "pay ship alert ship ship"),
+        "not marked": ("await refund(); await mail()", "pay ship refund mail pay ship refund pay ship"),
+    },
+)
+@virtual
+async def test_other_handlers_keep_their_results_in_a_retry(shop, handler, effects):
+    shop.world.failures["ship"] = 2
+    shop.start(f"try: await pay(); await ship()\nexcept BaseException: {handler}; raise")
+    for _ in range(2):
+        await shop.fail("ship")
+        shop.retry()
+    await shop.finish()
+    assert shop.world.effects == effects

@@ -44,7 +44,7 @@ def describe_steps(store: Store, task: TaskRecord, limit: int) -> dict[str, Any]
 
 
 def _status(call: Entry, task: TaskRecord, asking: Collection[object]) -> str:
-    if call.get("undone") and not call.get("undoes"):
+    if call.get("undone") and not call.get("undoes") and not call.get("stays"):
         return "undone"
     if "ended_at" in call:
         if "error" not in call:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, NamedTuple
 
-from converge.app._durable.undos import Begun, undone_by, with_left_out
+from converge.app._durable.undos import Begun, is_done, undone_by, with_left_out
 from converge.coordination._journal import IF_CANCELLED, MARK, WARNING
 
 if TYPE_CHECKING:
@@ -160,6 +160,8 @@ class Failures:
                 changes[slot] = {"undone": True, **_LOOSE, **_NO_FACTS}
             elif at in reactions and slot in entries:
                 changes[slot] |= _NO_FACTS
+                if undone and begun[at].call.undoes == () and is_done(entries[slot]):
+                    changes[slot] |= {"undone": True, "stays": True}  # like the undo, it runs for each try
         if undone:  # the code that has recorded a call may run the retry too, and redo an undone one before it
             sites = {each.call.site.id for each in begun if each.call.site is not None}
             for slot, entry in entries.items():

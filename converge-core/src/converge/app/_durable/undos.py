@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from converge.coordination._journal import Entry
 
-__all__ = ["Begun", "undone_by", "with_left_out"]
+__all__ = ["Begun", "is_done", "undone_by", "with_left_out"]
 
 
 class Begun(NamedTuple):
@@ -57,7 +57,7 @@ def undone_by(
     """
     after = [*after]
     effects = [at for at, each in enumerate(begun) if each.call.has_effect and each.call.slot in entries]
-    done = [at for at in effects if _is_done(entries[begun[at].call.slot])]
+    done = [at for at in effects if is_done(entries[begun[at].call.slot])]
     undos = {at for at in done if begun[at].call.undoes}
     undone = undos.intersection(after)
     takers: dict[int, int] = {}  # the undo of each call
@@ -88,7 +88,8 @@ def undone_by(
     return undone, [*dict.fromkeys(unsure)]
 
 
-def _is_done(entry: Entry) -> bool:
+def is_done(entry: Entry) -> bool:
+    """Return whether a recorded call has succeeded."""
     return "ended_at" in entry and "error" not in entry
 
 
