@@ -499,7 +499,7 @@ async def test_why_tells_of_an_undo_that_a_completed_cleanup_could_not_reach(sho
     for task_id in (shop.task_id, cleanup.id):
         assert why(shop, task_id).endswith(
             ", but it cannot get past ship, which a deploy has added and which has failed, so no later `finally` or "
-            "`except` has run; if there is one, do its work by hand."
+            "`except` has run; if there is one, do its work by hand. It has run recall."
         )
 
 

@@ -243,3 +243,86 @@ async def test_a_task_that_returns_before_its_recorded_effects_warns_of_them(sho
     await shop.work(15)
     assert shop.tasks.get_task(shop.task_id).state.value == "completed"
     assert caplog.text.count("has returned in a replay before it came to pay and ship") == 1
+
+
+@pytest.mark.parametrize("is_deployed", [False, True])
+@pytest.mark.parametrize("check", ["if world.flag: raise KeyError('new')", "await mail('bad')"])
+@cases("saga", SAGAS)
+@virtual
+async def test_a_task_that_new_code_fails_before_its_recorded_effects_warns_of_them(
+    shop, caplog, saga, check, is_deployed
+):
+    text = f"+ {check}\n{saga}"
+    shop.world.failures |= {"mail:bad": 9, "ship": 9}
+    shop.world.seconds["ship"] = 10
+    shop.start(text)
+    await shop.crash()
+    shop.deploy(program(text, is_new=is_deployed))
+    await shop.work(15)
+    assert shop.state == "failed"
+    assert shop.world.labels.count("refund") == (not is_deployed)
+    assert caplog.text.count("has failed in a replay before it came to pay and ship") == is_deployed
+
+
+BLOCKS = {
+    "except": "try: {}\nexcept BaseException: await refund(); raise",
+    "finally": "try: {}\nfinally: await refund()",
+    "async with": "async with refunding(): {}",
+}
+BOTH = "await pay(); await ship()"
+RESHAPED = {
+    "the same": lambda block: block.format(BOTH),
+    "removed": lambda block: BOTH,
+    "narrowed": lambda block: f"{block.format('await pay()')}\nawait ship()",
+    "narrowed to the call": lambda block: f"await pay()\n{block.format('await ship()')}",
+    "moved behind the call": lambda block: f"await ship()\n{block.format('await pay()')}",
+    "only for new tasks": lambda block: f"if changed('c'):\n{indent(block.format(BOTH), '    ')}\nelse: {BOTH}",
+    "only for old tasks": lambda block: f"if changed('c'): {BOTH}\nelse:\n{indent(block.format(BOTH), '    ')}",
+    "narrowed in a new block": lambda block: (
+        f"try:\n{indent(block.format('await pay()'), '    ')}\n    await ship()\nfinally: await mail('new')"
+    ),
+    "in a helper": lambda block: f"async def helper():\n{indent(block.format(BOTH), '    ')}\nawait helper()",
+    "for other errors": lambda block: f"try: {BOTH}\nexcept Exception: await refund(); raise",
+    "with other arguments": lambda block: f"try: {BOTH}\nfinally: await refund(what='')",
+    "with one more call": lambda block: f"try: {BOTH}\nfinally: await mail('more'); await refund()",
+    "behind another name": lambda block: f"async def undo(): await refund()\ntry: {BOTH}\nfinally: await undo()",
+}
+
+
+@pytest.mark.parametrize("is_killed", [False, pytest.param(True, marks=pytest.mark.soak)])
+@cases("reshape", RESHAPED)
+@cases("around", {"nothing": "await part()", **AROUND}, 2)
+@cases("block", BLOCKS, 3)
+@virtual
+async def test_a_cleanup_reports_a_block_exactly_if_its_handler_has_not_run(shop, block, around, reshape, is_killed):
+    cleanup = await cancel_after_a_deploy(shop, with_part(block.format(BOTH), around, reshape(block)))
+    source = shop.file.read_text()
+    for records in await shop.states_after_each_write() if is_killed else [shop.records()]:
+        shop.restart_from(records, source)
+        await shop.work(15)
+        refunds = len(shop.world.keys_of("refund"))
+        is_refused = "cannot get to where the task was" in (shop.tasks.get_task(cleanup).error or "")
+        assert refunds + is_refused + (NOT_PASSED in why(shop, shop.task_id)) == 1
+        assert not refunds or why(shop, shop.task_id).endswith("~cleanup is done.")
+
+
+TWO_BLOCKS = "try:\n    try: {0}\n    except BaseException: await alert(1); await refund(); raise\nfinally: {1}"
+
+
+@cases(
+    ("new", "ran"),
+    {
+        "merged": (f"try: {BOTH}\nfinally: await alert(1); await refund(); await alert(2); await mail()", None),
+        "no inner one": (f"try: {BOTH}\nfinally: await alert(2); await mail()", "alert and mail"),
+        "no outer one": (
+            f"try: {BOTH}\nexcept BaseException: await alert(1); await refund(); raise",
+            "alert and refund",
+        ),
+    },
+)
+@virtual
+async def test_the_report_of_a_lost_block_names_what_the_cleanup_has_run(shop, new, ran):
+    old = TWO_BLOCKS.format(BOTH, "await alert(2); await mail()")
+    await cancel_after_a_deploy(shop, with_part(old, "await part()", new))
+    await shop.work(15)
+    assert why(shop, shop.task_id).endswith(f"by hand. It has run {ran}." if ran else "~cleanup is done.")

@@ -26,11 +26,11 @@ class Cleanup:
         self.has_cancelled = asyncio.Event()
         self.reactions: set[str] = set()
         """The calls that were made because of the cancel."""
-        self.interrupted: list[str] = []
+        self.interrupted: list[Call] = []
         """The calls that the body awaited when it was cancelled."""
         self.gap: str | None = None
         """Why it may have left work for a person. It is the result of the cleanup, which `converge why` shows."""
-        self.blocks: Counter[int] = Counter()
+        self.blocks: Counter[str] = Counter()
         """The blocks in which it has cancelled the body or made a call of the cleanup; see `Site.cleanups`."""
         self._owed: set[str] = set()
 
@@ -45,7 +45,7 @@ class Cleanup:
 
     def note_cancel(self, awaited: list[Call]) -> None:
         """Take note that the body is cancelled now, while it awaits these calls."""
-        self.interrupted = [call.slot for call in awaited]
+        self.interrupted = awaited
         for call in awaited:
             self._enter(call)
 

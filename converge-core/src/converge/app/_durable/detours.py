@@ -68,13 +68,11 @@ class Detours:
             if self.only_new or not call.has_effect or sites.is_left_out(call.site, entry):
                 continue
             instead = f"the replay calls {call.name} where the task had called {entry['name']}"
-            if sites.is_same_code(call.site, entry) or sites.excludes(call.site, call.name, entry):
-                barred = self._calls.is_barred(call)
-                return (
-                    divergence(call.name)
-                    if barred
-                    else GiveUp(f"{instead}, although that code has not changed. {_WHAT_TO_DO}")
-                )
+            if (is_same := sites.is_same_code(call.site, entry)) or sites.excludes(call.site, call.name, entry):
+                if self._calls.is_barred(call):
+                    return divergence(call.name)
+                code = "that code" if is_same else "the function that chooses between them"
+                return GiveUp(f"{instead}, although {code} has not changed. {_WHAT_TO_DO}")
             if self._facts.is_recorded(call.branch.unfired or "", SEEN) and not self._is_new(call):
                 return GiveUp(f"{instead}, as a timeout that had fired no longer does. {_WHAT_TO_DO}")
         return None

@@ -22,7 +22,7 @@ __all__ = ["added_obstacles", "missed_blocks", "missed_place", "unreached_effect
 def added_obstacles(replay: Replay, cleanup: Cleanup) -> Iterator[tuple[str, str]]:
     """Yield the slot and a description of each added wait or subtask that has kept a cleanup from a `try`."""
     missed = _binding(replay.facts.left_out())
-    for slot in cleanup.interrupted:
+    for slot, *_ in cleanup.interrupted:
         if not (wait := replay.entries.get(slot, {})).get("added"):
             continue
         behind = [each for each in missed if each.place > wait[MADE]]
@@ -80,17 +80,30 @@ def missed_blocks(replay: Replay, cleanup: Cleanup) -> list[str]:
     }
     names: list[str] = []
     for place, _, _, entry in _binding([*facts.left_out(), *facts.unreached()]):
-        if entry.get("loose") or not replay.sites.cleanups_of(entry) - cleanup.blocks or entry["name"] in names:
+        if entry.get("loose") or not replay.sites.cleanups_of(entry) - cleanup.blocks:
             continue
         has_gone_on = (branch := entry["branch"]) in ended or seen[branch] > (entry.get(SEEN) or place)
         if not has_gone_on and not any(at > place and are_in_line(branch, other) for other, at in made.items()):
             names.append(entry["name"])
-    return names
+    ran = {each["name"] for slot, each in replay.entries.items() if each.get("added") and cleanup.is_owed(slot)}
+    for call in cleanup.interrupted:  # the cleanup has come to these, but perhaps outside of a block
+        entry = replay.entries.get(call.slot, {})
+        if call.site is not None and not entry.get("loose") and replay.sites.has_lost_block(call.site, entry, ran):
+            names.append(call.name)
+    return [*dict.fromkeys(names)]
 
 
-def unreached_effects(replay: Replay) -> list[str]:
-    """Return the names of the recorded steps and subtasks that lay ahead of the body, unless a deploy removed them."""
-    ahead = [each.entry for each in _binding(replay.facts.unreached()) if each.entry["kind"] in ("step", "task")]
+def unreached_effects(replay: Replay, *, has_failed: bool) -> list[str]:
+    """Return the names of the recorded steps and subtasks that lay ahead of the body, unless a deploy removed them.
+
+    A body that `has_failed` answers only for the calls of other code, as a retry may fail sooner than the last try.
+    It may also have skipped a call that a deploy has moved behind the failure.
+    """
+    facts, version = replay.facts, replay.project.version
+    missed = _binding([*facts.unreached(), *(facts.left_out() if has_failed else ())])
+    ahead = [each.entry for each in missed if each.entry["kind"] in ("step", "task")]
+    if has_failed:
+        ahead = [each for each in ahead if not each.get("loose") and not replay.sites.is_of(version, each)]
     by_site = {(each.get("site"), each["name"]): each for each in ahead if "error" not in each}
     return [*dict.fromkeys(each["name"] for each in by_site.values() if not _is_removed(replay, each))]
 

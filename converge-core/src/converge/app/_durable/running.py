@@ -20,6 +20,7 @@ from converge.app._durable.order import CANCEL
 from converge.app._durable.reach import added_obstacles, missed_blocks, missed_place, unreached_effects
 from converge.app._durable.replay import Replay
 from converge.app._durable.timers import follow_timers
+from converge.app._durable.undos import is_done
 from converge.app._durable.writer import JournalWriter
 from converge.app._endings import GiveUp, Parked, Restart, Retry, reason_of, types_of, with_types
 from converge.app._handle import StepFailed
@@ -228,6 +229,8 @@ class Run:
                 "final": isinstance(error, GiveUp),
             }
         self._record(changes)
+        if not isinstance(error, Retry):
+            self._warn_of_early_end(has_failed=True)
         raise error
 
     async def _begin_after(self, undone: Entry) -> None:
@@ -276,6 +279,9 @@ class Run:
 
     def _report_gap(self, cleanup: Cleanup, obstacle: str, effect: str = _NOT_RUN) -> None:
         cleanup.gap = f"{obstacle}, {effect}; if there is one, do its work by hand"
+        calls = (each for slot, each in self._replay.entries.items() if cleanup.is_owed(slot) and is_done(each))
+        if ran := [each["name"] for each in calls if each["kind"] in ("step", "task")]:
+            cleanup.gap += f". It has run {' and '.join(dict.fromkeys(ran))}"
         _log.warning("task %s: its cleanup %s", self._attempt.task.id, cleanup.gap)
 
     def _check_reach(self, cleanup: Cleanup, *, has_raised: bool) -> None:
@@ -325,12 +331,13 @@ class Run:
                 )
                 _log.warning("task %s has left out %s in a replay; %s", self._attempt.task.id, entry["name"], why)
 
-    def _warn_of_early_end(self) -> None:
-        if names := unreached_effects(self._replay):
+    def _warn_of_early_end(self, *, has_failed: bool = False) -> None:
+        if names := unreached_effects(self._replay, has_failed=has_failed):
             _log.warning(
-                "task %s has returned in a replay before it came to %s, which it had called; that is not undone. "
+                "task %s has %s in a replay before it came to %s, which it had called; that is not undone. "
                 "Compute conditions in steps, and put new ones behind changed(…)",
                 self._attempt.task.id,
+                "failed" if has_failed else "returned",
                 " and ".join(names),
             )
 

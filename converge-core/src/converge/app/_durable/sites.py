@@ -14,6 +14,7 @@ from enum import Enum, auto
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
+from converge.app._durable.blocks import has_lost_block
 from converge.app._durable.syntax import LOOP, checksum
 from converge.coordination._journal import MARK
 
@@ -44,7 +45,7 @@ class Site(NamedTuple):
     """Whether it is in a loop or a comprehension."""
 
     @property
-    def cleanups(self) -> list[int]:
+    def cleanups(self) -> list[str]:
         """The blocks around it that may make calls after a cancel."""
         return [block for each in self.stack for block in each.function.cleanups_at(each.position)]
 
@@ -115,9 +116,14 @@ class Sites:
         """Return whether a cancel at a recorded call may lead to other calls. Earlier releases did not store that."""
         return bool(self._marks.get(f"{_SITE}{recorded.get('site')}", {}).get("cleanups", True))
 
-    def cleanups_of(self, recorded: Entry) -> Counter[int]:
+    def cleanups_of(self, recorded: Entry) -> Counter[str]:
         """Return the `cleanups` of the site of a recorded call, as far as they are stored."""
-        return Counter(self._marks.get(f"{_SITE}{recorded.get('site')}", {}).get("cleanups", ()))
+        return Counter(map(str, self._marks.get(f"{_SITE}{recorded.get('site')}", {}).get("cleanups", ())))
+
+    def has_lost_block(self, site: Site, recorded: Entry, ran: set[str]) -> bool:
+        """Return whether a deploy has taken a recorded call, which is now at `site`, out of one of its `cleanups`."""
+        in_source = {block for each in site.stack for block in each.function.cleanups_at(None)}
+        return has_lost_block([*self.cleanups_of(recorded).elements()], site.cleanups, in_source, ran)
 
     def is_same_code(self, site: Site | None, recorded: Entry) -> bool:
         """Return whether no deploy lies between a recorded call and one at `site`."""

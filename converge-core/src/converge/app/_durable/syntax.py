@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import warnings
 import zlib
 from functools import cached_property
@@ -18,6 +19,7 @@ _TRIED: Final = -2
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 _EXITS = (ast.Return, ast.Raise, ast.Continue, ast.Break)
 _WITHOUT_CLEANUP = ("timeout", "TaskGroup", "task_group", "Semaphore", "semaphore")
+_CALLEE = re.compile(r"(?:await )?\W*([\w.]*)")
 
 
 class Function:
@@ -49,14 +51,13 @@ class Function:
         """Whether it may make a call because it is cancelled."""
         return bool(self._with_cleanup)
 
-    def cleanups_at(self, position: int) -> list[int]:
-        """Return a checksum for each block around `position` that may make calls after a cancel: that of its calls."""
-        return [calls for span, calls in self._with_cleanup if position in span]
+    def cleanups_at(self, position: int | None) -> list[str]:
+        """Return the blocks around `position`, or all, that may make calls after a cancel. See `blocks.py`."""
+        return [block for span, block in self._with_cleanup if position is None or position in span]
 
     @cached_property
-    def _with_cleanup(self) -> list[tuple[range, int]]:
-        blocks = ((each, _cleanup_of(each)) for each in self._nodes)
-        return [(self._spans[each], checksum(repr(calls))) for each, calls in blocks if calls]
+    def _with_cleanup(self) -> list[tuple[range, str]]:
+        return [(self._spans[each], _block(calls)) for each in self._nodes for calls in _cleanups_of(each) if calls]
 
     def position_of(self, start: tuple[int, int], end: tuple[int, int]) -> int:
         """Return the position of the innermost node around the text between two lines and columns."""
@@ -144,17 +145,26 @@ def checksum(text: str) -> int:
     return zlib.crc32(text.encode(errors="backslashreplace"))
 
 
-def _cleanup_of(node: ast.AST) -> list[str]:
-    """Return the text of each call that a statement may make when a cancellation passes through it."""
+def _cleanups_of(node: ast.AST) -> list[list[str]]:
+    """Return, by block, the text of each call that a statement may make when a cancellation passes through it."""
     if isinstance(node, ast.AsyncWith):
         managers = (ast.unparse(item.context_expr) for item in node.items)
-        return [each for each in managers if not any(word in each for word in _WITHOUT_CLEANUP)]
+        return [[each] for each in managers if not any(word in each for word in _WITHOUT_CLEANUP)]
     if not isinstance(node, ast.Try | ast.TryStar):
         return []
     handlers = (each.body for each in node.handlers if _names(each) & {"BaseException", "CancelledError"})
-    parts = (part for block in (node.finalbody, *handlers) for statement in block for part in ast.walk(statement))
+    return [_calls_in(block) for block in (node.finalbody, *handlers)]
+
+
+def _calls_in(block: list[ast.stmt]) -> list[str]:
+    parts = (part for statement in block for part in ast.walk(statement))
     calls = (part for part in parts if isinstance(part, ast.Await) or getattr(part, "attr", "").startswith("submit"))
     return [*map(ast.unparse, calls)]
+
+
+def _block(calls: list[str]) -> str:
+    names = dict.fromkeys(found[1] for each in calls if (found := _CALLEE.match(each)))
+    return " ".join([f"{checksum(repr(calls)):x}", *names])
 
 
 def _heads(node: ast.AST) -> list[ast.AST]:
