@@ -480,3 +480,47 @@ async def test_the_log_line_for_a_changed_argument_has_all_the_advice(shop, capl
     await deployed(shop, "- await pay(1)\n+ await pay(2)")
     error = await shop.fail("If a deploy has changed them, use `converge retry --changed`")
     assert any(error.reason in each for each in caplog.messages)
+
+
+INDIRECT = """\
+  @contextlib.asynccontextmanager
+  async def paid(what=''):
+      await pay(what)
+      yield
+  async def payments():
+      yield await pay()
+  class Order:
+      @property
+      def handle(self): return child.submit()
+  ---
+  manager, stream, handles, order = paid(), payments(), (child.submit() for _ in [1]), Order()
+"""
+FIRST_IN_BLOCK = "  {}\n+     await mail()\n      await ship()"
+AHEAD = "  {}\n+ await mail()\n  await ship()"
+NO_CALL_IN_SIGHT = {
+    "an item before": ("- async with paid(): await ship()\n+ async with asyncio.Lock(), paid(): await ship()", "pay"),
+    "an item after": ("- async with paid(): await ship()\n+ async with paid(), asyncio.Lock(): await ship()", "pay"),
+    "an item less": ("- async with asyncio.Lock(), paid(): await ship()\n+ async with paid(): await ship()", "pay"),
+    "swapped items": (
+        "- async with paid(1), paid(2): await ship()\n+ async with paid(2), paid(1): await ship()",
+        "pay:1 pay:2",
+    ),
+    "split items": (
+        "- async with paid(1), paid(2):\n+ async with paid(1):\n+   async with paid(2):\n      await ship()",
+        "pay:1 pay:2",
+    ),
+    "async with": (FIRST_IN_BLOCK.format("async with manager:"), "pay"),
+    "async for": (FIRST_IN_BLOCK.format("async for _ in stream:"), "pay"),
+    "for": (FIRST_IN_BLOCK.format("for handle in handles:"), "child"),
+    "a comprehension": (AHEAD.format("found = [each async for each in stream]"), "pay"),
+    "unpacking": (AHEAD.format("[handle] = handles"), "child"),
+    "a property": (AHEAD.format("handle = order.handle"), "child"),
+}
+
+
+@cases(("text", "effects"), NO_CALL_IN_SIGHT)
+@virtual
+async def test_a_call_that_its_statement_makes_implicitly_survives_an_edit_beside_it(shop, text, effects):
+    await deployed(shop, INDIRECT + text)
+    await shop.finish()
+    assert sorted(shop.world.labels) == sorted([*effects.split(), "ship", *["mail"] * ("mail" in text)])

@@ -19,7 +19,7 @@ _TRIED: Final = -2
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 _EXITS = (ast.Return, ast.Raise, ast.Continue, ast.Break)
 _WITHOUT_CLEANUP = ("timeout", "TaskGroup", "task_group", "Semaphore", "semaphore")
-_CALLEE = re.compile(r"(?:await )?\W*([\w.]*)")
+_CALLEES = re.compile(r"[\w.]+(?=\(|$)")
 
 
 class Function:
@@ -33,13 +33,13 @@ class Function:
         self._spans: dict[ast.AST, range] = {}  # the positions of each node and its parts
         self._number(node)
         self._statements = [
-            (self._spans[each], checksum(ast.unparse(each)))
+            (self._span(head), checksum(", ".join(map(ast.unparse, head))))
             for statement in self._nodes[1:]
-            for each in _heads(statement)
-            if any(isinstance(part, ast.Call | ast.Await) for part in ast.walk(each))
+            for head in _heads(statement)
+            if any(_may_call(part) for each in head for part in ast.walk(each))
         ]
         self.statements = [text for _, text in self._statements]
-        """The checksums of the statements that call or await something."""
+        """The checksums of the statements that may make a call."""
 
     @cached_property
     def caught(self) -> frozenset[str]:
@@ -163,19 +163,27 @@ def _calls_in(block: list[ast.stmt]) -> list[str]:
 
 
 def _block(calls: list[str]) -> str:
-    names = dict.fromkeys(found[1] for each in calls if (found := _CALLEE.match(each)))
+    names = dict.fromkeys(name for each in calls for name in _CALLEES.findall(each))
     return " ".join([f"{checksum(repr(calls)):x}", *names])
 
 
-def _heads(node: ast.AST) -> list[ast.AST]:
-    """Return a simple statement, or the expressions in the first line of a compound one."""
+def _heads(node: ast.AST) -> list[list[ast.AST]]:
+    """Return a simple statement, or the expressions in the first line of a compound one.
+
+    The items of a `with` count as one, since a frame of Python 3.11 does not tell which of them it is entering.
+    """
     if isinstance(node, _DEFINITIONS) or not isinstance(node, ast.stmt | ast.match_case):
         return []
     if isinstance(node, ast.With | ast.AsyncWith):
-        return [item.context_expr for item in node.items]
+        return [[item.context_expr for item in node.items]]
     if hasattr(node, "body") or isinstance(node, ast.Match):
-        return [each for each in ast.iter_child_nodes(node) if isinstance(each, ast.expr)]
-    return [node]
+        return [[each] for each in ast.iter_child_nodes(node) if isinstance(each, ast.expr)]
+    return [[node]]
+
+
+def _may_call(node: ast.AST) -> bool:
+    """Return whether `node` may run other code. A name may be that of a generator, or of an object with a property."""
+    return isinstance(node, ast.Call | ast.Await) or (isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load))
 
 
 def _names(handler: ast.ExceptHandler) -> set[str]:
