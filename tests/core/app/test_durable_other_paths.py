@@ -313,6 +313,7 @@ TWO_BLOCKS = "try:\n    try: {0}\n    except BaseException: await alert(1); awai
     ("new", "ran"),
     {
         "merged": (f"try: {BOTH}\nfinally: await alert(1); await refund(); await alert(2); await mail()", None),
+        "gathered": (f"try: {BOTH}\nfinally: await gather(alert(1), refund(), alert(2), mail())", None),
         "no inner one": (f"try: {BOTH}\nfinally: await alert(2); await mail()", "alert and mail"),
         "no outer one": (
             f"try: {BOTH}\nexcept BaseException: await alert(1); await refund(); raise",
@@ -326,3 +327,42 @@ async def test_the_report_of_a_lost_block_names_what_the_cleanup_has_run(shop, n
     await cancel_after_a_deploy(shop, with_part(old, "await part()", new))
     await shop.work(15)
     assert why(shop, shop.task_id).endswith(f"by hand. It has run {ran}." if ran else "~cleanup is done.")
+
+
+@pytest.mark.parametrize(("end", "how"), [("raise KeyError('new')", "failed"), ("await restart(1)", "restarted")])
+@virtual
+async def test_a_task_that_ends_early_warns_although_an_outer_undo_has_run(shop, caplog, end, how):
+    text = f"""
+      try:
+          await pay()
+    +     if not turn: {end}
+          await mail()
+          await sleep('s', 10)
+      except Exception: await refund(); raise
+    """
+    shop.start(text)
+    await shop.crash()
+    shop.deploy(program(text, is_new=True))
+    await shop.work(30)
+    assert shop.world.labels.count("refund") == (how == "failed")
+    assert caplog.text.count(f"has {how} in a replay before it came to mail") == 1
+
+
+LOCKED = """
+  @contextlib.asynccontextmanager
+  async def locked(name):
+      try: await mail(name); yield
+      finally: await alert(name)
+  ---
+- async with locked(0), locked(1), locked(2): await ship()
++ await mail(0)
++ async with locked(1), locked(2): await ship()
+"""
+
+
+@virtual
+async def test_a_cleanup_reports_the_loss_of_one_among_several_uses_of_a_context_manager(shop):
+    await cancel_after_a_deploy(shop, LOCKED)
+    await shop.work(15)
+    assert shop.world.effects == "mail:0 mail:1 mail:2 ship alert:2 alert:1"
+    assert why(shop, shop.task_id).endswith("by hand. It has run alert (2 calls).")

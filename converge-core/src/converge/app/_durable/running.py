@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections import Counter
 from contextlib import nullcontext, suppress
 from contextvars import copy_context
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from attrs import evolve
 
@@ -91,6 +92,7 @@ class Run:
                 return replay.cleanup.gap
             if (restart := _restart_in(replay.main.exception())) is None:
                 return await self._end()
+            self._warn_of_early_end("restarted")
         finally:
             await self._close()
         await writer.restart(restart.inputs)
@@ -205,6 +207,8 @@ class Run:
         replay, failures = self._replay, self._replay.failures
         if not isinstance(error := replay.main.exception(), Exception):
             return replay.main.result()
+        if not isinstance(error, Retry):  # first, since an undo frees a retry from the calls that follow it
+            self._warn_of_early_end("failed")
         escaped = [replay.entries[slot] for slot in failures.escaped(error)]
         is_final = any(each.get("final") for each in escaped)
         was_hidden = bool(escaped) and all(each.get("hidden") for each in escaped)
@@ -229,8 +233,6 @@ class Run:
                 "final": isinstance(error, GiveUp),
             }
         self._record(changes)
-        if not isinstance(error, Retry):
-            self._warn_of_early_end(has_failed=True)
         raise error
 
     async def _begin_after(self, undone: Entry) -> None:
@@ -280,8 +282,9 @@ class Run:
     def _report_gap(self, cleanup: Cleanup, obstacle: str, effect: str = _NOT_RUN) -> None:
         cleanup.gap = f"{obstacle}, {effect}; if there is one, do its work by hand"
         calls = (each for slot, each in self._replay.entries.items() if cleanup.is_owed(slot) and is_done(each))
-        if ran := [each["name"] for each in calls if each["kind"] in ("step", "task")]:
-            cleanup.gap += f". It has run {' and '.join(dict.fromkeys(ran))}"
+        if ran := Counter(each["name"] for each in calls if each["kind"] in ("step", "task")):
+            names = (name if count == 1 else f"{name} ({count} calls)" for name, count in ran.items())
+            cleanup.gap += f". It has run {' and '.join(names)}"
         _log.warning("task %s: its cleanup %s", self._attempt.task.id, cleanup.gap)
 
     def _check_reach(self, cleanup: Cleanup, *, has_raised: bool) -> None:
@@ -331,13 +334,13 @@ class Run:
                 )
                 _log.warning("task %s has left out %s in a replay; %s", self._attempt.task.id, entry["name"], why)
 
-    def _warn_of_early_end(self, *, has_failed: bool = False) -> None:
-        if names := unreached_effects(self._replay, has_failed=has_failed):
+    def _warn_of_early_end(self, how: Literal["returned", "failed", "restarted"]) -> None:
+        if names := unreached_effects(self._replay, has_failed=how == "failed"):
             _log.warning(
                 "task %s has %s in a replay before it came to %s, which it had called; that is not undone. "
                 "Compute conditions in steps, and put new ones behind changed(…)",
                 self._attempt.task.id,
-                "failed" if has_failed else "returned",
+                how,
                 " and ".join(names),
             )
 
@@ -375,7 +378,7 @@ class Run:
         self._attempt.body = None  # it would form a cycle
         try:
             if is_over and replay.cleanup is None:
-                self._warn_of_early_end()
+                self._warn_of_early_end("returned")
             self._warn_of_omissions()
             self._warn_of_replacements()
             replay.order.close()
