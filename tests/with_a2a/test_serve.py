@@ -207,6 +207,21 @@ async def test_a_task_asks_for_input_and_each_answer_counts_once():
         assert served.tasks.store.list("event:") == []
 
 
+async def test_an_answer_wakes_its_task_once(monkeypatch):
+    """While a task runs for a second wake-up, it refuses the answer to the question that it has just asked."""
+    async with serving(workers=False) as served:
+        app, store_event, keys = shop(served.tasks.store), _notes.store_event, []
+        async with app:
+            task = await served.send("order")
+        monkeypatch.setattr(_notes, "store_event", lambda *args: (keys.append(args[-1]), store_event(*args)))
+        await served.send("order", "green", wait=False, taskId=task["id"])
+        assert keys == ["note:1"]
+        async with app:
+            while state(task := await served.rpc("GetTask", id=task["id"])) == "WORKING":  # noqa: ASYNC110  # polls
+                await asyncio.sleep(0.01)
+        assert said(task) == "How many?"
+
+
 async def test_an_answer_that_was_cut_short_is_delivered_by_the_next_request(monkeypatch):
     def fail(*_):
         raise StoreUnavailable("/secret/path")

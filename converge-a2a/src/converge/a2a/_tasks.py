@@ -104,10 +104,12 @@ class CallerTasks:
         if message.ByteSize() > MAX_MESSAGE_BYTES:
             raise ValueError(f"the message is larger than {MAX_MESSAGE_BYTES} bytes; send the URL of large data")
         chosen = {**metadata, **MessageToDict(message.metadata)}
-        if message.task_id:
-            self._answer(message, chosen.get("event"), written)
-        else:
+        if not message.task_id:
             self._start(message, chosen.get("skill"), written)
+        elif self._answer(message, chosen.get("event"), written):
+            # `view` would deliver the answer again, and a task that is woken twice refuses its next answer meanwhile.
+            task = self._find(message.task_id)
+            return self._view(task, self._notes(task))
         return self.view(message.task_id)
 
     def _start(self, message: Message, skill: object, written: Written) -> None:
@@ -150,7 +152,8 @@ class CallerTasks:
 
         self._own.add(message.task_id, message.context_id, submit)
 
-    def _answer(self, message: Message, event: object, written: Written) -> None:
+    def _answer(self, message: Message, event: object, written: Written) -> bool:
+        """Answer a task, and return whether this call has delivered the message, which may be a repeated one."""
         task = self._find(message.task_id)
         notes = self._notes(task)
         earlier = _messages(notes)
@@ -161,7 +164,7 @@ class CallerTasks:
             if each.message_id == message.message_id:
                 if each != message:
                     raise _reused(message)
-                return
+                return False
         if not (awaited := self._awaited(task, notes)):
             raise errors.UnsupportedOperationError(
                 "the task does not wait for input" if task.is_open else "the task has ended"
@@ -173,8 +176,10 @@ class CallerTasks:
         if len(notes) >= MAX_MESSAGES or sum(each.ByteSize() for each in (*earlier, message)) > MAX_HISTORY_BYTES:
             raise ValueError(f"a task takes {MAX_MESSAGES} messages and {MAX_HISTORY_BYTES} bytes; start a new one")
         note = {"message": message.SerializeToString(), "event": event, "attempt": task.attempt}
-        if not self._deliver(task.id, len(notes), note, written) and message not in _messages(self._notes(task)):
+        is_delivered = self._deliver(task.id, len(notes), note, written)
+        if not is_delivered and message not in _messages(self._notes(task)):
             raise errors.UnsupportedOperationError("another message has just answered the task")
+        return is_delivered
 
     def _deliver(self, task_id: str, number: int, note: dict[str, Any], written: Written | None = None) -> bool:
         value = with_digits(answer_of(Message.FromString(note["message"])), written or {})
