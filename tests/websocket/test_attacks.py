@@ -109,7 +109,7 @@ async def test_a_known_agent_that_does_not_end_its_frame_is_closed(agents: Agent
         assert await bob.receive()
 
 
-@pytest.mark.parametrize("size", [pytest.param("short"), pytest.param("long", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("size", ["short", pytest.param("long", marks=[pytest.mark.soak, pytest.mark.alone])])
 async def test_one_reader_that_stops_among_fifty_hurts_nobody_else(agents: Agents, size: str) -> None:
     broadcasts, readers, pause = (2000, 50, 0.01) if size == "long" else (250, 20, 0.002)
     limits = HubLimits(max_waiting_bytes=4 * 1024 * 1024, stalled_timeout_sec=10 if size == "long" else 600)
