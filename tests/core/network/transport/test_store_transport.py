@@ -234,6 +234,29 @@ async def test_an_old_message_is_dropped_and_counted_by_its_ttl_or_the_retention
     assert await numbers(bob, 1) == ["in time"]
 
 
+@pytest.mark.parametrize("is_running", [True, False])
+async def test_a_running_agent_counts_its_expired_messages_even_without_shared_mailboxes(village, caplog, is_running):
+    caplog.set_level(logging.INFO)
+    store = village.store()
+    alice, bob = (StoreTransport(each.fingerprint, store, now=village.clock) for each in (ALICE, BOB))
+    await bob.start()
+    await alice.start()
+    try:
+        if not is_running:
+            await bob.stop()
+        await alice.send(village.to(BOB, "short", headers={"ttl_ms": 1000}))
+        village.clock.time += 31  # a sweep is due
+        for number in range(2):  # the sender has swept before its second commit
+            await alice.send(village.to(BOB, number))
+        await bob.start()
+        assert await numbers(bob, 2) == [0, 1]
+    finally:
+        await alice.stop()
+        await bob.stop()
+    assert (alice.counters["expired"], bob.counters["expired"]) == ((0, 1) if is_running else (1, 0))
+    assert ("expired while it was offline" in caplog.text) is not is_running
+
+
 async def test_what_has_expired_and_who_has_gone_is_swept_from_the_store(village: Village) -> None:
     alice, bob = await village.start(ALICE), await village.start(BOB)
     await alice.send(village.to(BOB, 1))

@@ -9,6 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
+from weakref import WeakValueDictionary
 
 from attrs import define, field
 
@@ -92,6 +93,10 @@ class _Write(NamedTuple):
     done: asyncio.Future[None]
 
 
+_readers: WeakValueDictionary[tuple[int, str], StoreMailboxes] = WeakValueDictionary()
+"""Who reads each open mailbox of this process, by the id of the store object and the agent's id."""
+
+
 class StoreMailboxes:
     """All mailboxes of `store`, kept in memory from its change feed. Use it from one event loop.
 
@@ -126,6 +131,7 @@ class StoreMailboxes:
         if receiver.agent_id in self._receivers:
             _log.warning("another store transport takes over the mailbox of %s in this process", receiver.agent_id)
         self._receivers[receiver.agent_id] = receiver  # first: what comes meanwhile comes with the feed
+        _readers[id(self.store), receiver.agent_id] = self
         await self.catch_up()
         found = await self._call(self._items_of, receiver.agent_id)
         if self._job is None:
@@ -138,6 +144,8 @@ class StoreMailboxes:
         """Undo `open`. The last call flushes pending writes, then stops the background job and the thread."""
         if self._receivers.get(receiver.agent_id) is receiver:
             del self._receivers[receiver.agent_id]
+            if _readers.get((id(self.store), receiver.agent_id)) is self:
+                del _readers[id(self.store), receiver.agent_id]
         if self._receivers or self._job is None:
             return
         (job, stop), self._job = self._job, None
@@ -372,6 +380,8 @@ class StoreMailboxes:
         old: list[str] = []
         counters = next(iter(self._receivers.values())).counters
         for agent_id, box in [*self._boxes.items()]:
+            if agent_id not in self._receivers and (id(self.store), agent_id) in _readers:
+                continue  # its reader sweeps and counts them, and may not have seen them yet
             expired = [key for key, (expires_at, _) in box.items.items() if expires_at <= now]
             old += expired
             if expired and agent_id not in self._receivers:  # a transport that reads here counts them itself
