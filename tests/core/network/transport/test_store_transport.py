@@ -257,6 +257,17 @@ async def test_a_running_agent_counts_its_expired_messages_even_without_shared_m
     assert ("expired while it was offline" in caplog.text) is not is_running
 
 
+async def test_the_mailbox_of_an_agent_whose_event_loop_ended_without_a_stop_is_swept(village):
+    store = village.store()
+    bob = StoreTransport(BOB.fingerprint, store, now=village.clock)
+    await asyncio.to_thread(asyncio.run, bob.start())
+    alice = await village.start(ALICE)
+    await alice.send(village.to(BOB, headers={"ttl_ms": 1000}))
+    village.clock.time += 31
+    await until(lambda: not store.list("mail:"))
+    assert (alice.counters["expired"], bob.counters["expired"]) == (1, 0)
+
+
 async def test_what_has_expired_and_who_has_gone_is_swept_from_the_store(village: Village) -> None:
     alice, bob = await village.start(ALICE), await village.start(BOB)
     await alice.send(village.to(BOB, 1))

@@ -380,7 +380,7 @@ class StoreMailboxes:
         old: list[str] = []
         counters = next(iter(self._receivers.values())).counters
         for agent_id, box in [*self._boxes.items()]:
-            if agent_id not in self._receivers and (id(self.store), agent_id) in _readers:
+            if agent_id not in self._receivers and self._has_reader(agent_id):
                 continue  # its reader sweeps and counts them, and may not have seen them yet
             expired = [key for key, (expires_at, _) in box.items.items() if expires_at <= now]
             old += expired
@@ -403,6 +403,12 @@ class StoreMailboxes:
                 old += await self._call(self.store.list, f"{_READ}{agent_id}:")
         if old:
             await self._call(self.store.delete_many, list(dict.fromkeys(old)))
+
+    def _has_reader(self, agent_id: str) -> bool:
+        """Return whether this process reads the mailbox. A reader's event loop may have ended without a `close`."""
+        reader = _readers.get((id(self.store), agent_id))
+        job = None if reader is None else reader._job
+        return job is not None and not job[0].done()
 
     def _renew(self, now: float) -> None:
         """Renew the mailboxes that are read here, unless their time lasts beyond the next cleanup."""
