@@ -131,19 +131,41 @@ async def serving(*, skills=SKILLS, workers=True, max_open=100, deduplicate=True
         assert [*unreadable_records(store)] == []
 
 
-async def test_decimals_keep_their_digits_although_the_protocol_has_doubles():
-    async def send(data, **fields):
-        message = {"messageId": str(uuid.uuid4()), "role": "ROLE_USER", "parts": [{"data": "DATA"}], **fields}
-        params = {"message": message, "metadata": {"skill": "price"}}
-        body = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "SendMessage", "params": params})
-        reply = await served.http.post(served.url, content=body.replace('"DATA"', data))
-        return reply.json().get("error") or reply.json()["result"]["task"]
+async def send_as_written(served, data, **fields):
+    message = {"messageId": str(uuid.uuid4()), "role": "ROLE_USER", "parts": [{"data": "DATA"}], **fields}
+    params = {"message": message, "metadata": {"skill": "price"}}
+    body = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "SendMessage", "params": params})
+    reply = await served.http.post(served.url, content=body.replace('"DATA"', data))
+    return reply.json().get("error") or reply.json()["result"]["task"]
 
+
+async def test_decimals_keep_their_digits_although_the_protocol_has_doubles():
     async with serving(skills=["price"]) as served:
+        send = partial(send_as_written, served)
         asked = await send('{"amounts": [1.234567890123456789, 1.10, 2.00000000000000000001], "kg": 0.50}')
         done = await send("0.10", taskId=asked["id"])
         assert done["artifacts"][0]["parts"] == [{"text": "1.234567890123456789 1.10 2.00000000000000000001 0.10 0.5"}]
         assert "send strings" in (await send('{"amounts": [0.1, 0.10000000000000000001], "kg": 0}'))["message"]
+
+
+@pytest.mark.parametrize("next_request", ["GetTask", "the same message"])
+@pytest.mark.parametrize("tip", ["0.5", "3", "0.10", "-1.234567890123456789", "2.00000000000000000001", "1.50E-7"])
+async def test_an_answer_that_was_cut_short_keeps_its_digits(monkeypatch, tip, next_request):
+    def fail(*_):
+        raise StoreUnavailable("down")
+
+    async with serving(skills=["price"]) as served:
+        task = await send_as_written(served, '{"amounts": [], "kg": 1.5}')
+        answer = partial(send_as_written, served, tip, taskId=task["id"], messageId="tip")
+        with monkeypatch.context() as patch:
+            patch.setattr(_notes, "store_event", fail)
+            assert (await answer())["message"].startswith("the store is not")
+        if next_request == "the same message":
+            await answer()
+        while state(task := await served.rpc("GetTask", id=task["id"])) == "WORKING":  # noqa: ASYNC110  # polls
+            await asyncio.sleep(0.01)
+        assert result(task) == f"{tip} 1.5"
+        assert [*unreadable_records(served.tasks.store)] == []
 
 
 def state(task):

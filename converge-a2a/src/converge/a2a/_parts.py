@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from converge.core.plain import Plain
 
-__all__ = ["exact_integer", "from_parts", "to_parts", "with_digits", "written_numbers"]
+__all__ = ["exact_integer", "from_parts", "kept_digits", "to_parts", "with_digits", "written_numbers"]
 
 Written: TypeAlias = dict[float, dict[str, Decimal]]
 """The ways in which a request has written each double."""
@@ -95,6 +95,14 @@ def with_digits(value: Any, written: Written) -> Any:  # noqa: ANN401  # plain d
         raise ValueError(f"A2A's numbers are doubles, to which {' and '.join(spellings):.200} are equal; send strings")
     is_rounded = number != Decimal(repr(value))
     return number if is_rounded or (type(value) is float and not others and str(number) != repr(value)) else value
+
+
+def kept_digits(value: object, written: Written) -> list[str]:
+    """Return the numbers of which `with_digits` makes a `Decimal`, as text. They can stand for `written` later."""
+    if isinstance(value, dict | list):
+        items = value.values() if isinstance(value, dict) else value
+        return [text for each in items for text in kept_digits(each, written)]
+    return [str(number)] if isinstance(number := with_digits(value, written), Decimal) else []
 
 
 def _is_file(value: dict[str, Plain]) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import uuid
 from contextlib import suppress
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from a2a.types import ListTasksResponse, Message, Part, Role, Task, TaskState, TaskStatus
@@ -13,7 +14,7 @@ from a2a.utils.task import ListTasksCursor, apply_history_length, decode_list_ta
 from attrs import frozen
 from google.protobuf.json_format import MessageToDict
 
-from converge.a2a._parts import Written, with_digits
+from converge.a2a._parts import Written, kept_digits, with_digits
 from converge.a2a._skills import Call, Outcome, answer_of, call_of, outcome_of, parts_of_item
 from converge.coordination.errors import InvalidTransition
 from converge.coordination.task_io import TaskNotes, TaskStream, awaited_events
@@ -176,13 +177,16 @@ class CallerTasks:
         if len(notes) >= MAX_MESSAGES or sum(each.ByteSize() for each in (*earlier, message)) > MAX_HISTORY_BYTES:
             raise ValueError(f"a task takes {MAX_MESSAGES} messages and {MAX_HISTORY_BYTES} bytes; start a new one")
         note = {"message": message.SerializeToString(), "event": event, "attempt": task.attempt}
-        is_delivered = self._deliver(task.id, len(notes), note, written)
+        if digits := kept_digits(answer_of(message), written):  # any replica may deliver the note's message
+            note["digits"] = digits
+        is_delivered = self._deliver(task.id, len(notes), note)
         if not is_delivered and message not in _messages(self._notes(task)):
             raise errors.UnsupportedOperationError("another message has just answered the task")
         return is_delivered
 
-    def _deliver(self, task_id: str, number: int, note: dict[str, Any], written: Written | None = None) -> bool:
-        value = with_digits(answer_of(Message.FromString(note["message"])), written or {})
+    def _deliver(self, task_id: str, number: int, note: dict[str, Any]) -> bool:
+        written = {float(text): {text: Decimal(text)} for text in note.get("digits", ())}
+        value = with_digits(answer_of(Message.FromString(note["message"])), written)
         try:
             return TaskNotes(self._tasks, task_id).add(number, note, event=(note["event"], value))
         except InvalidTransition:  # it has just ended, which its status shows
