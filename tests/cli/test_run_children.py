@@ -44,6 +44,7 @@ def nap(started):
 
 class Starter(Agent):
     def decide(self, messages, tasks):
+        sys.stdout.reconfigure(line_buffering=True)  # or each fork prints its copy of the buffer, in any program
         forks = multiprocessing.get_context("fork")
         for number in signal.SIGTERM, signal.SIGINT:
             started = forks.Event()
