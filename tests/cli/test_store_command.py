@@ -446,7 +446,8 @@ def test_the_help_of_converge_imports_no_command() -> None:
     beside_plugins = {name for name in imported if not name.startswith("converge.plugins")}  # they know more commands
     needed = {"converge.core.errors", "converge.core.text", "converge.core._reading"}
     needed |= {"converge.core._deprecated", "converge.core._deprecated.table"}
-    assert beside_plugins == {"converge", "converge.cli", "converge.cli.main", "converge.core", *needed}
+    moved = "converge.core._moved"  # the table of the import finder
+    assert beside_plugins == {"converge", "converge.cli", "converge.cli.main", "converge.core", *needed, moved}
 
 
 def test_the_session_in_the_documentation_is_real(converge: Converge) -> None:

@@ -7,7 +7,7 @@ import logging
 import math
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, TypedDict
 
 from converge.coordination._schedule import Schedule, task_key
 from converge.coordination.errors import TaskConflict
@@ -24,12 +24,18 @@ if TYPE_CHECKING:
     from converge.core.task import Task
     from converge.runtime.context import AgentContext
 
-__all__ = ["Schedule", "Timetable"]
-
 _MAX_CLOCK_SKEW_SEC = 900.0  # between hosts, at most
 _MAX_SLEEP_SEC = 30.0  # a clock that was set, and a computer that slept, are noticed after that time
 _ROUNDING_SEC = 0.001
 _log = logging.getLogger(__name__)
+
+
+class Period(TypedDict):
+    """The fields of the record `schedule:<name>` that every release has stored, for `store check`."""
+
+    at: float
+    task: str
+    era: int
 
 
 class Timetable:

@@ -11,11 +11,13 @@ if TYPE_CHECKING:
     from converge.application._keys import reserve_identity
     from converge.application._launch import RunCallbacks, run
     from converge.application._project import find_config
+    from converge.application._services import RunContext
     from converge.application._store_names import NamedStore, named_store
 
 __all__ = [
     "NamedStore",
     "RunCallbacks",
+    "RunContext",
     "RuntimeBuilder",
     "find_config",
     "import_object",
@@ -27,6 +29,7 @@ __all__ = [
 _HOMES = {
     "NamedStore": "_store_names",
     "RunCallbacks": "_launch",
+    "RunContext": "_services",
     "RuntimeBuilder": "_builder",
     "find_config": "_project",
     "import_object": "_importing",

@@ -13,12 +13,14 @@ import tomllib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from attrs import field, frozen, validators
+from attrs import field, fields_dict, frozen, validators
 
-from converge.coordination.retention import Retention
+from converge.coordination.retention import Retention, _retention_with
 from converge.core.plain import MAX_DEPTH
 from converge.core.text import decode_argument, did_you_mean, parse_toml, read_text
-from converge.plugins import PluginError
+from converge.plugins import PluginError, PluginUnknown, default_manager
+from converge.plugins._features import find_feature, record_kinds
+from converge.plugins._installed import is_built_in_feature
 from converge.plugins._options import InvalidOptions, structure
 from converge.policy.limits import Limits
 from converge.runtime._tools.settings import TaskProcesses
@@ -171,6 +173,7 @@ class Config:
     """A whole configuration. Relative paths in it are relative to `folder`, that of the file.
 
     `transport` is None when none is named. `agents_elsewhere` are the entries that `[run] only` leaves to other hosts.
+    `features` has the table of each feature that has one here, by name.
     """
 
     store: dict[str, object] = field(factory=lambda: {"use": "memory"})
@@ -186,6 +189,7 @@ class Config:
     agents: list[AgentConfig] = field(factory=list)
     agents_elsewhere: list[AgentConfig] = field(factory=list)
     file: Path = Path("converge.toml")
+    features: dict[str, dict[str, object]] = field(factory=dict)
 
     @property
     def folder(self) -> Path:
@@ -239,7 +243,8 @@ def _of_program(file: Path) -> _Table:
     """Return a program's config tables. By default it gets the store transport and its own state folder."""
     beside = file.with_name("converge.toml")
     data = _read(beside, beside) if beside.exists() else {}
-    data = {key: table for key, table in data.items() if key in _TABLES and key not in ("agents", "pools")}
+    kept = {*_TABLES, *_feature_tables(beside, data)} - {"agents", "pools"}
+    data = {key: table for key, table in data.items() if key in kept}
     data.setdefault("transport", {"use": "store"})
     if isinstance(run := data.setdefault("run", {}), dict):
         for key in ("app", "until", "only"):  # they name agents of that file
@@ -294,15 +299,39 @@ def _set(data: _Table, keys: list[str], value: object, source: str) -> None:
 
 
 def _check_tables(file: Path, data: _Table, added: Mapping[str, str]) -> None:
-    shared = [entry.get("options") for entry in _entries(file, data, "agents")]
-    for key in data:
-        if key not in _TABLES and key not in shared:
+    features = _feature_tables(file, data)
+    for key in _other_tables(file, data):
+        if key not in features:
             by = f" (set by {added[key]})" if key in added else ""
+            installed = [plugin.name for plugin in default_manager().list("feature") if not is_built_in_feature(plugin)]
             raise ConfigError(
                 f"{file.name} [{key}]",
-                f"unknown table{by}; the tables are {', '.join(_TABLES)}, "
-                f'and those that agents name as their options (options = "{key}").{did_you_mean(key, _TABLES)}',
+                f"unknown table{by}; the tables are {', '.join(_TABLES)}, those of installed features, and those "
+                f'that agents name as their options (options = "{key}").{did_you_mean(key, [*_TABLES, *installed])}',
             )
+
+
+def _other_tables(file: Path, data: _Table) -> list[str]:
+    """Return the names of the tables that are neither Converge's own nor the options of an agent."""
+    shared = [entry.get("options") for entry in _entries(file, data, "agents")]
+    return [key for key in data if key not in _TABLES and key not in shared]
+
+
+def _feature_tables(file: Path, data: _Table) -> dict[str, _Table]:
+    """Return the tables of installed features, which are imported. A run checks the options in them."""
+    tables = {}
+    for name in _other_tables(file, data):
+        try:
+            has_table = find_feature(default_manager(), name).options is not None
+        except PluginError as error:
+            if isinstance(error, PluginUnknown) and not error.disabled:
+                continue
+            raise ConfigError(f"{file.name} [{name}]", str(error)) from error
+        if has_table and not isinstance(data[name], dict):
+            raise ConfigError(f"{file.name} [{name}]", "it must be a table")
+        if has_table:
+            tables[name] = data[name]
+    return tables
 
 
 def _config(file: Path, data: _Table, *, has_all_agents: bool = True) -> Config:
@@ -313,21 +342,34 @@ def _config(file: Path, data: _Table, *, has_all_agents: bool = True) -> Config:
             text = f"no agent is named {name!r}; the agents are {', '.join(agents)}.{did_you_mean(name, agents)}"
             raise ConfigError(f"{file.name} [run] only", text)
     here = run.only or agents
+    plugins: PluginsConfig = _structured(file, PluginsConfig, data.get("plugins", {}), "[plugins]")
     return Config(
         file=file,
         store=_driver(file, data, "store", "memory"),
         transport=_driver(file, data, "transport", "local") if "transport" in data else None,
         run=run,
-        plugins=_structured(file, PluginsConfig, data.get("plugins", {}), "[plugins]"),
+        plugins=plugins,
         http=_structured(file, HttpConfig, data.get("http", {}), "[http]"),
         log=_structured(file, LogConfig, data.get("log", {}), "[log]"),
-        retention=_structured(file, Retention, data["retention"], "[retention]") if "retention" in data else None,
+        retention=_retention(file, data["retention"], plugins) if "retention" in data else None,
         approvals=_structured(file, ApprovalsConfig, data.get("approvals", {}), "[approvals]"),
         limits=_structured(file, Limits, data.get("limits", {}), "[limits]"),
         pools=_pools(file, data),
         agents=[agent for name, agent in agents.items() if name in here],
         agents_elsewhere=[agent for name, agent in agents.items() if name not in here],
+        features=_feature_tables(file, data),
     )
+
+
+def _retention(file: Path, table: object, plugins: PluginsConfig) -> Retention:
+    """Return `[retention]`. Only an option that `Retention` lacks has the features imported, which may have it."""
+    kind: type = Retention
+    if isinstance(table, dict) and table.keys() - fields_dict(Retention).keys():
+        manager = default_manager().copy()
+        manager.disable(plugins.disabled, source=f"{file.name} [plugins] disabled")
+        kind = _retention_with(record_kinds(manager))
+    retention: Retention = _structured(file, kind, table, "[retention]")
+    return retention
 
 
 def _entries(file: Path, data: _Table, key: str) -> list[_Table]:

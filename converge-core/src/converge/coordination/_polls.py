@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 from attrs import evolve
 
 from converge.coordination import ballots, bidding
-from converge.coordination._calls import BY_MESSAGE, FAILED, Call, Calls
-from converge.coordination._calls import UNABLE as UNABLE
+from converge.coordination._calls import FAILED, Call, Calls
 from converge.coordination._counting import WITHDRAWN, with_answers
+from converge.coordination._names import BY_MESSAGE, UNABLE
 from converge.coordination._protocols.auction_record import AuctionRecord, AuctionRules
 from converge.coordination._protocols.ballot_record import Ballot, BallotResult
 from converge.coordination._seats import Seats, named_in

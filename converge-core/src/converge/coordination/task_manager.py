@@ -631,8 +631,9 @@ class TaskManager:
         return self._forgetting.forget(task_id)
 
     def forget_work(self, task_ids: Iterable[str]) -> tuple[int, dict[str, str]]:
-        """Delete tasks with their retries, cleanups, subtasks, approvals and budgets, in few commits. Repeatable.
+        """Delete tasks with their retries, cleanups, subtasks, budgets and records of features, such as approvals.
 
+        It takes few commits, and can be repeated.
         Returns how many tasks it has deleted, and by id why it has left others: those that have not ended, subtasks
         that are detached or have a key unless they are among `task_ids`, and the subtasks of all these.
         """

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from converge.coordination._calls import ABSTAINED, ANSWERED, BID, SILENT, VOTE, reason_of
+from converge.coordination._calls import ABSTAINED, ANSWERED, SILENT, reason_of
 from converge.coordination._counting import WITHDRAWN
+from converge.coordination._names import BID, VOTE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence

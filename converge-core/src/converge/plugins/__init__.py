@@ -15,6 +15,7 @@ from converge.plugins._errors import (
     PluginOptionsError,
     PluginUnknown,
 )
+from converge.plugins._features import Feature, RecordKind
 from converge.plugins._installed import KINDS, PLUGIN_API, Kind, PluginInfo
 from converge.plugins._manager import PluginManager, default_manager
 from converge.plugins._options import Secret, plugin_field
@@ -27,6 +28,7 @@ __all__ = [
     "KINDS",
     "PLUGIN_API",
     "CheckResult",
+    "Feature",
     "Kind",
     "PluginAmbiguous",
     "PluginBroken",
@@ -36,6 +38,7 @@ __all__ = [
     "PluginManager",
     "PluginOptionsError",
     "PluginUnknown",
+    "RecordKind",
     "Secret",
     "default_manager",
     "hookimpl",

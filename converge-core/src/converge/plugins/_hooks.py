@@ -83,6 +83,10 @@ class DriverSpecs:
     def converge_find_handlers(self, name: str) -> object | None:
         """Return the handlers called `name`, which execute custom decisions."""
 
+    @hookspec(firstresult=True)
+    def converge_find_feature(self, name: str) -> object | None:
+        """Return the `Feature` called `name`, which has records and a service of its own."""
+
 
 class _HookObject:
     """A plugin object for pluggy; its hook implementations are set as attributes."""

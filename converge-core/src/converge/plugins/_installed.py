@@ -46,6 +46,7 @@ Kind: TypeAlias = Literal[
     "command",
     "hooks",
     "handlers",
+    "feature",
 ]
 """The kind of a driver."""
 
@@ -63,6 +64,7 @@ GROUPS: Final[Mapping[Kind, str]] = MappingProxyType(
         "command": "converge.commands",
         "hooks": "converge.hooks",
         "handlers": "converge.handlers",
+        "feature": "converge.features",
     }
 )
 """The entry-point group of each kind."""
@@ -94,6 +96,11 @@ class PluginInfo:
     target: str
     disabled: str | None = None
     clash: tuple[str, ...] = ()
+
+
+def is_built_in_feature(plugin: PluginInfo) -> bool:
+    """Return whether `plugin` is one of the features of core, which no run can do without."""
+    return plugin.kind == "feature" and _normalized(plugin.distribution) == "converge-core"
 
 
 # ---- Scanning sys.path
@@ -221,6 +228,8 @@ class _Entry:
     reason: str
 
     def covers(self, plugin: PluginInfo) -> bool:
+        if not self.kind and is_built_in_feature(plugin):  # to disable core's drivers does not switch off its votes
+            return False
         return (
             self.kind in ("", plugin.kind)
             and self.name in ("", plugin.name)

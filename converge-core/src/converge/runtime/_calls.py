@@ -14,12 +14,13 @@ from converge.core._store.task_layout import wake_up
 from converge.core._user_code import FailureStreak
 from converge.core.errors import ForeignRecord
 from converge.core.store import DELETED
-from converge.runtime._services import start_job
+from converge.runtime._jobs import start_job
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from converge.core.store import Change, Store
+    from converge.runtime.node import Node
 
 _LEAST_IDLE_SEC = 0.02  # a store without exact notices is not asked more often while no call is open
 _log = logging.getLogger("converge.runtime.node")  # the public name that users configure
@@ -43,6 +44,11 @@ class CallFeed:
         self._written = asyncio.Event()
         self._reading = asyncio.Lock()
         self._job: asyncio.Task[None] | None = None
+
+    @classmethod
+    def of(cls, node: Node, store: Store) -> CallFeed:
+        """Return the feed that the agents of `node` share."""
+        return node._shared((cls, store), lambda: cls(store, node.caller(store)))
 
     def listen(self, changed: asyncio.Event) -> Callable[[], None]:
         """Set `changed` after each change of the calls, until the returned function is called."""

@@ -11,7 +11,7 @@ from converge.core._names import ENDED, REVOKED, Ending, ending_in, read_keys
 from converge.core._store.records import Follower
 from converge.core.errors import ForeignRecord
 from converge.core.store import DELETED, versioned
-from converge.runtime._services import start_job
+from converge.runtime._jobs import start_job
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -11,7 +11,7 @@ import time
 from collections import deque
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from converge.coordination._tasks.waiting import TaskWaits
 from converge.coordination.retention import Retention, Sweeper
@@ -21,12 +21,12 @@ from converge.core._store.notices import POLL_INTERVAL_SEC, Pace, as_of_now
 from converge.core._store.task_layout import READY
 from converge.core._user_code import FailureStreak, as_exception, describe, is_worth_logging
 from converge.core.clock import backoff
-from converge.observability.logging import logged_agent
+from converge.runtime._jobs import start_job
 from converge.runtime._poll_budget import PollBudget
 from converge.runtime._work.watch import keep_claims
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
+    from collections.abc import Awaitable, Callable
 
     from converge.coordination.approvals import Approvals
     from converge.coordination.task_manager import TaskChanges, TaskManager
@@ -47,7 +47,6 @@ _MAX_APPROVAL_PAUSE_SEC = 5.0
 _SWEEP_INTERVAL_SEC = 60.0
 _FIRST_READING_SEC = 5.0
 _SWEEP_PAUSE_SEC = 0.05  # between steps while there is more to delete: the store is for the agents
-_T = TypeVar("_T")
 _is_worker_commit = contextvars.ContextVar("converge_is_worker_commit", default=False)
 _log = logging.getLogger("converge.runtime.node")  # the public name that users configure
 
@@ -440,13 +439,6 @@ class ApprovalService:
                 failures += 1
                 if is_worth_logging(failures):
                     _log.exception("following the approvals failed (%d in a row)", failures)
-
-
-def start_job(work: Coroutine[None, None, _T], name: str) -> asyncio.Task[_T]:
-    """Start a job that serves all agents: its log lines do not name the agent that happened to need it first."""
-    context = contextvars.copy_context()
-    context.run(logged_agent.set, None)
-    return asyncio.create_task(work, name=name, context=context)
 
 
 async def _wait(event: asyncio.Event, seconds: float) -> bool:

@@ -162,6 +162,16 @@ def decoded(key: str, prefix: str, value: Plain, from_plain: Callable[[Plain], _
     return record
 
 
+def check_shape(shape: object, value: Plain) -> None:
+    """Raise `ValueError` unless a stored `value` fits the type `shape`, such as a `TypedDict`."""
+    import msgspec  # only a check of the store needs it
+
+    try:
+        msgspec.convert(value, shape)
+    except msgspec.ValidationError as error:
+        raise ValueError(str(error)) from None
+
+
 class Follower:
     """The changes under one prefix of a store, for a manager that caches what is there. For one thread at a time."""
 

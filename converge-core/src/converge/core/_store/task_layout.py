@@ -35,6 +35,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
@@ -200,6 +201,11 @@ def session_name(capabilities: list[str], session: Plain) -> str:
 def owned(family: str, task_id: str) -> str:
     """Return the prefix of a task's records of one family. They are deleted with it if the key `<prefix>0` exists."""
     return f"{family}{digest(task_id)}:"
+
+
+def is_owned(key: str) -> bool:
+    """Return whether `key` has a prefix from `owned`. Programs may have keys of their own under those common words."""
+    return re.match(r"[a-z]+:[0-9a-f]{32}:", key) is not None
 
 
 def call_prefix(parent_id: str, constraints: dict[str, Any]) -> str:

@@ -1,0 +1,18 @@
+"""What passes while a task runs: the items that it emits, and the events that it is sent.
+
+- `handles` has `emit`, and what `Handle.stream` and `Handle.send` do.
+- `writer` collects emitted items in batches, and `pages` stores and reads them.
+- `events` stores events, and `notes` what a server remembers beside them.
+- `checks` reads these records for `store check`.
+
+The task store deletes these records with their task. Hooks: records.
+"""
+
+from converge.plugins import Feature, RecordKind
+
+feature = Feature(
+    records=[
+        RecordKind("event:", "converge._features.streams.checks:check_event_record"),
+        RecordKind("stream:", "converge._features.streams.checks:check_page"),
+    ]
+)

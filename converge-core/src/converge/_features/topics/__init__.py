@@ -1,0 +1,14 @@
+"""The topics of an app: typed events for every subscriber.
+
+- `app_topic` publishes events, and makes the agents that subscribe.
+- `subscriptions` stores the subscribers that get each event as a task, once in a deployment.
+- `backlog` turns unread messages into such tasks, after a deploy has changed a subscriber.
+
+Hooks: records.
+"""
+
+from converge.plugins import Feature, RecordKind
+
+feature = Feature(
+    records=[RecordKind("topic-subscription:", "converge.coordination._subscriptions:Subscription.from_record")]
+)

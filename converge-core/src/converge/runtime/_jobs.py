@@ -1,0 +1,17 @@
+"""Starting the background jobs of a process."""
+
+import asyncio
+import contextvars
+from collections.abc import Coroutine
+from typing import TypeVar
+
+from converge.observability.logging import logged_agent
+
+_T = TypeVar("_T")
+
+
+def start_job(work: Coroutine[None, None, _T], name: str) -> asyncio.Task[_T]:
+    """Start a job that serves all agents: its log lines do not name the agent that happened to need it first."""
+    context = contextvars.copy_context()
+    context.run(logged_agent.set, None)
+    return asyncio.create_task(work, name=name, context=context)
