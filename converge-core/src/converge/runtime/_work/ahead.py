@@ -79,8 +79,8 @@ class ClaimsAhead:
             return 0
         return max(0, len(self._ends) - len(self.queue))
 
-    def end_of_wait(self, now: float) -> float:
-        """Return when the tasks just claimed are overdue. If their commit stalled, a lease may have run out by now."""
+    def begin_wait(self, now: float) -> float:
+        """Record that claims are stored, and return when they are overdue: sooner if their commit has stalled."""
         asked_at, self.asked_at = self.asked_at, math.inf
         return min(now + MAX_WAIT_SEC, asked_at + _MIN_LEASE_SEC)
 

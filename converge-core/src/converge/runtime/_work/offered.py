@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 import math
+from enum import Enum, auto
 from itertools import takewhile
 from operator import attrgetter, is_
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from converge.coordination._tasks.moves import Exchange, Exchanged
 from converge.coordination._tasks.ready import HOLD_SEC, Filter
@@ -35,6 +36,93 @@ _MAX_LIMITED_SEC = 60.0  # an operator may reset a budget that would never refil
 _log = logging.getLogger("converge.runtime.loop")  # the public name that users configure
 
 
+class Stock(Enum):
+    """Whether the store has more tasks for a worker, and so when the worker asks again without a notice."""
+
+    LIKELY = auto()  # as soon as it has room
+    POSSIBLE = auto()  # when the latest offers expire: other workers may not claim what they were offered
+    NONE = auto()  # never
+
+
+class Request(NamedTuple):
+    """What one turn claims: at most `most` tasks, of which the first `free` start at once and the others wait."""
+
+    free: int
+    most: int
+    asks_store: bool  # else the spare offers will do
+    was_idle: bool  # the worker did not expect more tasks before this turn
+
+
+class Supply:
+    """The offers that one worker has not used yet, and when it should claim more. No I/O; times are given.
+
+    A turn calls `begin_turn`. To claim, it goes on with `request`, `restock` if it asks the store, `take` and `finish`.
+    """
+
+    def __init__(self) -> None:
+        self.spare: list[TaskRecord] = []  # offered, but waiting for a slot or for a limit
+        self.is_noticed = True  # a task may have become ready since the store was asked, even while it answered
+        self.paused_until = -math.inf  # by a limit, or after a suspect
+        self._stock = Stock.NONE
+        self._expires_at = -math.inf  # of the latest offers
+        self._allowance = math.inf  # claims in one turn; lowered by limits, so that few offers are kept from others
+        self._took_suspect = False  # the last `take` returned a task that may kill the process
+
+    def due_at(self) -> float:
+        """Return from when a worker with room should claim; infinite if only a notice can bring a task."""
+        if self.spare or self.is_noticed or self._stock is Stock.LIKELY:
+            return self.paused_until
+        return max(self._expires_at, self.paused_until) if self._stock is Stock.POSSIBLE else math.inf
+
+    def begin_turn(self, now: float) -> None:
+        """Drop the offers that have expired, and stop relying on an earlier answer that there are no tasks."""
+        if self.spare and now >= self._expires_at:
+            self.spare, self._stock = [], Stock.LIKELY
+        elif self._stock is Stock.NONE:
+            self._stock = Stock.POSSIBLE
+
+    def request(self, free: int, ahead: int) -> Request:
+        """Begin to claim tasks for `free` slots, and `ahead` more. The store is asked only if no offer is spare."""
+        most = int(min(free + ahead, self._allowance))
+        request = Request(free, most, asks_store=not self.spare, was_idle=self._stock is not Stock.LIKELY)
+        if request.asks_store:
+            self.is_noticed = False
+            self._stock = Stock.LIKELY  # so that the worker asks again after an error
+        return request
+
+    def restock(self, request: Request, offers: list[TaskRecord], *, may_have_more: bool) -> None:
+        """Record the store's answer to `request`."""
+        self.spare = offers
+        if len(offers) < request.most:
+            self._stock = Stock.POSSIBLE if may_have_more else Stock.NONE
+
+    def take(self, request: Request) -> list[TaskRecord]:
+        """Remove and return the offers to claim. They end before a second suspect, so that a crash has one cause."""
+        first = self.spare[: request.most]
+        chosen = [*first[: request.free], *takewhile(can_wait, first[request.free :])]
+        suspects = [place for place, record in enumerate(chosen) if record.attempt > 1 and record.deaths() > 1]
+        self._took_suspect = bool(suspects)
+        if len(suspects) > 1:
+            del chosen[suspects[1] :]
+        del self.spare[: len(chosen)]
+        return chosen
+
+    def finish(self, request: Request, now: float) -> None:
+        """Start the time until new offers expire, and the pause after a suspect."""
+        if request.asks_store:
+            self._expires_at = now + HOLD_SEC
+        if self._took_suspect:
+            self.paused_until = now + _SUSPECT_SEC
+
+    def note_limits(self, count: int, limited: Mapping[str, float], now: float) -> None:
+        """Record that of `count` claims, limits refused those in `limited`, each for so many seconds."""
+        if limited:
+            self.paused_until = now + min(max(limited.values()), _MAX_LIMITED_SEC)
+            self._allowance = max(1.0, float(count - len(limited)))
+        elif count >= self._allowance:
+            self._allowance *= 2
+
+
 class OfferedTasks(TaskSource):
     """Gets the next tasks for one run of a worker, and asks the store only when there is room and may be work.
 
@@ -51,30 +139,28 @@ class OfferedTasks(TaskSource):
 
     def __init__(self, parts: SourceParts, slots: Slots, *, is_standard: bool) -> None:
         super().__init__(parts, slots)
+        self._agent_id = parts.agent.id
+        self._service = parts.node.tasks(self._tasks)
         self._is_standard = is_standard
         self._claims_ahead = self._tasks.blocking and parts.gate is None
+        self._supply = Supply()
+        self._shown: dict[str, tuple[TaskRecord, Task]] = {}  # the offers of this turn that were read in full
         self._pool_ids: Sequence[str] | None = None
-        self._pools_until = -math.inf
-        self._needs_listing = True  # it may hold tasks that it did not claim here, such as awards
-        self._is_listing = False  # in the present turn
-        self._has_declined = False  # it has left an offer, and has claimed nothing since
-        self._is_noticed = True  # tasks may have become ready since the store was last asked
-        self._is_asking = False  # the store, in the present turn, as nothing is spare
-        self._was_idle = True  # before that
-        self._has_backlog = False  # the store gave all that it was asked for
-        self._asks_again = False  # at `_held_until`: others may not claim what they were offered
-        self._held_until = -math.inf  # when the latest offers expire
-        self._spare: list[TaskRecord] = []  # offered, but waiting for a slot or for a limit
-        self._shown: dict[str, tuple[TaskRecord, Task]] = {}
-        self._limited_until = -math.inf
-        self._has_suspect = False  # among the tasks to claim is one that may kill the process
-        self._allowance = math.inf  # claims in one turn; lowered by limits, so that few offers are kept from others
+        self._pools_until = -math.inf  # when its pools are read again
+        self._must_read_held = True  # the worker may hold tasks that it did not claim here, such as awards
+        self._has_declined = False  # the worker has left an offer, and has claimed nothing since
+        self._is_listing = False  # the value of `_needs_lists` at the start of this turn
 
     @property
     def has_room(self) -> bool:
         """See `TaskSource`. The member of a pool has to hear of its own awards."""
-        is_held_back = self.view.hides_tasks or self._has_declined or loop_time() < self._limited_until
+        is_held_back = self._needs_lists or loop_time() < self._supply.paused_until
         return not (is_held_back or self._pool_ids) and self.slots.free > 0
+
+    @property
+    def _needs_lists(self) -> bool:
+        """Whether the worker might leave an offer, which would keep that task from others."""
+        return self.view.hides_tasks or self._has_declined
 
     async def close(self) -> None:
         """See `TaskSource`."""
@@ -89,57 +175,56 @@ class OfferedTasks(TaskSource):
 
     def tasks_changed(self, *, is_ready: bool, is_awarded: bool) -> None:
         """See `TaskSource`."""
-        self._is_noticed |= is_ready
-        self._needs_listing |= is_awarded
+        self._supply.is_noticed |= is_ready
+        self._must_read_held |= is_awarded
         super().tasks_changed(is_ready=is_ready, is_awarded=is_awarded)
 
     async def look(self) -> tuple[list[Task], bool]:
         """See `TaskSource`."""
         if self.slots.ahead.overdue_at <= loop_time():
             await self._release_ahead()
-            self._needs_listing = True  # those that could not be released are queued again
-        self._is_listing = self.view.hides_tasks or self._has_declined
-        if self._is_standard and not self._is_listing and self.parts.decisions.are_moves_unseen:
-            self.slots.left = self.slots.left or []
-        elif not self.slots.left:
-            self.slots.left = None
+            self._must_read_held = True  # the tasks that could not be released are queued again
+        self._is_listing = self._needs_lists
+        may_skip_decisions = self._is_standard and not self._is_listing and self.parts.decisions.are_moves_unseen
+        if not self.slots.left:  # the choice stands until `decide` has picked up what is left
+            self.slots.left = [] if may_skip_decisions else None
         if self._is_listing and self.slots.left is None:
-            self._is_noticed = self._needs_listing = True
+            self._supply.is_noticed = self._must_read_held = True  # for the first turn after the lists
             return await super().look()
         self._start_claimed()
-        if self._needs_listing:
+        if self._must_read_held:
             await self._start_listed()
         if self.parts.decisions.save_at is None:  # else claims may still be retried
             self.slots.ahead.ids.intersection_update(self.slots.ahead.queue)
         await self._take_idle_tasks()
-        wanted = self._wanted_now()
+        request = self._begin_request()
         if self.slots.left is not None:
-            await self._exchange(self.slots.left, wanted)
+            await self._exchange(self.slots.left, request)
             shown, is_new = self.view.look([], [])
-            return shown, is_new or bool(self.slots.left) or self.slots.waiting() > 0
-        pending = [] if wanted is None else await self.parts.on_store(self._show, *wanted, loop_time())
-        self._note_offers([task.id for task in pending], wanted)
+            return shown, is_new or bool(self.slots.left) or self.slots.lending.waiting() > 0
+        pending = [] if request is None else await self.parts.on_store(self._show, request, loop_time())
+        self._end_request(request, [task.id for task in pending])
         shown, is_new = self.view.look([task for task in self._held if isinstance(task, Task)], pending)
-        return shown, is_new or bool(pending) or self.slots.waiting() > 0
+        return shown, is_new or bool(pending) or self.slots.lending.waiting() > 0
 
-    async def _exchange(self, left: list[Decision], wanted: tuple[int, int] | None) -> None:
+    async def _exchange(self, left: list[Decision], request: Request | None) -> None:
         """Report the results and claim the next tasks in one commit. What fails, or is no result, goes to `left`."""
-        endings = self.slots.results()
-        reports = [each for each in endings if type(each) is ReportTask]
-        left += [each for each in endings if type(each) is not ReportTask]
-        if not reports and wanted is None:
+        endings = self.slots.take_results()
+        reports = [ending for ending in endings if type(ending) is ReportTask]
+        left += [ending for ending in endings if type(ending) is not ReportTask]
+        if not reports and request is None:
             return
-        results, now = [(each.task_id, each._attempt, each.result) for each in reports], loop_time()
+        results, now = [(report.task_id, report._attempt, report.result) for report in reports], loop_time()
         offered: list[str] = []
 
         def moves() -> list[Any]:
-            records = [] if wanted is None else self._next(*wanted, now, shown=attrgetter("input_bytes"))
+            records = [] if request is None else self._take_offers(request, now, shown=attrgetter("input_bytes"))
             offered.extend([record.id for record in records])
-            return [Exchange(self._agent.id, results, offered, self._claim_filter(records))]
+            return [Exchange(self._agent_id, results, offered, self._claim_filter(records))]
 
         self.is_committing = True
         try:
-            batcher = self.parts.node.tasks(self._tasks)._batcher_of(self._agent.id)
+            batcher = self._service._batcher_of(self._agent_id)
             done = cast("Exchanged", raised((await batcher.carry_out(as_of_now(moves)))[0]))
         except BaseException:
             left += reports  # reporting a result twice is harmless
@@ -148,12 +233,12 @@ class OfferedTasks(TaskSource):
             self.is_committing = False
         failed = [
             *map(reports.__getitem__, done.failed_results),
-            *(ClaimTask(offered[at]) for at in done.failed_claims),
+            *(ClaimTask(offered[place]) for place in done.failed_claims),
         ]
         left += failed  # the executor tries them again, and knows what each error means
         self.parts.decisions.count_unseen(len(reports) + len(offered) - len(failed) - done.refused, done.refused)
-        self._note_offers(offered, wanted)
-        if self._needs_listing:
+        self._end_request(request, offered)
+        if self._must_read_held:
             self.parts.scheduler.notify()
         if not self.parts.decisions.is_ending:
             self._start_claimed()
@@ -161,86 +246,100 @@ class OfferedTasks(TaskSource):
     def decided(self, tasks: Sequence[Task], decisions: Sequence[Decision]) -> None:
         """See `TaskSource`."""
         outcomes = self._agent.outcomes
-        claims = [each for each in outcomes if isinstance(each.decision, ClaimTask)]
+        claims = [outcome for outcome in outcomes if isinstance(outcome.decision, ClaimTask)]
         if self._is_listing:
             super().decided(tasks, decisions)
             self._has_declined &= not claims
         else:
             self.view.decided(tasks, decisions)
             limited = self.parts.decisions.claim_waits() if claims else {}
-            self._note_limits(len(claims), limited)
-            refused = [each for each in claims if each.error is None or not each.error.endswith(_NOT_CLAIMABLE)]
-            self._hide_refused(tasks, refused, limited)
-            self._has_declined = self.slots.left is None and bool(self._shown) and not claims and self.slots.free > 0
-        if self._needs_listing and any(each.status == "done" for each in outcomes):
+            self._supply.note_limits(len(claims), limited, loop_time())
+            if limited:  # those offers are claimed first when the limit allows it
+                self._supply.spare[:0] = [record for record, _ in self._shown.values() if record.id in limited]
+            unraced = [claim for claim in claims if claim.error is None or not claim.error.endswith(_NOT_CLAIMABLE)]
+            self._hide_refused(tasks, unraced, limited)  # a task that another worker got is no reason to show lists
+            saw_offers = self.slots.left is None and bool(self._shown)
+            self._has_declined = saw_offers and not claims and self.slots.free > 0
+        if self._must_read_held and any(outcome.status == "done" for outcome in outcomes):
             self.parts.scheduler.notify()  # the commits of workers wake nobody
         if not self.parts.decisions.is_ending:
             self._start_claimed()
 
-    def due_at(self) -> float:
+    # -- between turns
+
+    def prepare_to_wait(self) -> None:
         """See `TaskSource`. A worker with nothing to claim gives back its processes, and one that lacks one queues."""
-        self.parts.node.tasks(self._tasks)._rest_if_idle()
-        if self.view.hides_tasks or self._has_declined:
-            self.slots.rest()
-            return self.slots.ahead.overdue_at if self._is_listing else -math.inf
-        slots, at = self.slots, math.inf
-        if slots.room or self._room()[1]:
-            if self._is_noticed or self._has_backlog or self._spare:
-                at = self._limited_until
-            elif self._asks_again:
-                at = max(self._held_until, self._limited_until)
-        if slots.share is not None:
-            if at > loop_time() or not slots.room:
-                slots.rest()
-            elif not slots.reserve(slots.room) and not self._room()[1]:
-                at = math.inf
-        return min(at, slots.ahead.overdue_at)
+        self._service._rest_if_idle()
+        processes = self.slots.processes
+        if processes.share is None:
+            return
+        is_claim_due = not self._needs_lists and self._supply.due_at() <= loop_time()
+        if is_claim_due and (room := self.slots.room):
+            processes.reserve(room)
+        elif processes.reserved:
+            processes.recount(reserved=0)
+
+    def due_at(self) -> float:
+        """See `TaskSource`."""
+        overdue_at = self.slots.ahead.overdue_at
+        if self._needs_lists:
+            return overdue_at if self._is_listing else -math.inf  # the first list is shown at once
+        claim_at, processes = self._supply.due_at(), self.slots.processes
+        waits_for_grant = processes.is_queued and not processes.reserved and claim_at <= loop_time()
+        can_start = not waits_for_grant and self.slots.room > 0
+        return min(claim_at, overdue_at) if can_start or self._room_ahead() else overdue_at
 
     # -- the tasks that it holds
 
     def _start_claimed(self) -> None:
-        """Give the slots the tasks that the worker holds, if they are known without the store."""
-        if self._needs_listing:
+        """Give the slots the tasks that the worker has claimed, if they are known without the store."""
+        if self._must_read_held:
             return
-        held = self._claimed(self.parts.decisions.unsaved_endings())
+        ended = self.parts.decisions.unsaved_endings()
+        records = [record for record in self._tasks._own_records(self._agent_id) if record.id not in ended]
+        held = self._match_with_offers(records)
         if held is None:
-            self._needs_listing = True
+            self._must_read_held = True
             self.parts.scheduler.notify()
-        elif len(held) != len(self._held) or not all(map(is_, held, self._held)):
+            return
+        self._shown.clear()
+        if records:
+            lease_sec = min([record.rules.lease_sec for record in records])
+            self._service.look_at_claims(self._agent_id, lease_sec / 4)
+        if len(held) != len(self._held) or not all(map(is_, held, self._held)):
             self._note_held(held)
             self.slots.hold(held)
 
     async def _start_listed(self) -> None:
-        self._needs_listing = False  # before the read, during which another award may be noticed
+        """Give the slots the tasks that the worker holds according to the store."""
+        self._must_read_held = False  # before the read, during which another award may be noticed
         try:
             self._note_listed(self._tasks, await self.parts.on_store(as_of_now(self._list_held), self._tasks))
         except BaseException:
-            self._needs_listing = True
+            self._must_read_held = True
             raise
-        self._needs_listing |= len(self.claims_among(self._held)) < len(self._held)
+        self._must_read_held |= len(self.claims_among(self._held)) < len(self._held)
         self.slots.hold(self._held)
 
-    def _claimed(self, done: Container[str]) -> list[Held] | None:
-        """Return the tasks claimed here and not `done`, reusing known objects. None if that needs the store."""
-        records = [record for record in self._tasks._own_records(self._agent.id) if record.id not in done]
+    def _match_with_offers(self, records: list[TaskRecord]) -> list[Held] | None:
+        """Return the claimed `records`, as a `Task` where `decide` or large inputs need one. None if one is unread."""
         held: list[Held] = [*records]
         is_shown = self.slots.left is None
         if places := [place for place, record in enumerate(records) if is_shown or record.input_bytes]:
             known = {task.id: task for task in self._held if isinstance(task, Task)}
             for place in places:
                 record, task = records[place], known.get(records[place].id)
-                if (task is None or task.attempt != record.attempt) and (task := self._as_task(record)) is None:
+                if task is None or task.attempt != record.attempt:
+                    task = self._take_shown(record)
+                if task is None:
                     return None
                 held[place] = task
-        self._shown.clear()
-        if records:
-            lease_sec = min([record.rules.lease_sec for record in records])
-            self.parts.node.tasks(self._tasks).look_at_claims(self._agent.id, lease_sec / 4)
         return held
 
-    def _as_task(self, record: TaskRecord) -> Task | None:
+    def _take_shown(self, record: TaskRecord) -> Task | None:
+        """Turn the offer of a claimed task into its `Task`. Without an offer, return None if it has large inputs."""
         offer = self._shown.pop(record.id, None)
-        if offer is None or offer[0].submitted_at != record.submitted_at:  # else its id was used again
+        if offer is None or offer[0].submitted_at != record.submitted_at:  # the id may have been used again
             return None if record.input_bytes else record.to_task()
         record.mirror_into(task := offer[1])
         if record.adopted:
@@ -249,45 +348,29 @@ class OfferedTasks(TaskSource):
 
     # -- the next ones
 
-    def _wanted_now(self) -> tuple[int, int] | None:
-        """Return how many tasks could start now, and how many to claim at most. None if there is no point in asking."""
+    def _begin_request(self) -> Request | None:
+        """Reserve room for the tasks that this turn claims. Return None if there is no point in claiming."""
         now = loop_time()
-        is_expired = now >= self._held_until
-        if is_expired and self._spare:
-            self._spare, self._has_backlog = [], True
-        free, ahead = self._room()
-        may_find = self._is_noticed or self._has_backlog or self._spare or is_expired
-        self._asks_again = True
-        if not (free or ahead) or not may_find or now < self._limited_until:
+        self._supply.begin_turn(now)
+        if now < self._supply.due_at():
             return None
-        free = self.slots.reserve(min(free, _MAX_OFFERED))
+        free, ahead = self.slots.free, self._room_ahead()
+        if not free and not ahead:
+            return None
+        free = self.slots.processes.reserve(min(free, _MAX_OFFERED))
         self.slots.ahead.asked_at = now
-        self._is_asking = not self._spare
-        if self._is_asking:
-            self._was_idle = not self._has_backlog
-            self._is_noticed, self._has_backlog = False, True  # so that it asks again after an error
-        return free, int(min(free + ahead, self._allowance))
+        return self._supply.request(free, ahead)
 
-    def _note_offers(self, task_ids: list[str], wanted: tuple[int, int] | None) -> None:
+    def _end_request(self, request: Request | None, offered_ids: list[str]) -> None:
+        """Record which tasks `request` has brought."""
         self.pool_ids = self._pool_ids or ()
-        if wanted is None:
+        if request is None:
             return
-        self.slots.ahead.ids.update(task_ids[wanted[0] :])
-        if self._has_suspect:
-            self._limited_until = loop_time() + _SUSPECT_SEC
-        if self._is_asking:
-            self._held_until = loop_time() + HOLD_SEC
-            if task_ids and self._was_idle:
-                self.parts.node.tasks(self._tasks)._budget.refill()
-
-    def _note_limits(self, count: int, limited: Mapping[str, float]) -> None:
-        """Record that of `count` claims, limits refused those in `limited`, each for so many seconds."""
-        if limited:
-            self._spare[:0] = [record for record, _ in self._shown.values() if record.id in limited]
-            self._limited_until = loop_time() + min(max(limited.values()), _MAX_LIMITED_SEC)
-            self._allowance = max(1.0, float(count - len(limited)))
-        elif count >= self._allowance:
-            self._allowance *= 2
+        self.slots.ahead.ids.update(offered_ids[request.free :])
+        self._supply.finish(request, loop_time())
+        has_ended_idleness = request.was_idle and request.asks_store and offered_ids
+        if has_ended_idleness:
+            self._service._budget.refill()
 
     async def _release_ahead(self) -> None:
         """Release the tasks that wait for a slot. This is no decision of the agent, and uses up no attempt."""
@@ -295,59 +378,62 @@ class OfferedTasks(TaskSource):
         if self.slots.ahead.ids:
             await self.parts.on_store(self._release, {*self.slots.ahead.ids})
 
-    def _room(self) -> tuple[int, int]:
-        """Return how many tasks could start now, and how many more could wait."""
-        is_blocked = self._spare and not can_wait(self._spare[0])
-        return self.slots.free, self.slots.room_ahead() if self._claims_ahead and not is_blocked else 0
+    def _room_ahead(self) -> int:
+        """Return how many tasks to claim beyond the free slots: 0 if the oldest spare offer cannot wait."""
+        spare = self._supply.spare
+        is_blocked = spare and not can_wait(spare[0])
+        return self.slots.room_ahead() if self._claims_ahead and not is_blocked else 0
 
     # -- in the store thread, while the turn waits
 
-    def _show(self, free: int, most: int, now: float) -> list[Task]:
-        return [self._shown[record.id][1] for record in self._next(free, most, now, shown=None)]
+    def _show(self, request: Request, now: float) -> list[Task]:
+        return [self._shown[record.id][1] for record in self._take_offers(request, now, shown=None)]
 
-    def _next(self, free: int, most: int, now: float, shown: Callable[[TaskRecord], object] | None) -> list[TaskRecord]:
+    def _take_offers(
+        self, request: Request, now: float, shown: Callable[[TaskRecord], object] | None
+    ) -> list[TaskRecord]:
         """Return the tasks to claim, oldest first. Those that are `shown`, by default all, get a `Task` in `_shown`."""
-        if self._is_asking:
-            self._take(most, now)
-        first = self._spare[:most]
-        chosen = [*first[:free], *takewhile(can_wait, first[free:])]
-        suspects = [at for at, record in enumerate(chosen) if record.attempt > 1 and record.deaths() > 1]
-        self._has_suspect = bool(suspects)
-        if len(suspects) > 1:
-            del chosen[suspects[1] :]
-        del self._spare[: len(chosen)]
-        records = {record.id: record for record in filter(shown, chosen)}
-        self._shown = {task.id: (records[task.id], task) for task in self._tasks._as_tasks(records.values())}
-        return [record for record in chosen if record.id in self._shown or record.id not in records]
+        if request.asks_store:
+            self._restock(request, now)
+        chosen = self._supply.take(request)
+        to_read = {record.id: record for record in filter(shown, chosen)}
+        self._shown = {task.id: (to_read[task.id], task) for task in self._tasks._as_tasks(to_read.values())}
+        lost_inputs = to_read.keys() - self._shown.keys()
+        return [record for record in chosen if record.id not in lost_inputs]
 
-    def _take(self, most: int, now: float) -> None:
-        if is_fresh := now >= self._pools_until:
+    def _restock(self, request: Request, now: float) -> None:
+        """Get offers from the store. If there are none, try again if the worker's pools have changed."""
+        are_pools_due = now >= self._pools_until
+        if are_pools_due:
             self._read_pools(now)
-        self._spare, self._asks_again = self._tasks._offers(self._wanted(), most)
-        if not self._spare and not is_fresh and self._read_pools(now):
-            self._spare, self._asks_again = self._tasks._offers(self._wanted(), most)
-        self._has_backlog = len(self._spare) >= most
+        offers, may_have_more = self._ask_store(request.most)
+        may_have_new_pools = not offers and not are_pools_due
+        if may_have_new_pools and self._read_pools(now) != self._pool_ids:
+            offers, may_have_more = self._ask_store(request.most)
+        self._supply.restock(request, offers, may_have_more=may_have_more)
+
+    def _ask_store(self, most: int) -> tuple[list[TaskRecord], bool]:
+        """Get up to `most` offers for the worker's last known pools, and whether a later call may find more."""
+        if self.parts.pools is not None:  # each claim of a task in a pool has brought them up to date
+            self._pool_ids = self.parts.pools._last_known_pools(self._agent_id)
+        agent = self._agent
+        wanted = self._tasks._filter(self._agent_id, self._pool_ids, agent.capabilities.names(), agent.topics or None)
+        return self._tasks._offers(wanted, most)
+
+    def _read_pools(self, now: float) -> Sequence[str] | None:
+        """Read the worker's pools from the store, which also updates the last known ones."""
+        self._pools_until = now + HOLD_SEC
+        return None if self.parts.pools is None else self.parts.pools.get_pools_for_agent(self._agent_id)
 
     def _claim_filter(self, records: list[TaskRecord]) -> Filter:
         """Return what the worker may claim. Its pools are read only if one of `records` is in a pool."""
         pools: Sequence[str] | None = None if self.parts.pools is None else ()
         if self.parts.pools is not None and {record.pool_id for record in records} - {None}:
-            pools = self.parts.pools.get_pools_for_agent(self._agent.id)
+            pools = self.parts.pools.get_pools_for_agent(self._agent_id)
         return Filter(pools, self._agent.capabilities.names())
-
-    def _wanted(self) -> Filter:
-        if self.parts.pools is not None:  # each claim of a task in a pool has brought them up to date
-            self._pool_ids = self.parts.pools._last_known_pools(self._agent.id)
-        agent = self._agent
-        return self._tasks._filter(agent.id, self._pool_ids, agent.capabilities.names(), agent.topics or None)
-
-    def _read_pools(self, now: float) -> bool:
-        """Return whether the pools of the agent have changed."""
-        self._pools_until = now + HOLD_SEC
-        return self.parts.pools is not None and self.parts.pools.get_pools_for_agent(self._agent.id) != self._pool_ids
 
     def _release(self, task_ids: Container[str]) -> None:
         try:
-            self._tasks._put_back(self._agent.id, task_ids)
+            self._tasks._put_back(self._agent_id, task_ids)
         except Exception as error:  # noqa: BLE001  # the store may be down
             _log.warning("%s: waiting tasks could not be released: %s", self._agent.name, error)

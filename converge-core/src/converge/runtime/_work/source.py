@@ -154,8 +154,11 @@ class TaskSource:
             self.view.refresh_in(max(finite.values()))
         self._hide_refused(tasks, claims, finite)
 
+    def prepare_to_wait(self) -> None:
+        """Give back what an idle agent does not need, and reserve what its next turn does. Call it before `due_at`."""
+
     def due_at(self) -> float | None:
-        """Return the loop time at which the agent needs a turn without a notice, if any. Call it before each wait."""
+        """Return the loop time at which the agent needs a turn without a notice, if any."""
         return None
 
     def _hide_refused(self, tasks: Sequence[Task], claims: Sequence[Outcome], limited: Container[str]) -> None:

@@ -1,0 +1,49 @@
+"""The slots of jobs that await other tasks, and the tasks that may borrow them. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container, Iterator, Mapping
+from typing import Any, Protocol
+
+from attrs import frozen
+
+from converge.core.task import Task, TaskState
+
+
+class RunningSlot(Protocol):
+    future: Any  # the asyncio task that runs its jobs
+
+
+@frozen
+class Lending:
+    """Tells which slots of a worker can be lent, so that tasks which await their own kind cannot deadlock."""
+
+    _running: Collection[RunningSlot]  # the worker keeps this up to date
+    _awaited: Mapping[Any, Mapping[object, Task]]  # `Node.awaited`, which the jobs keep up to date
+    _limited: set[str]  # the worker's capabilities that have limits
+
+    def waiting(self) -> int:
+        """Return how many jobs await other tasks."""
+        return sum(slot.future in self._awaited for slot in self._running) if self._awaited else 0
+
+    def busy(self) -> int:
+        """Return how many jobs await no other task."""
+        return len(self._running) - self.waiting()
+
+    def open_to_any(self) -> int:
+        """Return how many jobs await limited tasks. Any task may borrow their slots, as the limit decides the order."""
+        if not self._limited or not self._awaited:
+            return 0
+        waits_by_job = [self._awaited[slot.future] for slot in self._running if slot.future in self._awaited]
+        return sum(
+            any(self._limited.intersection(task.required_capabilities) for task in waits.values())
+            for waits in waits_by_job
+        )
+
+    def borrowers(self, capabilities: Container[str], claimed_ahead: Container[str]) -> Iterator[Task]:
+        """Yield the tasks awaited in this process that a worker with `capabilities` could start, newest first."""
+        for waits in reversed([*self._awaited.values()]):
+            for task in waits.values():
+                is_available = task.state is TaskState.PENDING or task.id in claimed_ahead
+                if is_available and all(name in capabilities for name in task.required_capabilities):
+                    yield task
