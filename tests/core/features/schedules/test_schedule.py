@@ -10,8 +10,8 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from converge._features.schedules.timetable import Schedule, Timetable
 from converge.app import App
-from converge.app._schedule import Schedule, Timetable
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
