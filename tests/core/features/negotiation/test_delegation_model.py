@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 from attrs import define
+from converge.coordination.delegation import DelegationProtocol
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
-from converge.coordination._protocols import delegation_record
-from converge.coordination._protocols.delegation_record import DelegationRecord
-from converge.coordination.delegation import DelegationProtocol
+from converge._features.negotiation import delegation_record
+from converge._features.negotiation.delegation_record import DelegationRecord
 from converge.coordination.errors import DelegationRefused, UnknownDelegation
 from tests.core.coordination.conftest import ManualClock
 from tests.core.coordination.crashing import Crashed, CrashingStore
@@ -213,9 +213,9 @@ def the_last_link_alone(chain: Any, now: float) -> str | None:
 original_revoked, original_reason = DelegationRecord.revoked, delegation_record.inactive_reason
 
 MUTANTS: dict[str, tuple[str, Any]] = {
-    "anybody revokes": ("converge.coordination._protocols.delegation_record.DelegationRecord.revoked", anybody_revokes),
+    "anybody revokes": ("converge._features.negotiation.delegation_record.DelegationRecord.revoked", anybody_revokes),
     "a revocation does not cascade": ("converge.coordination.delegation.inactive_reason", the_last_link_alone),
-    "a scope may widen": ("converge.coordination._protocols.delegation_record.excess", lambda outer, inner: None),
+    "a scope may widen": ("converge._features.negotiation.delegation_record.excess", lambda outer, inner: None),
     "limits of others are allowed": ("converge.coordination.delegation.permits", lambda scope, action, amount: True),
 }
 
