@@ -7,9 +7,9 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from converge.coordination.delegation import Delegation, DelegationProtocol
 
 from converge._features.negotiation.delegation_record import MAX_DEPTH
+from converge.coordination.delegation import Delegation, DelegationProtocol
 from converge.coordination.errors import DelegationRefused, ForeignRecord, UnknownDelegation
 from converge.extensions.storage.memory import MemoryStore
 

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 from attrs import define
-from converge.coordination.delegation import DelegationProtocol
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
 from converge._features.negotiation import delegation_record
 from converge._features.negotiation.delegation_record import DelegationRecord
+from converge.coordination.delegation import DelegationProtocol
 from converge.coordination.errors import DelegationRefused, UnknownDelegation
 from tests.core.coordination.conftest import ManualClock
 from tests.core.coordination.crashing import Crashed, CrashingStore

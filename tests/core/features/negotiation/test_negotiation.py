@@ -6,10 +6,10 @@ import math
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from converge.coordination.negotiation import NegotiationProtocol, NegotiationSession, NegotiationState
 
 from converge._features.negotiation.session_record import MAX_HISTORY
 from converge.coordination.errors import ForeignRecord, NegotiationRefused, UnknownSession
+from converge.coordination.negotiation import NegotiationProtocol, NegotiationSession, NegotiationState
 from converge.core._store.format import FORMAT
 from converge.extensions.storage.memory import MemoryStore
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from converge.coordination.negotiation import NegotiationProtocol, NegotiationSession, NegotiationState
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from converge.coordination.errors import NegotiationRefused
+from converge.coordination.negotiation import NegotiationProtocol, NegotiationSession, NegotiationState
 from tests.core.coordination.conftest import ManualClock
 from tests.core.coordination.crashing import Crashed, CrashingStore
 from tests.thorough import THOROUGH, examples
