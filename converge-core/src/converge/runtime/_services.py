@@ -28,7 +28,7 @@ from converge.runtime._work.watch import keep_claims
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from converge.coordination.approvals import Approvals
+    from converge._features.approvals.approvals import Approvals
     from converge.coordination.task_manager import TaskChanges, TaskManager
     from converge.core.agent import Agent
     from converge.core.store import Notices

@@ -10,6 +10,7 @@ from converge.network.discovery import DiscoveryQuery
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from converge._features.approvals.gate import ApprovalGate
     from converge.coordination.ballots import BallotBox
     from converge.coordination.pool_manager import PoolManager
     from converge.coordination.task_manager import TaskManager
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
     from converge.network.discovery import AgentDescriptor
     from converge.network.network import AgentNetwork
     from converge.observability.metrics import MetricsCollector
-    from converge.runtime._agent.approvals import ApprovalGate
     from converge.runtime._agent.decisions import DecisionRunner
     from converge.runtime.node import Node
 

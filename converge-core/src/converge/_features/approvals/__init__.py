@@ -13,7 +13,7 @@ feature = Feature(
     records=[
         RecordKind(
             "approval:",
-            "converge.coordination._protocols.approval_record:ApprovalRecord",
+            "converge._features.approvals.record:ApprovalRecord",
             ended_at="ended_at",
             deadline="deadline",
             retention="approvals_sec",

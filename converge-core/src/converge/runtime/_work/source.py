@@ -18,11 +18,11 @@ from converge.runtime._work.view import MAX_TASKS_SHOWN, TaskView
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 
+    from converge._features.approvals.gate import ApprovalGate
     from converge.coordination.pool_manager import PoolManager
     from converge.coordination.task_manager import TaskManager
     from converge.core.agent import Agent, Outcome
     from converge.core.task import Task
-    from converge.runtime._agent.approvals import ApprovalGate
     from converge.runtime._agent.decisions import DecisionRunner
     from converge.runtime._work.ahead import Held
     from converge.runtime._work.slots import Slots

@@ -11,7 +11,7 @@ from uuid import uuid4
 
 from attrs import evolve
 
-from converge.coordination._protocols.approval_record import (
+from converge._features.approvals.record import (
     DECISIONS,
     ApprovalRecord,
     ApprovalState,
@@ -54,7 +54,7 @@ MAX_DECISION_BYTES = 262_144
 _PREFIX = "approval:"
 _OF_TASK = "task:"  # begins the agent id of a request that belongs to a step, whichever worker runs it
 _MAX_ABOUT = 200
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("converge.coordination.approvals")
 
 
 class Approvals:

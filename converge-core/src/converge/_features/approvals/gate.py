@@ -9,8 +9,8 @@ from uuid import uuid4
 
 from attrs import evolve
 
+from converge._features.approvals.approvals import DECISIONS, Approvals, ApprovalState, decision_from_plain
 from converge.coordination._calls import Call, Calls
-from converge.coordination.approvals import DECISIONS, Approvals, ApprovalState, decision_from_plain
 from converge.coordination.errors import ApprovalRefused
 from converge.core._user_code import describe
 from converge.core.agent import Outcome
@@ -31,12 +31,12 @@ from converge.policy.approval import ApprovalPolicy
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
-    from converge.coordination.approvals import ApprovalRecord
+    from converge._features.approvals.approvals import ApprovalRecord
     from converge.coordination.task_manager import TaskManager
     from converge.core.agent import Agent
 
 _ENDINGS = (ReportTask, FailTask, ReleaseTask)
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("converge.runtime._agent.approvals")
 
 
 class ApprovalGate:
