@@ -7,12 +7,12 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from converge.coordination.approvals import Approvals
 
 from converge._features.approvals.gate import ApprovalGate
 from converge.application._keys import members
 from converge.application.application import Application, limits_of, pool_limiters
 from converge.application.config import load_config
+from converge.coordination.approvals import Approvals
 from converge.coordination.pool_manager import PoolManager
 from converge.coordination.task_manager import TaskManager
 from converge.core.decisions import ClaimTask, Decision, InvokeTool, SendMessage, SubmitTask, Vote

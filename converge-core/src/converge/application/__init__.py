@@ -5,6 +5,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from converge.core._imports import on_first_use
+
 if TYPE_CHECKING:
     from converge.application._builder import RuntimeBuilder
     from converge.application._importing import import_object
@@ -26,22 +28,18 @@ __all__ = [
     "run",
 ]
 
-_HOMES = {
-    "NamedStore": "_store_names",
-    "RunCallbacks": "_launch",
-    "RunContext": "_services",
-    "RuntimeBuilder": "_builder",
-    "find_config": "_project",
-    "import_object": "_importing",
-    "named_store": "_store_names",
-    "reserve_identity": "_keys",
-    "run": "_launch",
-}
-
-if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> object:
-        """Import on first use: a program that only submits tasks does not load the runtime."""
-        if name not in _HOMES:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
+if not TYPE_CHECKING:  # a program that only submits tasks does not load the runtime
+    __getattr__ = on_first_use(
+        __name__,
+        {
+            "NamedStore": "converge.application._store_names",
+            "RunCallbacks": "converge.application._launch",
+            "RunContext": "converge.application._services",
+            "RuntimeBuilder": "converge.application._builder",
+            "find_config": "converge.application._project",
+            "import_object": "converge.application._importing",
+            "named_store": "converge.application._store_names",
+            "reserve_identity": "converge.application._keys",
+            "run": "converge.application._launch",
+        },
+    )

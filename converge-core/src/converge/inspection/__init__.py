@@ -5,6 +5,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from converge.core._imports import on_first_use
 from converge.core._task_text import current_user
 from converge.inspection._client_tasks import ClientTasks
 from converge.inspection._select import Selector, Status
@@ -34,10 +35,6 @@ __all__ = [
     "unreadable_records",
 ]
 
-if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> object:
-        """Import the record checks on first use: they load the class of every record."""
-        if name not in __all__:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module(f"{__name__}._record_check"), name)
+if not TYPE_CHECKING:  # the checks load the class of every record
+    _CHECKS = ("inherit_format", "repair_records", "unreadable_records")
+    __getattr__ = on_first_use(__name__, dict.fromkeys(_CHECKS, "converge.inspection._record_check"))

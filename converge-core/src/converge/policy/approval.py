@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterable, Mapping
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Final
 
 from attrs import Attribute, field, frozen
 
+from converge.core import decisions
 from converge.core.decisions import InvokeTool
 from converge.core.text import did_you_mean
 from converge.policy.errors import PolicyOptionError
@@ -18,6 +20,10 @@ __all__ = ["DEFAULT_TIMEOUT_SEC", "ApprovalPolicy"]
 
 DEFAULT_TIMEOUT_SEC = 86_400.0
 """How long a decision waits by default: a day."""
+
+_DECISIONS: Final[Mapping[str, type[Decision]]] = MappingProxyType(
+    {name: getattr(decisions, name) for name in decisions.__all__ if name != "Decision"}
+)
 
 
 def _names(value: object) -> frozenset[str]:

@@ -1,4 +1,4 @@
-"""The background services that the agents of one node share: one for tasks and one for approvals."""
+"""The background service for tasks that the agents of one node share."""
 
 from __future__ import annotations
 
@@ -28,7 +28,6 @@ from converge.runtime._work.watch import keep_claims
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from converge._features.approvals.approvals import Approvals
     from converge.coordination.task_manager import TaskChanges, TaskManager
     from converge.core.agent import Agent
     from converge.core.store import Notices
@@ -42,8 +41,6 @@ _FLOOD_WRITES = 200  # between two polls
 _FLOOD_SEC = 0.5  # between polls then, if workers here take part in it
 _LANE_CHECK_SEC = 0.125
 _MAX_PAUSE_SEC = 1.0  # between tries while the task store is down
-_APPROVAL_INTERVAL_SEC = 0.25  # how often the store is asked whether somebody has answered
-_MAX_APPROVAL_PAUSE_SEC = 5.0
 _SWEEP_INTERVAL_SEC = 60.0
 _FIRST_READING_SEC = 5.0
 _SWEEP_PAUSE_SEC = 0.05  # between steps while there is more to delete: the store is for the agents
@@ -398,47 +395,6 @@ class TaskService:
             streaks.pop(agent_id, None)
         when = self._loop.time() + min(max(pause, POLL_INTERVAL_SEC), _CLAIM_CHECK_SEC)
         self._due[agent_id] = min(when, self._due.get(agent_id, when))
-
-
-class ApprovalService:
-    """Wakes the agents whose decisions were approved, denied or not answered in time, from `open` to `close`."""
-
-    def __init__(self, approvals: Approvals, on_store: Callable[..., Awaitable[Any]]) -> None:
-        self._approvals, self._on_store = approvals, on_store
-        self._members: dict[str, Callable[[], None]] = {}
-        self._job: asyncio.Task[None] | None = None
-
-    def open(self) -> None:
-        """Start the background job."""
-        self._job = start_job(self._follow(), name="converge-approvals")
-
-    async def close(self) -> None:
-        """Cancel the background job and wait for it."""
-        if self._job is not None:
-            self._job.cancel()
-            await asyncio.wait({self._job})
-
-    def add(self, agent_id: str, wake: Callable[[], None]) -> None:
-        """Call `wake` on the event loop when the agent has something to do about an answer, until `remove`."""
-        self._members[agent_id] = wake
-
-    def remove(self, agent_id: str) -> None:
-        """Undo `add`; an unknown id is ignored."""
-        self._members.pop(agent_id, None)
-
-    async def _follow(self) -> None:
-        approvals, failures = self._approvals, 0
-        while True:
-            await asyncio.sleep(backoff(failures, _MAX_APPROVAL_PAUSE_SEC) if failures else _APPROVAL_INTERVAL_SEC)
-            try:
-                await self._on_store(approvals.poll)
-                for agent_id in sorted(approvals.due() & self._members.keys()):
-                    self._members[agent_id]()
-                failures = 0
-            except Exception:  # noqa: BLE001  # the store may be down; retry with backoff
-                failures += 1
-                if is_worth_logging(failures):
-                    _log.exception("following the approvals failed (%d in a row)", failures)
 
 
 async def _wait(event: asyncio.Event, seconds: float) -> bool:

@@ -10,7 +10,6 @@ from converge.network.discovery import DiscoveryQuery
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from converge._features.approvals.gate import ApprovalGate
     from converge.coordination.ballots import BallotBox
     from converge.coordination.pool_manager import PoolManager
     from converge.coordination.task_manager import TaskManager
@@ -21,6 +20,7 @@ if TYPE_CHECKING:
     from converge.network.network import AgentNetwork
     from converge.observability.metrics import MetricsCollector
     from converge.runtime._agent.decisions import DecisionRunner
+    from converge.runtime._agent.gate import Gate
     from converge.runtime.node import Node
 
 __all__ = ["AgentContext"]
@@ -42,7 +42,7 @@ class AgentContext:
     """Whether the runtime is about to stop: it lets running work end, and a durable task begins no more steps."""
 
     _seat_id: str | None = None
-    _gate: ApprovalGate | None = None
+    _gate: Gate | None = None
     _decisions: DecisionRunner | None = None
 
     def __init__(

@@ -8,6 +8,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
+
+from converge.coordination import approvals as module
 from converge.coordination.approvals import (
     MAX_DECISION_BYTES,
     ApprovalRecord,
@@ -15,8 +17,6 @@ from converge.coordination.approvals import (
     ApprovalState,
     decision_from_plain,
 )
-
-from converge.coordination import approvals as module
 from converge.coordination.errors import ApprovalRefused, ForeignRecord, UnknownApproval
 from converge.core.decisions import InvokeTool
 from converge.extensions.storage.memory import MemoryStore

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 from attrs import frozen
-from converge.coordination.approvals import Approvals, ApprovalState
 
+from converge.coordination.approvals import Approvals, ApprovalState
 from converge.coordination.task_manager import TaskManager
 from converge.core.agent import Outcome
 from converge.core.decisions import ClaimTask, Decision, InvokeTool, ReleaseTask, ReportTask, SendMessage, SubmitTask

@@ -12,10 +12,8 @@ from uuid import uuid4
 from attrs import evolve
 
 from converge._features.approvals.record import (
-    DECISIONS,
     ApprovalRecord,
     ApprovalState,
-    decision_from_plain,
     decision_to_plain,
 )
 from converge.coordination._protocols.checks import bounded, check_agent
@@ -31,18 +29,6 @@ if TYPE_CHECKING:
 
     from converge.core.decisions import Decision
     from converge.core.store import Change, Store
-
-__all__ = [
-    "DECISIONS",
-    "DEFAULT_APPROVAL_TIMEOUT_SEC",
-    "MAX_DECISION_BYTES",
-    "MAX_WAITING",
-    "ApprovalRecord",
-    "ApprovalState",
-    "Approvals",
-    "decision_from_plain",
-    "decision_to_plain",
-]
 
 DEFAULT_APPROVAL_TIMEOUT_SEC = 86_400.0
 """How long a decision waits for an answer: a day."""

@@ -9,7 +9,8 @@ from uuid import uuid4
 
 from attrs import evolve
 
-from converge._features.approvals.approvals import DECISIONS, Approvals, ApprovalState, decision_from_plain
+from converge._features.approvals.approvals import Approvals
+from converge._features.approvals.record import DECISIONS, ApprovalState, decision_from_plain, why_refused
 from converge.coordination._calls import Call, Calls
 from converge.coordination.errors import ApprovalRefused
 from converge.core._user_code import describe
@@ -31,7 +32,7 @@ from converge.policy.approval import ApprovalPolicy
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
-    from converge._features.approvals.approvals import ApprovalRecord
+    from converge._features.approvals.record import ApprovalRecord
     from converge.coordination.task_manager import TaskManager
     from converge.core.agent import Agent
 
@@ -275,10 +276,3 @@ def gate_of(
         approvals, policy = Approvals(tasks.store), ApprovalPolicy(())
     kinds = {kind.__name__: kind for kind in handlers or ()}
     return ApprovalGate(agent.id, approvals, policy, kinds, tasks, agent.needs_approval)
-
-
-def why_refused(record: ApprovalRecord) -> str:
-    """Explain a request that was denied or has expired."""
-    if record.standing is ApprovalState.EXPIRED:
-        return record.error or "it has expired"
-    return f"{record.decided_by} denied it" + (f": {record.reason}" if record.reason else "")

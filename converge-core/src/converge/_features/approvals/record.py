@@ -15,19 +15,18 @@ task as the fields that its submitter gives.
 from __future__ import annotations
 
 from enum import Enum
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from attrs import evolve, field, fields, frozen, has, validators
 
 from converge.coordination._protocols.checks import check_agent, is_time
 from converge.coordination.errors import ApprovalRefused
-from converge.core import decisions as _decisions
 from converge.core._store.updates import Stored
 from converge.core.message import Message
 from converge.core.plain import Plain, check_text, pack, unpack_own
 from converge.core.task import Task
 from converge.core.topic import Topic
+from converge.policy.approval import _DECISIONS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -195,9 +194,7 @@ class ApprovalRecord(Stored):
         return ApprovalRefused(f"approval {self.id!r}: {reason}", self.id)
 
 
-DECISIONS: Final[Mapping[str, type[Decision]]] = MappingProxyType(
-    {name: getattr(_decisions, name) for name in _decisions.__all__ if name != "Decision"}
-)
+DECISIONS: Final = _DECISIONS
 """The built-in decisions by the names of their classes."""
 
 _TASK_FIELDS = (
@@ -304,3 +301,10 @@ _READERS: dict[str, Callable[[Any], object]] = {
     "plain": lambda value: value,
     "task": _task,
 }
+
+
+def why_refused(record: ApprovalRecord) -> str:
+    """Explain a request that was denied or has expired."""
+    if record.standing is ApprovalState.EXPIRED:
+        return record.error or "it has expired"
+    return f"{record.decided_by} denied it" + (f": {record.reason}" if record.reason else "")

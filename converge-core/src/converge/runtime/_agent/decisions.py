@@ -25,8 +25,8 @@ from converge.runtime.executor import StandardExecutor
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
-    from converge._features.approvals.gate import ApprovalGate
     from converge.coordination.task_manager import TaskManager
+    from converge.runtime._agent.gate import Gate
     from converge.runtime._agent.reporter import Reporter
     from converge.runtime._agent.run_state import RunState
     from converge.runtime.executor import Executor
@@ -55,7 +55,7 @@ class DecisionRunner:
         *,
         executor: Executor,
         tasks: TaskManager | None,
-        gate: ApprovalGate | None,
+        gate: Gate | None,
         limits: DecisionLimits | None,
         run: RunState,
         reporter: Reporter,

@@ -18,12 +18,12 @@ from converge.runtime._work.view import MAX_TASKS_SHOWN, TaskView
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 
-    from converge._features.approvals.gate import ApprovalGate
     from converge.coordination.pool_manager import PoolManager
     from converge.coordination.task_manager import TaskManager
     from converge.core.agent import Agent, Outcome
     from converge.core.task import Task
     from converge.runtime._agent.decisions import DecisionRunner
+    from converge.runtime._agent.gate import Gate
     from converge.runtime._work.ahead import Held
     from converge.runtime._work.slots import Slots
     from converge.runtime.node import Node
@@ -56,7 +56,7 @@ class SourceParts(NamedTuple):
     pools: PoolManager | None
     view: TaskView
     decisions: DecisionRunner
-    gate: ApprovalGate | None
+    gate: Gate | None
     node: Node
     scheduler: Scheduler
     on_store: Callable[..., Awaitable[Any]]

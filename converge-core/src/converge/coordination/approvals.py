@@ -1,0 +1,30 @@
+"""Decisions that wait for the approval of a person, in any store."""
+
+from converge._features.approvals.approvals import (
+    DEFAULT_APPROVAL_TIMEOUT_SEC,
+    MAX_DECISION_BYTES,
+    MAX_WAITING,
+    Approvals,
+)
+from converge._features.approvals.record import (
+    DECISIONS,
+    ApprovalRecord,
+    ApprovalState,
+    decision_from_plain,
+    decision_to_plain,
+)
+from converge.core._deprecated import keep_old_names
+
+__all__ = [
+    "DECISIONS",
+    "DEFAULT_APPROVAL_TIMEOUT_SEC",
+    "MAX_DECISION_BYTES",
+    "MAX_WAITING",
+    "ApprovalRecord",
+    "ApprovalState",
+    "Approvals",
+    "decision_from_plain",
+    "decision_to_plain",
+]
+
+keep_old_names(__name__)
