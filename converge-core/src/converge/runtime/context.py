@@ -10,7 +10,7 @@ from converge.network.discovery import DiscoveryQuery
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from converge.coordination.ballots import BallotBox
+    from converge._features.polls.ballots import BallotBox
     from converge.coordination.pool_manager import PoolManager
     from converge.coordination.task_manager import TaskManager
     from converge.core.store import Store

@@ -11,7 +11,7 @@ from attrs import evolve
 
 from converge._features.approvals.approvals import Approvals
 from converge._features.approvals.record import DECISIONS, ApprovalState, decision_from_plain, why_refused
-from converge.coordination._calls import Call, Calls
+from converge._features.polls.calls import Call, Calls
 from converge.coordination.errors import ApprovalRefused
 from converge.core._user_code import describe
 from converge.core.agent import Outcome
@@ -129,7 +129,7 @@ class ApprovalGate:
             else (decision.auction_id, decision.amount)
         )
         if (call := calls.find(poll, agent_id)[1]) is None:
-            from converge.coordination._polls import has_ended  # few agents get here
+            from converge._features.polls.stored import has_ended  # few agents get here
 
             return Outcome(decision, "refused", error="it comes too late") if has_ended(calls.store, poll) else None
 

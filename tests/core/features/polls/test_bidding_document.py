@@ -6,14 +6,14 @@ import re
 from pathlib import Path
 
 import pytest
+from converge.coordination.bidding import AuctionType
 
 from converge._features.negotiation import delegation_record
 from converge._features.negotiation import session_record as negotiation_record
-from converge.coordination._protocols import auction_record
-from converge.coordination.bidding import AuctionType
+from converge._features.polls import auction_record
 from converge.coordination.negotiation import NegotiationState
 
-TEXT = (Path(__file__).parents[3] / "docs" / "auctions.md").read_text("utf-8")
+TEXT = (Path(__file__).parents[4] / "docs" / "auctions.md").read_text("utf-8")
 
 
 def test_the_code_on_the_page_runs_from_top_to_bottom(capsys: pytest.CaptureFixture[str]) -> None:

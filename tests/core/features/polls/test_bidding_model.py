@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from converge.coordination.bidding import AuctionType, BiddingProtocol
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -16,8 +17,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from converge.coordination._protocols.auction_record import AuctionRecord, AuctionRules
-from converge.coordination.bidding import AuctionType, BiddingProtocol
+from converge._features.polls.auction_record import AuctionRecord, AuctionRules
 from converge.coordination.errors import AuctionRefused
 from tests.core.coordination.conftest import ManualClock
 from tests.core.coordination.crashing import Crashed, CrashingStore
