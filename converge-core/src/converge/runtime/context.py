@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, ParamSpec, TypeVar
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from converge.network.discovery import DiscoveryQuery
 
@@ -109,3 +110,18 @@ class AgentContext:
         ids = list(task_ids)
         await self.node.tasks(tasks).waits.wait_for_all(ids, is_patient=False)
         return await self.run(tasks.get_tasks, ids)
+
+
+class _RuntimeContext(AgentContext):
+    """A context that makes its ballot box on first use, as most agents never vote."""
+
+    def __init__(self, *args: Any, votes_store: Any, **parts: Any) -> None:  # noqa: ANN401  # as an executor takes it
+        super().__init__(*args, **parts)
+        self._votes_store = votes_store
+        del self.ballots
+
+    @cached_property
+    def ballots(self) -> BallotBox | None:  # type: ignore[override]  # still an attribute that can be set
+        from converge._features.polls.ballots import BallotBox
+
+        return None if self._votes_store is None else BallotBox(self._votes_store)

@@ -11,7 +11,6 @@ import time
 from typing import TYPE_CHECKING
 
 from converge.coordination.bidding import AuctionType, BiddingProtocol
-
 from converge.coordination.errors import MoveRefused
 from converge.coordination.negotiation import NegotiationProtocol
 from converge.core.errors import VersionConflict

@@ -5,9 +5,9 @@ import threading
 from typing import TYPE_CHECKING
 
 import pytest
+
 from converge.coordination.ballots import BallotBox
 from converge.coordination.consensus import Consensus
-
 from converge.coordination.errors import ForeignRecord, VoteRefused
 
 if TYPE_CHECKING:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from attrs import define, field
-from converge.coordination.ballots import BallotBox, BallotResult, PoolBallots, recount
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, invariant, multiple, precondition, rule
 
+from converge.coordination.ballots import BallotBox, BallotResult, PoolBallots, recount
 from converge.coordination.errors import BallotOpen, VoteRefused
 from converge.coordination.pool_manager import PoolManager
 from converge.core.pool import Pool

@@ -6,10 +6,10 @@ import math
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from converge.coordination.bidding import AuctionType, BiddingProtocol, StoredAuctions
 
 from converge._features.polls import auction_record
 from converge._features.polls.auction_record import AuctionRecord, AuctionResult, Bid
+from converge.coordination.bidding import AuctionType, BiddingProtocol, StoredAuctions
 from converge.coordination.errors import AuctionExists, AuctionRefused, ForeignRecord, UnknownAuction
 from converge.core._store.format import FORMAT
 from converge.extensions.storage.memory import MemoryStore

@@ -6,11 +6,11 @@ import re
 from pathlib import Path
 
 import pytest
-from converge.coordination.bidding import AuctionType
 
 from converge._features.negotiation import delegation_record
 from converge._features.negotiation import session_record as negotiation_record
 from converge._features.polls import auction_record
+from converge.coordination.bidding import AuctionType
 from converge.coordination.negotiation import NegotiationState
 
 TEXT = (Path(__file__).parents[4] / "docs" / "auctions.md").read_text("utf-8")

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from converge.coordination.bidding import AuctionType, BiddingProtocol
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -18,6 +17,7 @@ from hypothesis.stateful import (
 )
 
 from converge._features.polls.auction_record import AuctionRecord, AuctionRules
+from converge.coordination.bidding import AuctionType, BiddingProtocol
 from converge.coordination.errors import AuctionRefused
 from tests.core.coordination.conftest import ManualClock
 from tests.core.coordination.crashing import Crashed, CrashingStore

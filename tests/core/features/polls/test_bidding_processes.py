@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import IO, Any
 
 import pytest
-from converge.coordination.bidding import AuctionType, BiddingProtocol
 
 from converge._features.polls.auction_record import AuctionRecord
+from converge.coordination.bidding import AuctionType, BiddingProtocol
 from converge.coordination.negotiation import NegotiationProtocol
 from converge.extensions.storage.sqlite import SQLiteStore
 

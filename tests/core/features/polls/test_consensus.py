@@ -5,9 +5,10 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from converge.coordination.consensus import Consensus
 from hypothesis import given
 from hypothesis import strategies as st
+
+from converge.coordination.consensus import Consensus
 
 options = st.sampled_from(["a", "b", "c", 1, ("x",)])
 ballots = st.lists(options, max_size=12)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import pytest
-from converge.coordination.contract_net import ContractNet, ContractState
 
+from converge.coordination.contract_net import ContractNet, ContractState
 from converge.coordination.errors import ContractRefused, ForeignRecord, InvalidTransition, UnknownTask
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import VersionConflict

@@ -4,8 +4,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 from attrs import evolve
-from converge.coordination.ballots import Ballot, BallotBox, BallotResult, PoolBallots, recount
 
+from converge.coordination.ballots import Ballot, BallotBox, BallotResult, PoolBallots, recount
 from converge.coordination.errors import (
     BallotError,
     BallotExists,

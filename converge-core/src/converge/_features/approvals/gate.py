@@ -5,13 +5,9 @@ from __future__ import annotations
 import logging
 import time
 from typing import TYPE_CHECKING, Any
-from uuid import uuid4
-
-from attrs import evolve
 
 from converge._features.approvals.approvals import Approvals
 from converge._features.approvals.record import DECISIONS, ApprovalState, decision_from_plain, why_refused
-from converge._features.polls.calls import Call, Calls
 from converge.coordination.errors import ApprovalRefused
 from converge.core._user_code import describe
 from converge.core.agent import Outcome
@@ -103,8 +99,11 @@ class ApprovalGate:
             error = "a signed message would expire while it waits for approval; send it unsigned"
             return Outcome(decision, "refused", error=error)
         try:
-            if isinstance(decision, Vote | SubmitBid) and (outcome := self._hold_answer(decision)) is not None:
-                return outcome
+            if isinstance(decision, Vote | SubmitBid):
+                from converge._features.polls.approving import hold_answer  # most agents never vote
+
+                if (outcome := hold_answer(self.approvals, self.policy, self.agent_id, decision)) is not None:
+                    return outcome
             task_id, attempt = self._attempt_of(name, decision)
             approval_id = self.approvals.ask(
                 self.agent_id,
@@ -118,38 +117,6 @@ class ApprovalGate:
             return Outcome(decision, "refused", error=f"it needs approval and cannot wait for it: {error}")
         if attempt is not None:
             self._attempts.add((task_id, attempt))
-        return Outcome(decision, "waiting", value=approval_id)
-
-    def _hold_answer(self, decision: Vote | SubmitBid) -> Outcome | None:
-        """Queue the answer to a call of a pool, if it is one. All keys of a name share one request, and its denial."""
-        calls, agent_id = Calls(self.approvals._records.store), self.agent_id
-        poll, answer = (
-            (decision.vote_id, decision.option)
-            if isinstance(decision, Vote)
-            else (decision.auction_id, decision.amount)
-        )
-        if (call := calls.find(poll, agent_id)[1]) is None:
-            from converge._features.polls.stored import has_ended  # few agents get here
-
-            return Outcome(decision, "refused", error="it comes too late") if has_ended(calls.store, poll) else None
-
-        def is_awaited(known: Call) -> bool:
-            return known.is_open and known.by in (None, agent_id)
-
-        record = self.approvals.get(call.approval) if call.approval is not None and is_awaited(call) else None
-        if record is not None and record.standing is ApprovalState.DENIED:
-            return Outcome(decision, "refused", error=why_refused(record))
-        if record is not None and (record.is_open or (record.agent_id != agent_id and record.approved_by)):
-            self.approvals._take_over(record.id, agent_id)
-            return Outcome(decision, "waiting", value=record.id)
-        approval_id = str(uuid4())  # stored in the call first, so that a crash leaves no request that nobody follows
-        noted = calls.change([call], lambda it: evolve(it, approval=approval_id) if is_awaited(it) else it)
-        if not noted or noted[0].approval != approval_id:
-            return Outcome(decision, "refused", error=f"its {call.kind} is no longer awaited from this key")
-        about = f"the {call.kind} {answer!r:.60} in pool {call.pool!r} on {call.question!r}"
-        self.approvals._ask(approval_id, agent_id, decision, about, self.policy.timeout_sec, needs=self.policy.needs)
-        if not calls.change([call], lambda it: it):  # a call that has ended meanwhile withdraws it there
-            self.approvals.withdraw(approval_id, f"its {call.kind} is no longer awaited")
         return Outcome(decision, "waiting", value=approval_id)
 
     def _attempt_of(self, name: str, decision: Decision) -> tuple[str | None, int | None]:

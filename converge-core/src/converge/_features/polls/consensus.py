@@ -9,8 +9,6 @@ from converge.policy._votes import leaders, strict_majority, tally
 if TYPE_CHECKING:
     from converge.policy._votes import Option, Votes
 
-__all__ = ["Consensus"]
-
 
 class Consensus:
     """Counts votes: a list of options, or a mapping agent id -> option, as `BallotBox.votes` returns it.
