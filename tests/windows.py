@@ -95,7 +95,7 @@ NEEDS = {
         storage_sqlite/test_sqlite_store.py::test_asking_for_changes_costs_microseconds
     """,
     "the packages that `make wine` does not install": """
-        core/app/test_kinds.py::test_the_stored_names_*
+        core/features/durable/test_kinds.py::test_the_stored_names_*
         core/test_deprecated.py::test_every_name_in_the_table_*
         core/test_public_names.py::test_all_is_*[converge.acp]
         core/test_public_names.py::test_all_is_*[converge.langgraph]

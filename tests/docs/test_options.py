@@ -6,9 +6,9 @@ import re
 
 import pytest
 
+from converge._features.durable.steps import Step
 from converge.app import App
 from converge.app._agents import AppAgent
-from converge.app._durable.steps import Step
 from converge.app._functions import TaskFunction, TaskOptions
 from converge.app._options import AgentOptions, CallOptions
 from tests.docs.reader import ROOT

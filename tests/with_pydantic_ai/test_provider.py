@@ -18,7 +18,7 @@ from converge.extensions import llm
 from converge.extensions.llm import Attachment, ChatMessage, LLMAgent, ToolCall
 from converge.pydantic_ai import PydanticAIProvider
 from converge.testing.llm import Answer, Failure
-from tests.core.app.test_durable import finish
+from tests.core.features.durable.test_durable import finish
 from tests.llm.providers.loopback import LoopbackVendor
 from tests.llm.providers.test_budgets import WAYS, calls_allowed
 

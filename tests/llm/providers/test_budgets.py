@@ -19,7 +19,7 @@ from converge.extensions.llm import (
     retrying,
 )
 from converge.testing.llm import Answer
-from tests.core.app.test_durable import finish
+from tests.core.features.durable.test_durable import finish
 from tests.llm.providers import in_a_process
 from tests.llm.providers.loopback import Raw
 from tests.llm.providers.test_stop_reasons import chunk, sse

@@ -30,7 +30,7 @@ from converge.extensions.llm import (
 from converge.extensions.llm._budgets.prices import url_of
 from converge.extensions.llm._guard.http import _warn_of_thread
 from converge.testing.llm import Answer, Failure
-from tests.core.app.test_durable import finish
+from tests.core.features.durable.test_durable import finish
 from tests.llm.providers.loopback import Cut, LoopbackVendor, Raw
 
 PLAIN = [{"role": "user", "content": "Hello"}]

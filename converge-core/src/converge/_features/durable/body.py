@@ -1,0 +1,111 @@
+"""What each branch of a durable body is doing."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+
+from converge._features.durable.branches import Branch
+from converge._features.durable.idleness import is_idle
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from converge._features.durable.identity import Call
+    from converge._features.durable.timers import Timers
+
+_T = TypeVar("_T")
+
+
+class Wait(NamedTuple):
+    """Why a branch waits, in words, and until which Unix time. The end of `subtask` wakes it."""
+
+    text: str
+    until: float = math.inf
+    subtask: str | None = None
+
+
+class Body:
+    """The asyncio tasks and the timers of one attempt. `owner` is the value of `current_replay` in them."""
+
+    def __init__(self, owner: object, timers: Timers, is_own_file: Callable[[str], bool]) -> None:
+        self.owner, self.timers, self._is_own_file = owner, timers, is_own_file
+        self.root = Branch()
+        self.branches: dict[asyncio.Task[Any], Branch] = {}
+        self.depth = 0
+        """How deeply branches have been nested."""
+        self.suspended: dict[asyncio.Task[Any], Wait | Call | None] = {}
+        """Those that only the journal can wake. A `Call` is at its barrier."""
+        self.working: set[asyncio.Task[Any]] = set()
+        self.awaiting: dict[asyncio.Task[Any], Call] = {}
+        """Those that want the outcome of a call which is not stored yet."""
+        self.looking: dict[Any, float] = {}
+        """Those in a wait, with the earliest Unix time at which it may have ended."""
+        self.readers: defaultdict[str, dict[asyncio.Task[Any], asyncio.Task[Any]]] = defaultdict(dict)
+        """By kind of call, what the waits await that learn of their end late. Cancelling that has one read again."""
+        self.changed = asyncio.Event()
+        self._starting: Branch | None = None
+
+    def branch(self) -> Branch:
+        """Return the present branch."""
+        if (task := this_task()) not in self.branches:  # it starts eagerly, or without the task factory
+            self.branches[task] = self._starting or Branch(self.root, "task")
+            task.add_done_callback(lambda _: self.branches.pop(task, None))
+        return self.branches[task]
+
+    def start(self, branch: Branch, start: Callable[[], asyncio.Task[_T]]) -> asyncio.Task[_T]:
+        """Return the task that `start` makes for a new branch."""
+        outer, self._starting, self.depth = self._starting, branch, max(self.depth, len(branch.kind))
+        try:
+            self.branches[task := start()] = branch
+        finally:
+            self._starting = outer
+        return task
+
+    def rename(self, branch: Branch, name: str) -> None:
+        """Give `branch` the name of a sibling, whose calls it makes: they were started in another order."""
+        if name and name.rpartition("/")[0] == branch.name.rpartition("/")[0] and branch is not self.root:
+            for other in self.branches.values():
+                if other.name == name:
+                    other.name = branch.name
+            branch.name = name
+
+    async def suspend(self, until: Awaitable[_T], why: Wait | Call | None = None) -> _T:
+        """Await something that only the journal can bring about."""
+        self.suspended[task := this_task()] = why
+        if why is not None:
+            self.changed.set()
+        try:
+            return await until
+        finally:
+            del self.suspended[task]
+
+    @property
+    def is_working(self) -> bool:
+        """Whether the effect of a call is under way."""
+        return not self.working <= self.suspended.keys()
+
+    def may_have_ended_before(self, due: float) -> bool:
+        """Return whether it is being read if a wait is over, and that wait may have ended before `due`."""
+        return any(at < due and not self._rests(task) for task, at in self.looking.items())
+
+    def _rests(self, task: asyncio.Task[Any]) -> bool:
+        readers = (each[task] for each in self.readers.values() if task in each)
+        return task in self.suspended and not any(each.done() or each.cancelling() for each in readers)
+
+    def waits_or_sleeps(self) -> bool:
+        """Return whether nothing but the journal and its timers can get the body further."""
+        return not self.is_working and is_idle(self.owner, self.branches, self.suspended, self._is_own_file)
+
+    def is_idle(self) -> bool:
+        """Return whether nothing but the journal can get the body further."""
+        return not self.timers.pending and self.waits_or_sleeps()
+
+
+def this_task() -> asyncio.Task[Any]:
+    """Return the running asyncio task."""
+    task = asyncio.current_task()
+    assert task is not None  # called from coroutines only
+    return task

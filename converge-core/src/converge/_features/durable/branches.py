@@ -1,0 +1,104 @@
+"""The branches of a durable body: the asyncio tasks that it starts, with names that a replay gives them again."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections import Counter
+from typing import TYPE_CHECKING, Any, cast
+
+from converge._features.durable.syntax import checksum
+from converge.app._replaying import current_replay
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine
+    from types import CoroutineType
+
+    from converge._features.durable.source import Stack
+
+
+class Branch:
+    """One asyncio task of a body. `stack` is where it was started, after `born` calls of the body had failed."""
+
+    def __init__(self, parent: Branch | None = None, function: str = "", stack: Stack = (), born: int = 0) -> None:
+        self.parent, self.stack, self.born = parent, stack, born
+        self.name: str = (
+            "" if parent is None else f"{parent.name}/{checksum(function) >> 12:x}.{parent.count(function)}"
+        )
+        self.kind: tuple[object, ...] = () if parent is None else (*parent.kind, (function, born))
+        """Equal for the branches of one fan-out."""
+        self.is_cleanup = False
+        self.has_made_calls = False
+        self.unfired: str | None = None
+        """The slot of a timeout that it has left in time, since it last made a recorded call."""
+        self.error: BaseException | None = None
+        """What it has ended with."""
+        self._counts: Counter[object] = Counter()
+
+    def count(self, what: object) -> int:
+        """Return how often `what` has happened in this branch, this time included."""
+        self._counts[what] += 1
+        return self._counts[what]
+
+    def is_in_line_with(self, name: str) -> bool:
+        """Return whether the branch `name` is this one, an ancestor or a descendant."""
+        return are_in_line(self.name, name)
+
+    def line(self) -> list[Branch]:
+        """Return this branch and its ancestors."""
+        return [self] if self.parent is None else [self, *self.parent.line()]
+
+
+class _Factory:
+    """A task factory that lets a replay start the asyncio tasks of its body."""
+
+    def __init__(self, inner: Any) -> None:  # noqa: ANN401  # the factory before it
+        self._inner = inner
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._inner, name)  # anyio recognises the eager factory by its attributes
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> asyncio.Task[Any]:  # noqa: ANN401  # as asyncio gives them
+        def start(coro: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+            if self._inner is None:
+                return asyncio.Task(coro, loop=loop, **options)
+            return cast("asyncio.Task[Any]", self._inner(loop, coro, **options))
+
+        context = options.get("context")
+        replay = current_replay.get() if context is None else context.get(current_replay)
+        if replay is None or replay.is_ending or not inspect.iscoroutine(coro):
+            return start(coro)
+        return replay.loop_events.start_branch(coro, start)
+
+
+def are_in_line(one: str, other: str) -> bool:
+    """Return whether two names are of the same branch, or of a branch and its ancestor."""
+    return f"{other}/".startswith(f"{one}/") or one.startswith(f"{other}/")
+
+
+def follow_branches(loop: asyncio.AbstractEventLoop) -> None:
+    """Have `loop` report the asyncio tasks that durable bodies start."""
+    if not isinstance(inner := loop.get_task_factory(), _Factory):
+        loop.set_task_factory(_Factory(inner))
+
+
+def is_call(coro: CoroutineType[Any, Any, Any]) -> bool:
+    """Return whether a branch does nothing but await a step, a subtask or a wait."""
+    module = "" if coro.cr_frame is None else coro.cr_frame.f_globals.get("__name__", "")
+    return bool(module.startswith("converge.")) or coro.__name__ == "_wrap_awaitable"
+
+
+def holding_end(coro: CoroutineType[Any, Any, Any], turn: Callable[[], Awaitable[object]]) -> Coroutine[Any, Any, Any]:
+    """Return a coroutine like `coro` that awaits `turn` before it returns or fails."""
+
+    async def held() -> object:
+        try:
+            result = await coro
+        except Exception:
+            await turn()
+            raise
+        await turn()
+        return result
+
+    held.__name__, held.__qualname__ = coro.__name__, coro.__qualname__
+    return held()

@@ -1,0 +1,69 @@
+"""What the cleanup of a cancelled task may do: it replays the journal, and cancels the body where that ends. No I/O."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from converge._features.durable.failures import causes_of
+from converge.app._protection import is_shielded
+from converge.coordination._journal import MARK
+
+if TYPE_CHECKING:
+    from converge._features.durable.branches import Branch
+    from converge._features.durable.identity import Call
+
+
+class Cleanup:
+    """Follows the calls of one attempt at the cleanup of the task `task_id`."""
+
+    def __init__(self, task_id: str) -> None:
+        self.done_mark = f"{MARK}cleaned:{task_id}"
+        self.has_cancelled = asyncio.Event()
+        self.reactions: set[str] = set()
+        """The calls that were made because of the cancel."""
+        self.interrupted: list[Call] = []
+        """The calls that the body awaited when it was cancelled."""
+        self.gap: str | None = None
+        """Why it may have left work for a person. It is the result of the cleanup, which `converge why` shows."""
+        self.blocks: Counter[str] = Counter()
+        """The blocks in which it has cancelled the body or made a call of the cleanup; see `Site.cleanups`."""
+        self._owed: set[str] = set()
+
+    def note_call(self, call: Call) -> None:
+        """Take note of a call, in the branch that makes it."""
+        if self.has_cancelled.is_set() and self.is_reacting(call.branch):
+            self.reactions.add(call.slot)
+        elif call.undoes or (call.site is not None and call.site.is_in_finally):  # a cancel must not cut these short
+            self._owed.add(call.slot)
+        if self.is_owed(call.slot):
+            self._enter(call)
+
+    def note_cancel(self, awaited: list[Call]) -> None:
+        """Take note that the body is cancelled now, while it awaits these calls."""
+        self.interrupted = awaited
+        for call in awaited:
+            self._enter(call)
+
+    def allows(self, call: Call) -> bool:
+        """Return whether `call` may take effect, although its task is cancelled."""
+        return call.kind != "restart" and self.is_owed(call.slot)
+
+    def is_owed(self, slot: str) -> bool:
+        """Return whether the call in `slot` is part of the cleanup."""
+        return slot in self.reactions or slot in self._owed
+
+    def is_reacting(self, branch: Branch) -> bool:
+        """Return whether the calling code, in `branch`, runs because of the cancel, or is shielded from it."""
+        return branch.is_cleanup or handles_cancel() or is_shielded()
+
+    def _enter(self, call: Call) -> None:
+        if call.site is not None:
+            self.blocks |= Counter(call.site.cleanups)
+
+
+def handles_cancel() -> bool:
+    """Return whether the caller is in an `except` or `finally` through which a cancellation passes."""
+    return any(isinstance(each, asyncio.CancelledError | GeneratorExit) for each in causes_of(sys.exception()))

@@ -1,0 +1,383 @@
+"""`Journal`: the public way to record what a durable task does."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
+
+from attrs import evolve
+
+from converge._features.durable.body import Wait
+from converge._features.durable.decisions import execute
+from converge._features.durable.defaults import forms_without_defaults
+from converge._features.durable.identity import Request
+from converge._features.durable.tries import Tries
+from converge.app._endings import GiveUp, Restart, Retry, details_of, reason_of, types_of
+from converge.app._handle import StepFailed
+from converge.app._options import seconds_of
+from converge.app._replaying import called_directly, current_replay
+from converge.app._worker import Worker
+from converge.core._typed_values import ValueType
+from converge.core.agent import Outcome
+from converge.core.decisions import InvokeTool, SendMessage, SubmitTask
+from converge.core.plain import Plain, check, check_text, pack, unpack_own
+from converge.core.task import TaskState
+from converge.core.tools import calling, current_call
+from converge.observability.logging import log_with_details
+from converge.runtime._work.origins import Origin, origin_of, with_origin
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine
+    from datetime import timedelta
+
+    from converge._features.durable.identity import Call
+    from converge._features.durable.replay import Replay
+    from converge._features.durable.sites import Site
+    from converge._features.durable.waits import Events
+    from converge.coordination._journal import Entry
+    from converge.core.decisions import Decision
+
+MAX_RESULT_BYTES = 8 * 2**20
+DEPTH_IN_PAGE = 4
+_MAX_ERROR_LENGTH = 10_000
+_ONE_TRY = Tries()
+_T = TypeVar("_T")
+_log = logging.getLogger("converge.app._durable.journal")
+
+
+class Journal:
+    """The recorded calls of the running durable task, from `current_journal()`.
+
+    A call is identified when its method is called, not when it is awaited: by its name, its arguments or `key`, and
+    how often those have occurred.
+    """
+
+    def __init__(self, replay: Replay) -> None:
+        self._replay = replay
+
+    def step(
+        self,
+        name: str,
+        arguments: dict[str, Plain],
+        body: Callable[[], Awaitable[Plain]],
+        *,
+        key: str | None = None,
+        approval: bool = False,
+    ) -> Coroutine[Any, Any, Plain]:
+        """Await `body()` and store its result, or return the stored one. Only a digest of `arguments` is kept.
+
+        With `approval`, or if `[approvals]` names `InvokeTool:<name>`, a person is asked first. Awaiting the step
+        raises `TaskFailed` if `body` raised or was not approved, in each attempt alike. `Retry` ends the attempt
+        as parking does, unless the caller has an `except` that names it.
+        """
+        check_text(name, "the name of a step")
+        check(arguments)
+        return self._identified(Request("step", name, arguments, key), body, approval)()
+
+    def _identified(
+        self, request: Request, body: Callable[[], Awaitable[Plain]], approval: bool, tries: Tries = _ONE_TRY
+    ) -> Callable[[], Coroutine[Any, Any, Plain]]:
+        call = self._replay.identify(request)
+        arguments: Any = request.arguments if call.earlier_arguments is None else call.earlier_arguments
+        decision, gate = InvokeTool(request.name, arguments), self._replay.attempt.context._gate
+        needs_approval = approval or (gate is not None and gate.needs(InvokeTool.__name__, decision))
+        return partial(self._step, call, body, decision if needs_approval else None, self._error_of, tries)
+
+    def approve(self, decision: Decision, *, key: str | None = None) -> Coroutine[Any, Any, Plain]:
+        """Ask a person once, wait without a worker, and return their name. Raises `TaskFailed` unless they approve."""
+        from converge._features.durable.waits import wait_for_approval  # the processes of functions import this module
+        from converge.policy.approval import ApprovalPolicy
+
+        replay, gate = self._replay, self._replay.attempt.context._gate
+        call = replay.identify(Request("approval", _name_of(decision), [key, _content_of(decision)]))
+        policy = ApprovalPolicy(()) if gate is None else gate.policy
+        return replay.result(call, partial(wait_for_approval, replay, call, decision, policy), self._error_of)
+
+    def execute(
+        self,
+        decision: Decision,
+        *,
+        key: str,
+        body: Callable[[bool], Awaitable[Plain]] | None = None,
+        approval: bool = False,
+    ) -> Coroutine[Any, Any, Outcome]:
+        """Execute a decision as the step `key`, under the executor, limits and approvals of the worker's runtime.
+
+        The value of the outcome is plain data. A denial is the outcome "refused". A submitted task becomes a subtask,
+        and its id, if random, is replaced by one that is the same in each attempt. With `approval`, a person is
+        asked even if no rule says so.
+
+        `body` stands in for the tool of an `InvokeTool`, and is told whether a person has approved the call. If it
+        raises or times out, this raises `TaskFailed` as `step` does, so that a retry of the task runs it again.
+        """
+        check_text(key, "the key of a decision")
+        if body is not None and not isinstance(decision, InvokeTool):
+            raise TypeError(f"a body stands in for a tool, so it needs an InvokeTool, not {type(decision).__name__}")
+        call = self._replay.identify(Request("step", _name_of(decision), None, key))
+        return self._execute(call, decision, body, approval)
+
+    async def load_session(self) -> Plain:
+        """Return what the earlier tasks of this task's session have saved; None for the first, or without a session."""
+        from converge.coordination._sessions import load_state  # as above
+
+        writer, task = self._replay.writer, self._replay.attempt.task
+        return await writer.on_store(load_state, writer.tasks, task) if "session" in task.constraints else None
+
+    async def save_session(self, state: Plain) -> None:
+        """Leave `state`, of up to 8 MiB, to the next task of the session, if there is a session. Safe to repeat."""
+        from converge.coordination._sessions import save_state  # as above
+
+        writer, task = self._replay.writer, self._replay.attempt.task
+        if "session" in task.constraints:
+            await writer.on_store(save_state, writer.tasks, task, _storable(state, "the state of its session"))
+
+    async def _execute(
+        self, call: Call, decision: Decision, tool: Callable[[bool], Awaitable[Plain]] | None, approval: bool
+    ) -> Outcome:
+        context = self._replay.attempt.context
+        if tool is not None and self._replay.entries.get(call.slot, {}).get("asks"):
+            approval = True  # a denial outlasts the rule that asked
+        asks = approval or (context._gate is not None and context._gate.needs(type(decision).__name__, decision))
+        asks = asks and not (context._decisions is not None and context._decisions.is_forbidden(decision))
+        body = partial(execute, self._replay, call, decision, tool and partial(tool, asks))
+        try:
+            outcome: Any = await self._step(call, body, decision if asks else None, self._error_of)
+        except StepFailed as failed:
+            if tool is not None and self._replay.has_ended(call):
+                raise
+            return Outcome(decision, "failed" if self._replay.has_ended(call) else "refused", error=failed.reason)
+        return Outcome(decision, outcome["status"], outcome["value"], outcome["error"])
+
+    async def _step(
+        self,
+        call: Call,
+        body: Callable[[], Awaitable[Plain]],
+        to_approve: Decision | None,
+        error_of: Callable[[Entry], Exception],
+        tries: Tries = _ONE_TRY,
+    ) -> Plain:
+        replay = self._replay
+        entry = replay.entries.get(call.slot, {})
+        if to_approve is not None and entry.get("asks"):
+            await self.approve(to_approve, key=call.slot)
+        elif to_approve is not None and not replay.has_ended(call):
+            await replay.admit(call)
+            replay.record(call, asks=True)
+            await self.approve(to_approve, key=call.slot)
+        return await replay.result(call, partial(self._perform, call, body, tries), error_of)
+
+    async def _perform(self, call: Call, body: Callable[[], Awaitable[Plain]], tries: Tries) -> Entry:
+        replay = self._replay
+        while True:
+            await replay.admit(call)
+            entry = replay.entries.get(call.slot, {})
+            if (failures := entry.get("tries", 0)) and (left := entry["until"] - time.time()) > 0:
+                await replay.wait(Wait(f"try {failures + 1} of {call.name}", entry["until"]), asyncio.sleep(left))
+                await replay.admit(call)
+            try:
+                return {"result": await self._try(call, body, tries)}
+            except Retry as retry:
+                if call.site is None or _is_caught(retry, call.site):
+                    raise
+                await replay.end_attempt(retry)
+            except Exception as error:
+                if replay.is_ending:  # it may be the step's answer to a deploy
+                    raise asyncio.CancelledError from error
+                is_final, pause = isinstance(error, GiveUp), tries.pause_after(error, failures + 1)
+                reason = f"{call.name} failed: {error if is_final else reason_of(error)}"[:_MAX_ERROR_LENGTH]
+                reason = reason.encode(errors="backslashreplace").decode()
+                again = "" if pause is None else f"; try {failures + 2} of {tries.retries + 1} in {pause:.3g} s"
+                log_with_details(
+                    _log, logging.WARNING, f"task {replay.attempt.task.id}: {reason}{again}", details_of(error)
+                )
+                if pause is None:
+                    cause, self._tracebacks[cause, reason] = origin_of(error)
+                    kind, types = type(error).__name__, types_of(error)
+                    return {"error": reason, "final": is_final, "state": kind, "types": types, "cause": cause}
+            replay.record(call, tries=failures + 1, until=time.time() + pause)
+            await replay.writer.flush()
+
+    async def _try(self, call: Call, body: Callable[[], Awaitable[Plain]], tries: Tries) -> Plain:
+        replay, outer = self._replay, current_call()
+        own_key = f"{outer.idempotency_key}:{call.slot}"
+        own = evolve(outer, tool=call.name, idempotency_key=own_key, once_key=replay.once_key(call))
+        with replay.working(), calling(own):
+            if call.slot not in replay.entries:  # first, so that a replay with other arguments is noticed
+                replay.record(call)
+            if not _may_overlap(replay, call):
+                replay.writer.push()
+                await replay.writer.flush()
+            replay.last_site = call.site
+            return cast("Plain", _storable(await tries.once(body)))
+
+    def _error_of(self, entry: Entry) -> Exception:
+        failed = StepFailed(self._replay.writer.id, TaskState.FAILED, entry["error"], entry.get("types", ()))
+        if "types" not in entry or (cause := entry.get("cause")) is None:  # a denial, or an earlier release
+            return failed
+        return with_origin(failed, Origin(cause, self._tracebacks.get((cause, entry["error"]), "")))
+
+    @cached_property
+    def _tracebacks(self) -> dict[tuple[str, str], str]:
+        """Those of the steps that have failed in this attempt, by cause and reason. The journal has only the cause."""
+        return {}
+
+    @cached_property
+    def _events(self) -> Events:
+        from converge._features.durable.waits import Events  # as above
+
+        return Events(self._replay)
+
+    async def _receive(self, call: Call, kind: ValueType, timeout: float | None) -> object:
+        take = partial(self._events.take, call, kind, timeout)
+        try:
+            return kind.from_plain(await self._replay.result(call, take, lambda entry: TimeoutError(entry["error"])))
+        except asyncio.CancelledError:
+            if not self._replay.is_ending:
+                self._events.put_back(call)
+            raise
+
+
+def current_journal() -> Journal:
+    """Return the journal of the running durable task. Raises `RuntimeError` elsewhere, and inside a step."""
+    replay = current_replay.get()
+    if replay is None and (name := called_directly.get()) is not None:
+        raise RuntimeError(
+            f"this needs the body of a durable task, and {name} was called directly; write `await {name}.submit(…)`, "
+            f"or in a test with the fixture converge_sandbox, `app.run({name}.submit(…))`"
+        )
+    if replay is None:
+        raise RuntimeError(
+            "this needs the body of a durable task, outside of its steps; write @app.task(durable=True), or set "
+            "`durable = True` on the Worker, and submit the task"
+        )
+    if not isinstance(replay.journal, Journal):
+        replay.journal = Journal(replay)
+    return replay.journal
+
+
+def recorded(name: str, about: Plain, effect: Callable[[], Awaitable[Plain]], value: object = None) -> Awaitable[Plain]:
+    """Make `effect` a step in the body of a durable task, whose replay must not repeat it. Elsewhere just call it.
+
+    If `about` is the plain form of `value`, a deploy may add fields with defaults to its class.
+    """
+    if current_replay.get() is None:
+        return effect()
+    check_text(name, "the name of a step")
+    check(arguments := {"about": about})
+    earlier = tuple if value is None else partial(forms_without_defaults, arguments, {"about": value}, {})
+    journal = current_journal()
+
+    async def once_stored() -> Plain:
+        await journal._replay.writer.flush()  # its caller has no key to give, so it must not overlap with its record
+        return await effect()
+
+    return journal._identified(Request("step", name, arguments, None, earlier), once_stored, False)()
+
+
+def sleep(name: str, duration: float | timedelta) -> Coroutine[Any, Any, object]:
+    """In a durable task, wait for `duration` (seconds or a timedelta) without a worker. Restarts do not extend it."""
+    from converge._features.durable.waits import wait_for_time  # as above
+
+    check_text(name, "the name of a sleep")
+    seconds, journal = seconds_of(duration, f"the duration of {name!r}"), current_journal()
+    call = journal._replay.identify(Request("sleep", name))
+    return journal._replay.result(call, partial(wait_for_time, journal._replay, call, seconds), journal._error_of)
+
+
+@overload
+def receive(name: str, kind: type[_T], *, timeout: float | timedelta | None = None) -> Coroutine[Any, Any, _T]: ...
+@overload
+def receive(name: str, kind: object = ..., *, timeout: float | timedelta | None = None) -> Coroutine[Any, Any, Any]: ...
+def receive(name: str, kind: object = object, *, timeout: float | timedelta | None = None) -> Coroutine[Any, Any, Any]:
+    """In a durable task, wait without a worker for the next event `name`, and return its value as a `kind`.
+
+    Events that were sent earlier are kept. One of another type is logged and skipped. Awaiting this raises
+    `TimeoutError` if none is sent within `timeout` (seconds or a timedelta). A `name` of over 200 characters raises
+    `ValueError` at once.
+    """
+    from converge.coordination._events import check_event_name  # as above
+
+    if name and type(name) is str:  # first, because its limit is the lower one
+        check_event_name(name)
+    check_text(name, "the name of an event")
+    seconds, journal = None if timeout is None else seconds_of(timeout, f"the timeout of {name!r}"), current_journal()
+    return journal._receive(journal._replay.identify(Request("event", name)), ValueType(kind), seconds)
+
+
+def changed(name: str) -> bool:
+    """In a durable task, return False where code from before the change `name` has already passed, and else True.
+
+    Write `if changed("service fee"): await charge_fee()` for new code that must not apply to the past. Each answer is
+    recorded. Keep the call for as long as tasks from before it may be replayed.
+    """
+    check_text(name, "the name of a change")
+    return current_journal()._replay.is_changed(name)
+
+
+def restart(*args: object, **kwargs: object) -> Coroutine[Any, Any, NoReturn]:
+    """Leave a durable function as `return` does, and run it again with these arguments and an empty journal.
+
+    The task keeps its id, handles, stream and the events that it has not received, and gets new `once_key`s and all its
+    retries. In a `Worker`, the keywords are the new inputs. Raises `TypeError` at once for an invalid argument.
+    """
+    replay = current_journal()._replay
+    agent = replay.attempt.agent
+    assert isinstance(agent, Worker)  # only a worker has a journal
+    if "session" in replay.attempt.task.constraints:
+        raise GiveUp("a task of a session cannot restart, as the next task would wait for it; submit another task")
+    inputs = _storable(agent._inputs_for(args, kwargs), "the arguments of its restart")
+    return _restart(replay, replay.identify(Request("restart", "restart")), inputs)
+
+
+async def _restart(replay: Replay, call: Call, inputs: dict[str, Plain]) -> NoReturn:
+    await replay.admit(call)
+    raise Restart(inputs)
+
+
+def _may_overlap(replay: Replay, call: Call) -> bool:
+    """Return whether a step may run while its beginning is stored, which halves its cost (benchmarks/durable.py).
+
+    Not after a race or a condition: if the record were lost, the replay could take the other path as well.
+    """
+    if replay.may_race or not replay.writer.has_just_written:
+        return False
+    site = call.site
+    return site is None or not site.is_chosen or (site is replay.last_site and not site.is_chosen_again)
+
+
+def _is_caught(error: Retry, site: Site) -> bool:
+    """Return whether a function that has led to a step has an `except` for this very kind of error."""
+    names = {each.__name__ for each in type(error).__mro__ if issubclass(each, Retry)}
+    return any(names & frame.function.caught for frame in site.stack)
+
+
+def _name_of(decision: Decision) -> str:
+    return decision.tool_name if isinstance(decision, InvokeTool) else type(decision).__name__
+
+
+def _content_of(decision: Decision) -> Plain:
+    """Return what an approval covers: all but the ids and times that each replay makes anew."""
+    from converge._features.approvals.record import decision_to_plain  # as above
+
+    if isinstance(decision, InvokeTool):
+        return decision.params
+    if isinstance(decision, SendMessage):
+        return [decision.message.recipient, [*map(str, decision.message.topics)], decision.message.payload]
+    if isinstance(decision, SubmitTask):
+        task = decision.task
+        return [task.objective, task.inputs, task.pool_id, [*task.required_capabilities]]
+    return decision_to_plain(decision)
+
+
+def _storable(value: object, what: str = "its result") -> Any:  # noqa: ANN401  # plain data
+    try:
+        check(value, depth=DEPTH_IN_PAGE)
+    except TypeError as error:
+        raise GiveUp(f"{what} cannot be stored: {error}") from None
+    if len(packed := pack(value)) > MAX_RESULT_BYTES:
+        limit = f"{what} has {len(packed):,} bytes, and the limit is {MAX_RESULT_BYTES // 2**20} MiB"
+        raise GiveUp(f"{limit}; store it elsewhere, and use its key")
+    return unpack_own(packed)

@@ -1,0 +1,427 @@
+"""The calls of one attempt at a durable body: which they are, when they may take effect, and what they return."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+
+from converge._features.durable.body import Body, Wait, this_task
+from converge._features.durable.changes import Changes
+from converge._features.durable.cleanup import Cleanup, handles_cancel
+from converge._features.durable.detours import Detours
+from converge._features.durable.facts import MADE, SEEN, Facts
+from converge._features.durable.failures import Failures
+from converge._features.durable.held import Held
+from converge._features.durable.identity import Call, Calls, Request
+from converge._features.durable.loop_events import LoopEvents
+from converge._features.durable.order import Order
+from converge._features.durable.sites import Site, Sites, site_of
+from converge._features.durable.timers import Timers
+from converge._features.durable.undos import Begun
+from converge.app._background import running_loop
+from converge.app._endings import GiveUp, Retry
+from converge.app._replaying import current_replay, outside_replay
+from converge.core._lineage import digest, once_key_of
+from converge.core.plain import Plain, copied
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine, Iterator
+
+    from converge._features.durable.branches import Branch
+    from converge._features.durable.source import Project, Stack
+    from converge._features.durable.writer import JournalWriter
+    from converge.coordination._journal import Entry
+    from converge.runtime._work.job import Attempt
+
+MAX_JOURNAL_BYTES = 256 * 2**20
+_T = TypeVar("_T")
+
+
+class Replay:
+    """Answers the calls of a body from the journal that `writer` has opened, and records the new ones.
+
+    Once its worker `is_draining`, it begins no more calls.
+    """
+
+    main: asyncio.Future[object]
+    """The body itself, once it has been started."""
+
+    def __init__(
+        self, attempt: Attempt, writer: JournalWriter, project: Project, is_draining: Callable[[], bool]
+    ) -> None:
+        self.attempt, self.writer, self.project, self.is_draining = attempt, writer, project, is_draining
+        self.entries, self.marks = writer.log.calls, writer.log.marks
+        self.journal: object = None
+        """The public face of this replay, once it is asked for."""
+        cancelled = attempt.task.constraints.get("cleans_up")
+        self.cleanup = None if cancelled is None else Cleanup(str(cancelled))
+        self.facts, self.sites, held = Facts({**self.entries, **self.marks}), Sites(self.marks), Held()
+        if self.cleanup is not None:
+            self.facts.drop_left_overs()
+        self._calls = Calls(self.entries, self.sites, self.facts)
+        self.failures = Failures(self.entries)
+        self.body = Body(self, Timers(lambda timer: self.order.time_out(timer)), project.owns)
+        self._detours = Detours(self.entries, self.facts, self._calls, self.sites, self.body, held)
+        self._detours.only_new = self._calls.is_cleanup = self.cleanup is not None
+        self._changes = Changes(self.marks, self.facts, self.body)
+        self.loop_events = LoopEvents(self)
+        is_same_code = partial(self.sites.is_of, project.version)
+        self.order = Order(self.facts, self.body, held, self._detours, is_same_code, self.loop_events.fire, self.fail)
+        self._loop, self._owner = asyncio.get_running_loop(), this_task()
+        self._places: dict[str, Entry] = {}  # of the calls that are not recorded yet
+        self.abandoned: list[asyncio.Event] = []
+        """For calls that the body cancelled last time."""
+        self.new_calls: set[str] = set()
+        """Begun in this attempt, and not ended."""
+        self.active_at = self._loop.time()
+        self.error: Exception | None = None
+        self.put_back: Retry | None = None
+        """What ends the attempt once no step runs."""
+        self.may_race = False
+        """Whether the path of the body may depend on what has ended first."""
+        self.last_site: Site | None = None
+        """That of the latest step to begin."""
+        self.is_closing = False
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the attempt is being wound up, so that a cancellation is no decision of the body."""
+        return self.is_closing or self._owner.cancelling() > 0
+
+    def fail(self, error: Exception) -> Exception:
+        """End the attempt with `error`, even if the body catches it, and return it."""
+        self.error, self.is_closing = self.error or error, True
+        self.body.changed.set()
+        return error
+
+    def close(self) -> None:
+        """Break the cycles, so that a parked task is freed at once, instead of by the next full garbage collection."""
+        self.body.owner = self.journal = None
+        self.body.branches.clear()
+        del self.loop_events
+        self.main, self.failures = self._loop.create_future(), Failures({})
+
+    # -- calls
+
+    def identify(self, request: Request) -> Call:
+        """Return the call that the present branch makes."""
+        self._check_caller(is_new_call=True)
+        if self.writer.log.size > MAX_JOURNAL_BYTES:
+            limit = f"the journal of a task can hold {MAX_JOURNAL_BYTES // 2**20} MiB"
+            raise self.fail(GiveUp(f"{limit}; store large results elsewhere, and return their keys"))
+        branch = self.body.branch()
+        try:
+            call = self._calls.identify(request, branch, self._site(branch))
+        except GiveUp as error:
+            raise self.fail(error) from None
+        self.failures.note_call(Begun(call, sys.exception(), request.parts()))
+        if self.cleanup is not None:
+            self.cleanup.note_call(call)
+            if self.cleanup.allows(call) and self._handles_added_failure():
+                self._detours.owed.add(call.slot)
+        entry = self.entries.get(call.slot)
+        if self.facts.is_ahead(call.slot, MADE):
+            assert entry is not None  # it has a fact
+            if entry.get("branch", branch.name) != branch.name and not branch.has_made_calls:
+                self.body.rename(branch, entry["branch"])
+            self.facts.recur(call.slot, MADE, branch.name)
+            branch.unfired = None
+            self.order.wake()
+        elif entry is None:
+            self._places[call.slot] = self._made_in(branch)
+            if call.has_effect and self._is_deployed(call) and self._changes.has_passed(branch):
+                self._places[call.slot]["inserted"] = True
+        elif not entry.get(MADE) or self.facts.has_moved(call.slot, MADE):
+            self.writer.note(call.slot, self._made_in(branch))
+        if entry is not None and entry.get("loose") and "ended_at" in entry and call.earlier_arguments is None:
+            self._tighten(call)
+        branch.has_made_calls, self.active_at = True, self._loop.time()
+        return call
+
+    def effect_id(self, kind: str, value: Plain) -> str:
+        """Return an id for an effect without a result, which its receiver applies once."""
+        self._check_caller(is_new_call=True)
+        if self.may_race:
+            self.writer.push()
+        return digest(self.writer.id, self._calls.next_slot(digest(kind, value)), *self._round())
+
+    def once_key(self, call: Call | None = None) -> str:
+        """Return the key for paying once in `call`, or in the body itself."""
+        key = once_key_of(self.attempt.task.id, self.attempt.task.constraints)
+        key = digest(key, *self._round()) if self._round() else key
+        return key if call is None else digest(key, call.slot)
+
+    def is_changed(self, name: str) -> bool:
+        """Return whether no earlier attempt has gone past the present point of this branch without asking."""
+        self._check_caller()
+        slot, answer = self._changes.answer(name, self.body.branch())
+        if slot not in self.marks:
+            self.writer.note(slot, {"is": answer})
+        return answer
+
+    async def admit(self, call: Call) -> None:
+        """Wait until a call without an outcome may take effect."""
+        body, added = self.body, self._detours.added
+        if self.facts.head is not None and call.slot not in self.new_calls and call.slot not in added:
+            await self.suspend(self.order.gate(call))
+        if (cleanup := self.cleanup) is not None and not cleanup.allows(call) and call.slot not in added:
+            await self.suspend(cleanup.has_cancelled.wait())
+            if call.kind == "restart" or not cleanup.is_reacting(body.branch()):
+                raise asyncio.CancelledError
+        entry = self.entries.get(call.slot)
+        while entry is None and self._calls.is_barred(call):
+            await self.suspend(self._calls.reached.wait(), call)
+        if entry is None and (refusal := self._detours.refusal_after_undo(call)) is not None:
+            self.fail(refusal)
+        if entry is not None and entry.get("cancelled"):
+            if "branch" not in entry or not entry.get(SEEN):  # probably it will be again, as by a timeout
+                self.abandoned.append(is_wanted := asyncio.Event())
+                body.changed.set()
+                await self.suspend(is_wanted.wait())
+            self.record(call, again=True)
+        if self.is_draining() or self.put_back is not None:
+            await self.suspend(self._loop.create_future())  # until the end of the attempt cancels it
+        self._check_caller()
+
+    def is_in_way_of_cleanup(self, call: Call) -> bool:
+        """Return whether this is a cleanup that has to finish `call`, which a deploy has added, to get any further."""
+        return self.cleanup is not None and call.slot in self._detours.added
+
+    def give_up_added_waits(self, until: float) -> bool:
+        """In a cleanup, stop waiting for what a deploy has added and may outlast `until`. Return whether any did."""
+        slots = {
+            call.slot
+            for task, call in self.body.awaiting.items()
+            if self.cleanup is not None and self.is_in_way_of_cleanup(call) and not self.cleanup.allows(call)
+            if not call.has_effect and isinstance(wait := self.body.suspended.get(task), Wait) and wait.until >= until
+        }
+        if slots:
+            self._detours.added -= slots
+            self.order.wake()
+        return bool(slots)
+
+    def record(self, call: Call, **fields: Plain) -> None:
+        """Add to the entry of `call`, in the background."""
+        if call.slot not in self.entries:
+            fields |= {"kind": call.kind, "name": call.name, "at": time.time(), "guarded": call.is_guarded}
+            fields |= self._places.pop(call.slot)
+            fields |= self._site_fields(call)
+            if call.undoes:
+                fields["undoes"] = True
+            if call.slot in self._detours.added:
+                fields["added"] = True
+            self.new_calls.add(call.slot)
+        elif "ended_at" in fields and self.entries[call.slot].get("loose") and call.earlier_arguments is None:
+            self._tighten(call)
+        if "ended_at" in fields or "cancelled" in fields:
+            self.new_calls.discard(call.slot)
+        self.writer.add(call.slot, fields)
+
+    def has_ended(self, call: Call) -> bool:
+        """Return whether the outcome of `call` is recorded."""
+        return "ended_at" in self.entries.get(call.slot, ())
+
+    def has_failed(self, slot: str) -> bool:
+        """Return whether the recorded outcome in `slot` is an error."""
+        return "error" in self.entries[slot]
+
+    async def result(
+        self,
+        call: Call,
+        perform: Callable[[], Awaitable[Entry]],
+        error_of: Callable[[Entry], Exception],
+        fetch: Callable[[Entry], Awaitable[None]] | None = None,
+    ) -> Plain:
+        """Return the result of `call`, or raise its error. If neither is recorded, `perform` returns one of them.
+
+        `fetch` completes the entry before its turn, as nothing may be awaited between that and the body.
+        """
+        self._check_caller()
+        try:
+            if self.has_ended(call) and not self.may_race:
+                await asyncio.sleep(0)  # a long replay leaves room for other tasks
+            entry = await self._outcome(call, perform, fetch)
+            if self.may_race or not self.order.try_turn(call.slot):
+                await self.suspend(self.order.turn(call.slot, self.entries[call.slot]))
+        except asyncio.CancelledError as cancelled:
+            if not self.is_ending and not self.has_ended(call):
+                self.note_cancelled(call)
+                self.failures.note_error(call.slot, self.body.branch(), cancelled)
+            raise
+        self._check_caller()
+        self.note_seen(call.slot, self.entries)
+        self.active_at = self._loop.time()
+        if "error" in entry:
+            self.failures.note_error(call.slot, self.body.branch(), error := error_of(entry))
+            raise error
+        return copied(entry.get("result"))
+
+    def note_cancelled(self, call: Call) -> None:
+        """Record that the body has cancelled a call, if that has begun."""
+        if call.slot in self.entries and not self.has_ended(call):
+            self.note_seen(call.slot, self.entries)
+            if not self.entries[call.slot].get("cancelled"):
+                self.record(call, cancelled=True)
+
+    async def end_attempt(self, retry: Retry) -> NoReturn:
+        """Put the task back once its other steps have ended. As for parking, its `finally` blocks start no steps."""
+        self.put_back, self.active_at = self.put_back or retry, self._loop.time()
+        self.body.changed.set()
+        await self.suspend(self._loop.create_future())
+        raise asyncio.CancelledError
+
+    async def wait(self, wait: Wait, until: Coroutine[Any, Any, _T]) -> _T:
+        """Await `until`, and let the task be parked meanwhile."""
+        self.active_at = self._loop.time()
+        return await self.suspend(asyncio.create_task(until, context=outside_replay()), wait)
+
+    async def wait_or_look(self, call: Call, wait: Wait, until: Coroutine[Any, Any, _T]) -> _T | None:
+        """Like `wait`, but return None when the caller has to read if `call` has ended, as another wait has."""
+        self.active_at, task, readers = self._loop.time(), this_task(), self.body.readers[call.kind]
+        reader = readers[task] = asyncio.create_task(until, context=outside_replay())
+        try:
+            await self.suspend(asyncio.wait([reader]), wait)
+        finally:
+            del readers[task]
+            reader.cancel()
+        return None if reader.cancelled() else reader.result()
+
+    async def suspend(self, until: Awaitable[_T], why: Wait | Call | None = None) -> _T:
+        """Await something that only the journal can bring about."""
+        self.order.wake()
+        return await self.body.suspend(until, why)
+
+    @contextmanager
+    def looking(self, call: Call, key: object) -> Iterator[None]:
+        """Enclose a wait for `call`. Unless the task `key` is suspended, no wait that may be later ends meanwhile."""
+        self.body.looking[key] = 0.0 if call.kind == "event" else self.entries.get(call.slot, {}).get("at", time.time())
+        try:
+            yield
+        finally:
+            del self.body.looking[key]
+            self.order.wake()
+
+    @contextmanager
+    def working(self) -> Iterator[None]:
+        """Enclose the effect of a call. Calls made within it are not recorded."""
+        self.body.working.add(task := this_task())
+        token = current_replay.set(None)
+        try:
+            yield
+        finally:
+            self.body.working.discard(task)
+            with suppress(ValueError):  # the event loop has ended
+                current_replay.reset(token)
+
+    def start(self, job: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+        """Run the beginning of a call beside the body. The attempt does not end before it."""
+        task = asyncio.Task(job, context=outside_replay())
+        self.body.working.add(task)
+        task.add_done_callback(self._job_ended)
+        return task
+
+    async def _outcome(
+        self, call: Call, perform: Callable[[], Awaitable[Entry]], fetch: Callable[[Entry], Awaitable[None]] | None
+    ) -> Entry:
+        body, task = self.body, this_task()
+        body.awaiting[task] = call
+        try:
+            with nullcontext() if call.kind == "step" else self.looking(call, task):
+                if not self.has_ended(call):
+                    waits = self.attempt.waits
+                    outcome = await perform()
+                    if "error" in outcome or (call.kind == "step" and self.attempt.waits != waits):
+                        await self._stop_if_lost()
+                    if "error" in outcome:
+                        outcome["by"] = self.attempt.task.id
+                    if not self.has_ended(call):
+                        self.record(call, **{"ended_at": (now := time.time()), "due": now, **outcome})
+                entry = {**self.entries[call.slot]}
+                if task in body.looking:
+                    body.looking[task] = entry.get("due", 0.0)
+                await self.writer.flush()
+                if fetch is not None:
+                    await fetch(entry)
+                return entry
+        finally:
+            del body.awaiting[task]
+
+    async def _stop_if_lost(self) -> None:
+        """A cancel or a release ends what the attempt waits for. The next one must not replay that as an outcome."""
+        if not await self.writer.holds_task():
+            await asyncio.Future()  # until its worker notices
+
+    def note_seen(self, slot: str, entries: dict[str, Entry], **more: Plain) -> None:
+        """Take note that the body sees the end of a call or mark among `entries`. If that is new, record it."""
+        if self.facts.is_ahead(slot, SEEN):
+            self.facts.recur(slot, SEEN)
+            self.order.wake()
+        elif not entries.get(slot, {}).get(SEEN) or self.facts.has_moved(slot, SEEN):
+            self.writer.note(slot, self.new_fact(SEEN) | more)
+
+    def new_fact(self, what: str) -> Entry:
+        """Return the fields for a fact that happens now."""
+        age = self.order.age
+        return {what: self.facts.new_place(), **({"age" if what == MADE else "seen_age": age} if age else {})}
+
+    def _handles_added_failure(self) -> bool:
+        """Return whether the caller handles the error of a call that a deploy has added."""
+        error = sys.exception()
+        causes = () if error is None else self.failures.escaped(error)
+        return any(self.entries[slot].get("added") and self.has_failed(slot) for slot in causes)
+
+    def _is_deployed(self, call: Call) -> bool:
+        """Return whether a deploy has edited the code of `call`, and recorded facts are still to come."""
+        return self.facts.head is not None and call.site is not None and self.sites.was_edited(call.site.stack)
+
+    def _made_in(self, branch: Branch) -> Entry:
+        """Return the fields for a call that is made now. Like a failure, a call in a handler names its task."""
+        fields = self.new_fact(MADE) | {"branch": branch.name}
+        return fields if sys.exception() is None else fields | {"by": self.attempt.task.id}
+
+    def _tighten(self, call: Call) -> None:
+        """Hold later replays to a call that a retry was free to replace, and has not. It is this code's call now."""
+        fields: Entry = {"loose": False, "accepted": False, "guarded": call.is_guarded}
+        self.writer.note(call.slot, fields | self._site_fields(call))
+
+    def _site_fields(self, call: Call) -> Entry:
+        """Note where `call` stands in the code, and return the fields by which its entry refers to that."""
+        if call.site is None:
+            return {}
+        for slot, mark in self.sites.describe(call.site):
+            self.writer.note(slot, mark)
+        return {"site": call.site.id}
+
+    def _round(self) -> list[Plain]:
+        return [self.writer.log.restarted["round"]] if self.writer.log.restarted else []
+
+    def _site(self, branch: Branch) -> Site | None:
+        stack, is_own = self.stack()
+        return site_of(self.project.version, (*branch.stack, *stack)) if is_own else None
+
+    def stack(self) -> tuple[Stack, bool]:
+        """Like `Project.stack`. If one of those functions may clean up, the store is told."""
+        stack, is_own = self.project.stack()
+        if self.cleanup is None and any(frame.function.may_clean_up for frame in stack):
+            self.writer.expect_cleanup()
+        return stack, is_own
+
+    def _job_ended(self, job: asyncio.Task[Any]) -> None:
+        self.body.working.discard(job)
+        if not job.cancelled() and isinstance(error := job.exception(), Exception):
+            self.fail(error)
+        if not self.body.working:
+            self.body.changed.set()
+
+    def _check_caller(self, *, is_new_call: bool = False) -> None:
+        if running_loop() is not self._loop:
+            raise RuntimeError("a durable task makes its calls on its event loop; run this thread inside an @app.step")
+        is_left_behind = self.main.done() and current_replay.get() is self
+        if self.is_ending or is_left_behind:  # a `finally` that runs because of a deploy must start nothing
+            if is_new_call and not self.main.done() and self.cleanup is None and handles_cancel():
+                self.writer.expect_cleanup()
+            raise asyncio.CancelledError

@@ -1,0 +1,146 @@
+"""`Step`: a function that runs in its caller, and whose result a durable task stores."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import functools
+import logging
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, cast
+
+from attrs import evolve
+
+from converge._features.durable.defaults import earlier_forms
+from converge._features.durable.identity import Request
+from converge._features.durable.journal import current_journal
+from converge._features.durable.tries import Tries
+from converge.app._endings import GiveUp, reason_of
+from converge.app._functions import TaskFunction
+from converge.app._replaying import current_replay
+from converge.app._typed_function import TypedFunction
+from converge.core._exact_form import plain_inputs
+from converge.core._user_code import call_in_thread
+from converge.core.decisions import InvokeTool
+from converge.core.plain import check_text
+from converge.core.tools import calling, current_call
+from converge.runtime._work.job import Attempt
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine
+    from datetime import timedelta
+
+    from converge.app._hooks import TaskHooks
+    from converge.core.plain import Plain
+
+P = ParamSpec("P")
+R_co = TypeVar("R_co", covariant=True)
+_log = logging.getLogger("converge.app._durable.steps")
+
+
+class Step(Generic[P, R_co]):
+    """A function made by `App.step`. Await its calls; a plain function runs in a thread.
+
+    Outside a durable task, and inside another step, it runs without being recorded.
+    """
+
+    def __init__(
+        self,
+        function: Callable[P, Any],
+        *,
+        approval: bool,
+        hooks: TaskHooks | None = None,
+        retries: int = 0,
+        backoff: float | timedelta = 1.0,
+        timeout: float | timedelta | None = None,
+        undoes: object = None,
+    ) -> None:
+        typed = TypedFunction(function)
+        functools.update_wrapper(self, typed.function)
+        self.name = typed.function.__name__
+        self._typed, self._approval = typed, approval
+        self._hooks = hooks
+        self._tries = Tries.of(self.name, retries, backoff, timeout)
+        self._undoes = None if undoes is None else self._names_of(undoes if isinstance(undoes, tuple) else (undoes,))
+        self._key: str | None = None
+        self._warned: set[str] = set()
+
+    def _names_of(self, undone: tuple[object, ...]) -> tuple[str, ...]:
+        functions = [each for each in undone if isinstance(each, Step | TaskFunction)]
+        if len(functions) < len(undone):
+            raise TypeError(f"{self.name}: undoes takes a step, a task function or a tuple of them, not {undone!r}")
+        for each in functions:
+            (each._typed if isinstance(each, Step) else each.typed).has_undo = True
+        return tuple(each.name for each in functions)
+
+    def options(self, *, key: str) -> Self:
+        """Return this step with a key, which identifies its calls within the task in place of their arguments."""
+        check_text(key, f"{self.name}: the key")
+        keyed = copy.copy(self)
+        keyed._key = key
+        return keyed
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R_co]:
+        """Call the step. Raises `TypeError` at once for an invalid argument; see `Journal.step` for the rest."""
+        inputs = self._typed.to_inputs(args, kwargs)
+        if current_replay.get() is None:
+            return self._restored(functools.partial(self._run_unrecorded, inputs))
+        plain = plain_inputs(inputs)
+        earlier = functools.partial(earlier_forms, self._typed, inputs)
+        named = plain if self._undoes or self._typed.has_undo else None
+        request = Request("step", self.name, plain, self._key, earlier, self._undoes, named)
+        run = functools.partial(self._run, inputs)
+        return self._restored(current_journal()._identified(request, run, self._approval, self._tries))
+
+    async def _restored(self, stored: Callable[[], Awaitable[Plain]]) -> R_co:
+        result = await stored()
+        try:
+            return cast("R_co", self._typed.from_result(result))
+        except TypeError as error:
+            raise GiveUp(
+                f"the stored result of {self.name} does not fit its return type: {error}; let the type accept it, or "
+                "rename the step to run it again"
+            ) from None
+
+    async def _run(self, inputs: dict[str, Plain]) -> Plain:
+        typed = self._typed
+        if typed.is_async:
+            return typed.to_result(await typed.call(inputs))
+        call = typed.call
+        if self._hooks is not None and Attempt.current() is not None:
+            call = functools.partial(self._hooks.call, call)
+        return typed.to_result(await call_in_thread(f"converge-{self.name}", call, inputs))
+
+    async def _run_unrecorded(self, inputs: dict[str, Plain]) -> Plain:
+        attempt = Attempt.current()
+        gate = None if attempt is None else attempt.context._gate
+        if self._approval or (gate is not None and gate.needs(InvokeTool.__name__, InvokeTool(self.name, inputs))):
+            raise GiveUp(f"{self.name} needs approval; call it from the body of a task with durable=True")
+        try:
+            outer = current_call()
+        except RuntimeError:
+            outer = None
+        if outer is None:
+            return await self._run_tries(inputs)
+        if outer.tool not in self._warned:
+            self._warned.add(outer.tool)
+            _log.warning("the step %s is not recorded, because %s is not a durable task", self.name, outer.tool)
+        with calling(
+            evolve(outer, tool=self.name, once_key=outer._next_key(self.name, self._key or plain_inputs(inputs)))
+        ):
+            return await self._run_tries(inputs)
+
+    async def _run_tries(self, inputs: dict[str, Plain]) -> Plain:
+        if self._tries == Tries():
+            return await self._run(inputs)
+        failures = 0
+        while True:
+            try:
+                return cast("Plain", await self._tries.once(functools.partial(self._run, inputs)))
+            except Exception as error:
+                if (pause := self._tries.pause_after(error, failures := failures + 1)) is None:
+                    raise
+                _log.warning("%s failed: %s; again in %.3g s", self.name, reason_of(error), pause)
+            await asyncio.sleep(pause)
+
+    def __repr__(self) -> str:
+        return f"<Step {self.name}>"

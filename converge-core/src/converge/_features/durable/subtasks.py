@@ -1,0 +1,198 @@
+"""The subtasks of a durable task. They outlive its attempts, and the next attempt attaches to them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Self, TypeVar
+from uuid import UUID
+
+from attrs import evolve
+
+from converge._features.durable.body import Wait
+from converge._features.durable.defaults import earlier_forms
+from converge._features.durable.identity import Request
+from converge._features.durable.journal import DEPTH_IN_PAGE
+from converge.app._endings import GiveUp
+from converge.app._handle import Handle, TaskFailed
+from converge.app._options import request_of
+from converge.app._protection import is_cleaning_up, is_shielded
+from converge.app._replaying import outside_replay
+from converge.coordination._journal import IF_CANCELLED
+from converge.core._exact_form import plain_inputs
+from converge.core._lineage import Parent, digest, parent_of
+from converge.core.plain import Plain, check, repack
+from converge.core.task import Task, TaskState
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from converge._features.durable.replay import Replay
+    from converge.app._client import Client
+    from converge.app._typed_function import TypedFunction
+    from converge.coordination._journal import Entry
+
+R_co = TypeVar("R_co", covariant=True)
+_MAX_COPIED_BYTES = 16_384  # a larger result is read from its task, which retention keeps
+
+
+class Subtask(Handle[R_co]):
+    """The handle of a task that a durable body submits. It is recorded before the task is stored."""
+
+    def __init__(
+        self, replay: Replay, client: Client, task: Task, convert: Callable[[Plain], R_co], typed: TypedFunction | None
+    ) -> None:
+        super().__init__(client, task, convert)
+        self._replay = replay
+        name, key = task.required_capabilities[0], task.idempotency_key
+        named = plain_inputs(task.inputs) if typed is not None and typed.has_undo else None
+        request = Request("task", name, request_of(task), key, partial(_earlier, task, typed), named=named)
+        call = self._call = replay.identify(request)
+        self._has_undo = named is not None and key is None
+        self._is_resumed = call.slot in replay.entries
+        if key is None:
+            task.id = str(UUID(digest(replay.writer.log.salt, call.slot)))
+            task.constraints["once_key"] = replay.once_key(call)
+        task.constraints["parent"] = [replay.attempt.task.id, None]
+        if is_cleaning_up() or is_shielded():
+            task.constraints["protected"] = True
+        self._is_protected = "protected" in task.constraints
+        self._may_differ = key is not None or call.earlier_arguments is not None  # from the task that is stored
+        self._is_unwanted = False  # its wait was cancelled before it was recorded
+        self._first_id = task.id
+        self._start = None if replay.has_ended(call) else replay.start(self._attach())
+
+    @property
+    def id(self) -> str:
+        """The id of the task, which is the same in each attempt of its parent."""
+        return self._first_id
+
+    async def stored(self) -> Self:
+        """Wait until the task is in the store, and return this handle."""
+        if self._start is not None and not self._start.done():
+            with self._replay.looking(self._call, object()) if self._is_resumed else nullcontext():
+                await self._replay.suspend(asyncio.wait([self._start]))
+        if self._replay.is_ending or (self._start is not None and self._start.cancelled()):
+            raise asyncio.CancelledError
+        return self
+
+    def cancel(self) -> None:
+        """Cancel the task, unless this is a `finally` that runs because the parent stops or is parked."""
+        if not self._replay.is_ending and self._start is not None:
+            self._replay.start(self._cancel())
+
+    async def _cancel(self) -> None:
+        await self.stored()
+        writer = self._replay.writer
+        await writer.flush()
+        await writer.on_store(writer.tasks.cancel_task, self._task.id, "its parent no longer needs it")
+
+    async def _attach(self) -> None:
+        replay, writer = self._replay, self._replay.writer
+        entry, constraints = replay.entries.get(self._call.slot), self._task.constraints
+        await self._client.locate()
+        if self._client.is_in_other_store():
+            own, other = writer.tasks.store, self._client.store
+            problem = f"belongs to an app on {other!r}, so it cannot be a subtask of a durable task in {own!r}"
+            raise GiveUp(f"{self._call.name} {problem}; submit it in a step")
+        if entry is None:
+            await replay.admit(self._call)
+            replay.record(self._call, task=self._task.id, **({"has_undo": True} if self._has_undo else {}))
+            if self._is_unwanted:
+                replay.note_cancelled(self._call)
+            await writer.flush()
+        elif replay.cleanup and not (replay.cleanup.allows(self._call) or replay.is_in_way_of_cleanup(self._call)):
+            return
+        elif entry.get("again") or entry["task"] != self._task.id or self._may_differ:
+            found = await writer.on_store(self._find, entry["task"], entry.get("again"))
+            if found is not None:
+                self._task = found
+                if found.idempotency_key is not None and not (self._is_protected or "detached" in constraints):
+                    await writer.on_store(writer.tasks._dependents.want, replay.attempt.task.id, found.id)
+            if entry.get("again"):
+                replay.record(self._call, task=self._task.id, again=False)
+            if found is not None or entry.get("stored"):
+                return
+        self._client.submit(self._task)  # does nothing if it exists
+        await self._client.stored(self._client.take_write(self._task))
+        if self._task.idempotency_key is not None:  # it may be another's task, which retention does not keep for us
+            replay.record(self._call, stored=True)
+
+    def _find(self, task_id: str, again: object) -> Task | None:
+        tasks = self._replay.writer.tasks
+        if again and (latest := tasks._tasks.latest_copy(task_id)) is not None:
+            task_id = latest.id
+            if latest.has_failed and not (latest.is_dead and again == IF_CANCELLED):
+                parent: Plain = [self._replay.attempt.task.id, None]
+                rules = {"parent": parent, "detached": bool(self._task.constraints.get("detached"))}
+                task_id = tasks.requeue(task_id, constraints=rules, by=self._replay.attempt.task.assigned_to)
+        return tasks.get_task(task_id)
+
+    async def _wait(self) -> R_co:
+        try:
+            result = await self._replay.result(self._call, self._outcome, self._error_of, self._fetch)
+        except asyncio.CancelledError:
+            self._is_unwanted = self._call.slot not in self._replay.entries
+            if not self._is_shared:
+                self.cancel()
+            raise
+        self._task.state = TaskState.COMPLETED
+        return self._convert(result)
+
+    async def _fetch(self, entry: Entry) -> None:
+        replay, writer = self._replay, self._replay.writer
+        if "result" not in entry and "error" not in entry:
+            if (ended := await writer.ended_task(entry["task"])) is None:
+                raise replay.fail(GiveUp(f"its subtask {entry['task']} was deleted; use `converge retry --fresh`"))
+            entry["result"] = ended[0]._stored_result()
+
+    async def _outcome(self) -> Entry:
+        replay, is_protected, self._is_unwanted = self._replay, is_shielded(), False
+        await self.stored()
+        await replay.admit(self._call)
+        is_in_the_way = self._is_resumed and replay.is_in_way_of_cleanup(self._call)
+        # With `again`, an earlier attempt cancelled it, and this one wants it.
+        if replay.entries[self._call.slot].get("again") or is_in_the_way:
+            await asyncio.create_task(self._attach(), context=outside_replay())
+        parent, dependents = Parent(replay.attempt.task.id, None), replay.writer.tasks._dependents
+        if is_protected and parent_of(self._task.constraints) == parent:
+            await replay.writer.on_store(dependents.protect, parent, self._task.id)
+        elif self._is_protected and not self._is_shared:  # an awaited task in `except` is a fallback, and no cleanup
+            await replay.writer.on_store(dependents.add, "abandon", [(parent.id, self._task.id)])
+        ended, due = await self._end()
+        if ended.state is TaskState.CANCELLED and is_in_the_way and parent_of(ended.constraints) != parent:
+            replay.record(self._call, again=True)  # the cleanup runs it as its own subtask
+            return await self._outcome()
+        return {"due": due} | self._outcome_of(ended)
+
+    async def _end(self) -> tuple[Task, float]:
+        """Return the task when it has ended, and the Unix time of that."""
+        replay, wait, may_have_ended = self._replay, Wait(self._call.name, subtask=self._task.id), self._is_resumed
+        while not may_have_ended or (found := await replay.writer.ended_task(self._task.id)) is None:
+            if (ended := await replay.wait_or_look(self._call, wait, self._client.wait(self._task, None))) is not None:
+                return ended, time.time()
+            may_have_ended = True
+        return found
+
+    def _outcome_of(self, ended: Task) -> Entry:
+        if ended.state is not TaskState.COMPLETED:
+            error = ended.error or f"the task was {ended.state.value}"
+            return {"error": error, "state": ended.state.value, "types": ended._error_types}
+        result = ended._stored_result()
+        try:
+            check(result, depth=DEPTH_IN_PAGE)
+        except TypeError:
+            return {}
+        is_copied = self._is_shared or len(repack(result)) <= _MAX_COPIED_BYTES
+        return {"result": result} if is_copied else {}
+
+    def _error_of(self, entry: Entry) -> Exception:
+        self._task.state = TaskState(entry["state"])
+        return TaskFailed(entry["task"], self._task.state, entry["error"], entry.get("types", ()))
+
+
+def _earlier(task: Task, typed: TypedFunction | None) -> Iterator[Plain]:
+    for inputs in () if typed is None else earlier_forms(typed, task.inputs):
+        yield request_of(evolve(task, inputs=inputs))

@@ -1,0 +1,155 @@
+"""The timers of a durable body, on any event loop. A timeout that fires is a fact, so its replay decides when."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextvars import Context, copy_context
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from converge.app._replaying import current_replay, outside_replay
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge._features.durable.branches import Branch
+    from converge._features.durable.replay import Replay
+
+    _Callback = Callable[..., object]
+
+_SETTERS = ("sleep", "asyncio.tasks", "asyncio.timeouts", "anyio.", "async_timeout")
+
+
+class Timeout(NamedTuple):
+    """A timer whose firing is a fact: a timeout, or an `asyncio.sleep` beside other branches or timers."""
+
+    slot: str
+    branch: Branch
+    statement: int
+    is_sleep: bool
+    can_fire_early: bool
+    is_new: bool
+    """Whether a deploy is known to have added it."""
+
+
+class Timer:
+    """Stands in for a `TimerHandle`. One without a `timeout` fires when it is due."""
+
+    def __init__(self, owner: Timers, seconds: float, run: Callable[[], object], timeout: Timeout | None) -> None:
+        self.timeout = timeout
+        self.is_due = False
+        self._owner, self._seconds = owner, seconds
+        self._run: Callable[[], object] | None = run
+        self._is_cancelled = False
+        self.start()
+
+    def start(self) -> None:
+        """Let its time run from now."""
+        self.is_due, self._owner.pending[self] = False, None
+        self._set(self._owner.loop.time() + self._seconds)
+
+    def hasten(self, seconds: float) -> None:
+        """Make it due earlier."""
+        if not self.is_due:
+            self._handle.cancel()
+            self._set(self._when - seconds)
+
+    def fire(self) -> None:
+        """Call its callback, unless that was done or it is cancelled."""
+        if (run := self._end()) is not None:
+            run()
+
+    def cancel(self) -> None:
+        """As that of a `TimerHandle`."""
+        self._is_cancelled = True
+        if self._end() is not None and self.timeout is not None and not self.timeout.is_sleep:
+            self.timeout.branch.unfired = self.timeout.slot
+
+    def cancelled(self) -> bool:
+        """As that of a `TimerHandle`."""
+        return self._is_cancelled
+
+    def when(self) -> float:
+        """As that of a `TimerHandle`."""
+        return self._when
+
+    def _set(self, when: float) -> None:
+        self._when = when
+        self._handle = self._owner.loop.call_at(when, self._on_due, context=outside_replay())
+
+    def _on_due(self) -> None:
+        self.is_due = True
+        if self.timeout is None or self._owner.on_timeout is None:
+            self.fire()
+        else:
+            self._owner.on_timeout(self)
+
+    def _end(self) -> Callable[[], object] | None:
+        run, self._run = self._run, None
+        self._owner.pending.pop(self, None)
+        self._handle.cancel()
+        return run
+
+
+class Timers:
+    """The timers of one attempt that have not fired, oldest first. `on_timeout` gets each timeout when it is due."""
+
+    def __init__(self, on_timeout: Callable[[Timer], None]) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.on_timeout: Callable[[Timer], None] | None = on_timeout
+        self.pending: dict[Timer, None] = {}
+
+    def timeouts(self) -> dict[Timer, Timeout]:
+        """Return the pending timers that are timeouts."""
+        return {each: each.timeout for each in self.pending if each.timeout is not None}
+
+    def skip(self, at_most: float) -> float:
+        """Move all timers until the next is due, if that takes no more than `at_most` seconds. Return how far."""
+        left = min((each.when() for each in self.pending if not each.is_due), default=0.0) - self.loop.time()
+        if not 0 < left <= at_most:
+            return 0.0
+        for each in [*self.pending]:
+            each.hasten(left)
+        return left
+
+    def close(self) -> None:
+        """From now on each timer fires when it is due."""
+        self.on_timeout = None
+        for each in [each for each in self.pending if each.is_due]:
+            each.fire()
+
+
+class _Hooks:
+    """Stands in for the two methods of an event loop that set timers."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._call_at, self._call_later, self._time = loop.call_at, loop.call_later, loop.time
+
+    def call_at(self, when: float, callback: _Callback, *args: object, context: Context | None = None) -> object:
+        if (replay := _replay_in(context)) is None:
+            return self._call_at(when, callback, *args, context=context)
+        return _start(replay, when - self._time(), partial((context or copy_context()).run, callback, *args))
+
+    def call_later(self, delay: float, callback: _Callback, *args: object, context: Context | None = None) -> object:
+        if (replay := _replay_in(context)) is None:
+            return self._call_later(delay, callback, *args, context=context)
+        return _start(replay, delay, partial((context or copy_context()).run, callback, *args))
+
+
+def follow_timers(loop: Any) -> None:  # noqa: ANN401  # its methods are replaced
+    """Have `loop` pass the timers of durable bodies to their replay."""
+    if not isinstance(getattr(loop.call_at, "__self__", None), _Hooks):
+        hooks = _Hooks(loop)
+        loop.call_at, loop.call_later = hooks.call_at, hooks.call_later
+
+
+def _replay_in(context: Context | None) -> Replay | None:
+    replay = current_replay.get() if context is None else context.get(current_replay)
+    return None if replay is None or replay.is_ending else replay
+
+
+def _start(replay: Replay, seconds: float, run: Callable[[], object]) -> Timer:
+    caller = sys._getframe(2)
+    setter = "sleep" if caller.f_code is asyncio.sleep.__code__ else str(caller.f_globals.get("__name__"))
+    return replay.loop_events.start_timer(seconds, run, setter if setter.startswith(_SETTERS) else None)

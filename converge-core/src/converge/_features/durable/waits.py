@@ -1,0 +1,133 @@
+"""What a durable task can wait for without a worker: a time, an event, a person. Each returns a call's outcome."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections import Counter
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+from uuid import UUID
+
+from converge._features.approvals.approvals import Approvals
+from converge._features.approvals.record import ApprovalState, why_refused
+from converge._features.durable.body import Wait
+from converge.coordination._events import read_event
+from converge.core._lineage import digest
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from converge._features.durable.identity import Call
+    from converge._features.durable.replay import Replay
+    from converge.coordination._journal import Entry
+    from converge.core._typed_values import ValueType
+    from converge.core.decisions import Decision
+    from converge.policy.approval import ApprovalPolicy
+
+_POLL_SEC, _MAX_POLL_SEC = 0.05, 1.0  # while other branches keep the task on its worker
+_APPROVAL_CHECK_SEC = 3_600.0  # in case that whoever answered died before waking the task
+_LAST_DATE = 2.5e11
+_log = logging.getLogger("converge.app._durable.waits")
+
+
+async def wait_for_time(replay: Replay, call: Call, seconds: float) -> Entry:
+    """Wait until `seconds` after the call was first made."""
+    until = await _begin(replay, call, seconds)
+    if (left := until - time.time()) > 0:
+        when = datetime.fromtimestamp(min(until, _LAST_DATE), UTC)
+        await replay.wait(Wait(f"the end of {call.name!r} at {when:%Y-%m-%d %H:%M:%S} UTC", until), asyncio.sleep(left))
+    return {"result": None, "due": until}
+
+
+class Events:
+    """Gives each event of a task to one `receive`, in order."""
+
+    def __init__(self, replay: Replay) -> None:
+        self._replay = replay
+        self._next = Counter(replay.writer.log.received())
+
+    async def take(self, call: Call, kind: ValueType, timeout: float | None) -> Entry:
+        """Wait for the next event that is of this `kind`. One that was sent in time counts, however late it is read."""
+        replay, name, writer = self._replay, call.name, self._replay.writer
+        until, skipped = await _begin(replay, call, timeout), ""
+
+        async def has_news() -> bool:
+            found = await writer.on_store(read_event, writer.tasks.store, writer.id, name, self._next[name])
+            return found is not None or time.time() >= until
+
+        while True:
+            index, is_late = self._next[name], time.time() >= until
+            found = await writer.on_store(read_event, writer.tasks.store, writer.id, name, index)
+            if index != self._next[name]:  # another branch has taken it
+                continue
+            if found is None and not is_late:
+                await replay.wait_or_look(call, Wait(f"the event {name!r}{skipped}", until), _poll(has_news))
+                continue
+            if found is None or found[1] > until:
+                return {"error": f"timed out after {timeout} s: no event {name!r} was sent{skipped}", "due": until}
+            self._next[name] += 1
+            value = kind.with_digits(found[0], found[2])
+            try:
+                kind.from_plain(value)
+            except TypeError as error:
+                skipped = f" (one was skipped: {error})"
+                _log.warning("task %s skips an event %r; send it again: %s", replay.attempt.task.id, name, error)
+            else:
+                return {"result": value, "index": index, "due": found[1]}
+
+    def put_back(self, call: Call) -> None:
+        """Leave the event of a call to the next one, because the body cancelled it just as the event came."""
+        if self._replay.entries.get(call.slot, {}).get("index") == self._next[call.name] - 1:
+            self._next[call.name] -= 1
+            self._replay.record(call, again=True, cancelled=True, index=None, result=None)
+
+
+async def wait_for_approval(replay: Replay, call: Call, decision: Decision, policy: ApprovalPolicy) -> Entry:
+    """Ask once, and wait for the answer."""
+    await replay.admit(call)
+    writer, task_id = replay.writer, replay.attempt.task.id
+    approvals, approval_id = Approvals(writer.tasks.store), str(UUID(digest(writer.log.salt, task_id, call.slot)))
+    if replay.entries.get(call.slot, {}).get("approval") != approval_id:
+        replay.record(call, approval=approval_id)
+        await writer.flush()
+
+    def ask() -> None:
+        approvals._ask_for_step(approval_id, task_id, decision, policy.timeout_sec, policy.needs)
+        writer.tasks._dependents.add("withdraw", [(task_id, approval_id)])
+
+    async def is_answered() -> bool:
+        return not (await writer.on_store(approvals._take_answer, approval_id)).is_open
+
+    try:
+        await writer.on_store(ask)
+    except (TypeError, ValueError) as error:
+        return {"error": f"{call.name} needs approval and cannot wait for it: {error}", "final": True}
+    while (record := await writer.on_store(approvals._take_answer, approval_id)).is_open:
+        until = min(record.expires_at, time.time() + _APPROVAL_CHECK_SEC)
+        await replay.wait_or_look(call, Wait(f"approval of {call.name}", until), _poll(is_answered))
+    due = record.decided_at or min(record.expires_at, time.time())
+    if record.standing is ApprovalState.DONE:
+        return {"result": record.decided_by, "due": due}
+    return {"error": f"{call.name} was not approved: {why_refused(record)}", "final": True, "due": due}
+
+
+async def _begin(replay: Replay, call: Call, seconds: float | None) -> float:
+    """Record a wait, and return the Unix time at which it is over."""
+    await replay.admit(call)
+    entry = replay.entries.get(call.slot)
+    if entry is None or (entry.get("until") is None and seconds is not None):
+        replay.record(call, until=None if seconds is None else time.time() + seconds)
+        await replay.writer.flush()
+    return replay.entries[call.slot].get("until") or math.inf
+
+
+async def _poll(is_over: Callable[[], Awaitable[bool]]) -> None:
+    pause = _POLL_SEC
+    while True:
+        await asyncio.sleep(pause)
+        if await is_over():
+            return
+        pause = min(1.5 * pause, _MAX_POLL_SEC)

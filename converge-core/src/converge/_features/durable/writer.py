@@ -1,0 +1,203 @@
+"""Writing the journal of one attempt: what its branches record at the same time shares a page."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import time
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar, cast
+
+from converge.app._replaying import outside_replay
+from converge.app._writes import outlast_outage
+from converge.coordination._journal import MARK, Entry, JournalLog
+from converge.coordination._tasks.record import TaskRecord
+from converge.coordination.errors import ClaimLost
+from converge.core._lineage import journal_id
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+    from converge.runtime._work.job import Attempt
+
+_JUST_SEC = 0.02
+_MAX_NOTES = 1_000
+_READ_AT_ONCE = 200
+_CLEANUP = MARK + "cleanup:"
+_T = TypeVar("_T")
+_log = logging.getLogger("converge.app._durable.writer")
+
+
+class JournalWriter:
+    """Appends to the journal of `attempt` in the background."""
+
+    def __init__(self, attempt: Attempt, kind: str | None) -> None:
+        assert attempt.context.tasks is not None  # it has given the task
+        self.tasks, self._task = attempt.context.tasks, attempt.task
+        self.id = journal_id(self._task.id, self._task.constraints)
+        self.log = JournalLog(self.tasks.store, self.id)
+        self.on_error: Callable[[Exception], object] = _log.debug
+        """Called when it can never write again."""
+        self._call = attempt.context.node.caller(self.tasks)
+        self._page: list[tuple[str, Entry]] = []
+        self._writes: list[asyncio.Task[None]] = []  # the one that runs, and the one that collects `_page`
+        self._to_read: tuple[set[str], asyncio.Task[dict[str, tuple[Task, float]]]] | None = None
+        self._flushing: list[asyncio.Future[None]] = []  # for the last of them; awaiting its task would take longer
+        self._is_collecting = self._is_closed = False
+        self._error: Exception | None = None
+        self._written_at = -math.inf
+        self._may_have_crashed = self._task.attempt > 1
+        self._unstored_kind = kind
+
+    @property
+    def has_just_written(self) -> bool:
+        """Whether a write has just shown that the store is up and that this attempt is not replaced."""
+        return asyncio.get_running_loop().time() - self._written_at < _JUST_SEC
+
+    async def open(self) -> None:
+        """Read what earlier attempts have recorded, and shut them out."""
+        if self._task.attempt > 1 or self.id != self._task.id:
+            known = self.tasks._tasks.last_known(self._task.id)
+            was_parked = known is not None and [each.event for each in known[0].events()[-2:]] == ["waiting", "claimed"]
+            await self.on_store(partial(self.log.fence, self._task.id, self._task.attempt, is_alone=was_parked))
+
+    async def on_store(self, call: Callable[..., _T], *args: object) -> _T:
+        """Make a repeatable call of the store, waiting out an outage: the body must not take that for a result."""
+        return cast("_T", await outlast_outage(self._task.id, lambda: self._call(call, *args)))
+
+    async def holds_task(self) -> bool:
+        """Read whether this attempt still holds its task."""
+        found = await self.on_store(self.tasks._tasks.read_many, [self._task.id])
+        return any(record.is_assigned and record.attempt == self._task.attempt for record, _ in found.values())
+
+    async def ended_task(self, task_id: str) -> tuple[Task, float] | None:
+        """Return a task and the Unix time of its end, if it has ended. Branches that ask together share one read."""
+        if self._to_read is None:
+            self._to_read = (
+                (task_ids := set[str]()),
+                asyncio.create_task(self._read_ended(task_ids), context=outside_replay()),
+            )
+        task_ids, reading = self._to_read
+        task_ids.add(task_id)
+        return (await asyncio.shield(reading)).get(task_id)
+
+    async def _read_ended(self, task_ids: set[str]) -> dict[str, tuple[Task, float]]:
+        def read() -> dict[str, tuple[Task, float]]:
+            records = (record for record, _ in self.tasks._tasks.read_each([*task_ids], _READ_AT_ONCE))
+            return {each.id: (each.to_task(), each.ended_at) for each in records if not each.is_open}
+
+        await asyncio.sleep(0)
+        self._to_read = None
+        return await self.on_store(read)
+
+    def add(self, slot: str, fields: Entry) -> None:
+        """Record fields of a call or a mark. They are in `log` at once, and stored after `flush`."""
+        self.note(slot, fields)
+        self.push()
+
+    def note(self, slot: str, fields: Entry) -> None:
+        """Like `add`, without a write of its own: the fields are stored no later than whatever is added next."""
+        self.log.merge([(slot, fields)])
+        self._page.append((slot, fields))
+        if len(self._page) >= _MAX_NOTES:
+            self.push()
+
+    def push(self) -> None:
+        """Begin to store what was noted."""
+        if self._page and not self._is_collecting and not self._is_closed:
+            self._is_collecting, self._flushing = True, []
+            self._writes.append(asyncio.Task(self._write(self._flushing), context=outside_replay()))  # never eager
+
+    def expect_cleanup(self) -> None:
+        """Have the store submit a cleanup if the task is cancelled. That is stored before the next page."""
+        if (slot := f"{_CLEANUP}{self._task.id}") not in self.log.marks:
+            self._written_at = -math.inf  # so that the next step waits for it
+            self.add(slot, {})
+
+    async def restart(self, inputs: dict[str, Plain]) -> None:
+        """After `close`, replace the journal by one that is empty, and has these inputs."""
+        task, log = self._task, self.log
+        await self._prepare([])
+        restarted = {"round": log.restarted.get("round", 0) + 1, "inputs": inputs, "at": time.time()}
+        restarted["events"] = log.received(only_seen=True)
+        if self._error or not await self.on_store(log.restart, task.id, task.attempt, restarted, os.urandom(8).hex()):
+            raise self._error or self._replaced()
+        await self.on_store(log.drop_old_pages)
+        await self.on_store(self.tasks._change, task.id, TaskRecord.restart, task.assigned_to, task.attempt)
+
+    async def flush(self) -> None:
+        """Wait until all that was added is stored. Raises `CancelledError` if it never will be."""
+        if self._writes and self._is_closed:
+            raise asyncio.CancelledError
+        if self._writes:
+            self._flushing.append(stored := self._writes[-1].get_loop().create_future())
+            await stored
+        if self._error is not None:
+            raise asyncio.CancelledError
+
+    async def close(self, timeout: float | None) -> None:
+        """Store what is left, for at most `timeout` seconds."""
+        try:
+            if self._writes:
+                await asyncio.wait(self._writes, timeout=timeout)
+        finally:
+            for write in self._writes:
+                write.cancel()
+            self.on_error, self._is_closed = _log.debug, True  # nobody is left to tell
+
+    async def _write(self, flushing: list[asyncio.Future[None]]) -> None:
+        try:
+            if self._writes[0] is not asyncio.current_task():
+                await self._writes[0]
+            page, self._page, self._is_collecting = self._page, [], False
+            if self._error is None:
+                await self._append(page)
+        except Exception as error:  # noqa: BLE001  # it ends the attempt
+            self._error = error
+            self.on_error(error)
+        except asyncio.CancelledError:
+            for each in flushing:
+                each.cancel()
+            raise
+        del self._writes[0]
+        for each in flushing:
+            if not each.done():
+                each.set_result(None)
+
+    async def _prepare(self, page: list[tuple[str, Entry]]) -> None:
+        if any(slot.startswith(_CLEANUP) for slot, _ in page):
+            await self.on_store(self.tasks._dependents.add, "clean", [(self._task.id, self._task.id)])
+        if self._unstored_kind is not None:  # first, so that no crash leaves a journal to another kind of worker
+            await self.on_store(self._store_kind, self._unstored_kind)
+            self._unstored_kind = None
+
+    def _replaced(self) -> ClaimLost:
+        return ClaimLost(f"attempt {self._task.attempt} of task {self._task.id} has been replaced", self._task.id)
+
+    async def _append(self, page: list[tuple[str, Entry]]) -> None:
+        await self._prepare(page)
+        task, began_at = self._task, asyncio.get_running_loop().time()
+        if not await self.on_store(self.log.append, task.id, task.attempt, page):
+            raise self._replaced()
+        self._written_at = began_at
+        if self._may_have_crashed and any("ended_at" in fields for _, fields in page):
+            self._may_have_crashed = False
+            await self.on_store(self._forgive_crashes)
+
+    def _store_kind(self, kind: str) -> None:
+        task = self._task
+        known = self.tasks._tasks.last_known(task.id)
+        if known is None or known[0].journal_kind != kind:
+            self.tasks._change(task.id, TaskRecord.begin_journal, task.assigned_to, task.attempt, kind)
+
+    def _forgive_crashes(self) -> None:
+        task = self._task
+        known = self.tasks._tasks.last_known(task.id)
+        if known is None or known[0].lost_attempts > 0:
+            with suppress(ClaimLost):
+                self.tasks._change(task.id, TaskRecord.resume, task.assigned_to, task.attempt)
