@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-import inspect
 from collections import Counter
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from converge._features.durable.syntax import checksum
-from converge.app._replaying import current_replay
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -49,37 +46,9 @@ class Branch:
         return [self] if self.parent is None else [self, *self.parent.line()]
 
 
-class _Factory:
-    """A task factory that lets a replay start the asyncio tasks of its body."""
-
-    def __init__(self, inner: Any) -> None:  # noqa: ANN401  # the factory before it
-        self._inner = inner
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._inner, name)  # anyio recognises the eager factory by its attributes
-
-    def __call__(self, loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> asyncio.Task[Any]:  # noqa: ANN401  # as asyncio gives them
-        def start(coro: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-            if self._inner is None:
-                return asyncio.Task(coro, loop=loop, **options)
-            return cast("asyncio.Task[Any]", self._inner(loop, coro, **options))
-
-        context = options.get("context")
-        replay = current_replay.get() if context is None else context.get(current_replay)
-        if replay is None or replay.is_ending or not inspect.iscoroutine(coro):
-            return start(coro)
-        return replay.loop_events.start_branch(coro, start)
-
-
 def are_in_line(one: str, other: str) -> bool:
     """Return whether two names are of the same branch, or of a branch and its ancestor."""
     return f"{other}/".startswith(f"{one}/") or one.startswith(f"{other}/")
-
-
-def follow_branches(loop: asyncio.AbstractEventLoop) -> None:
-    """Have `loop` report the asyncio tasks that durable bodies start."""
-    if not isinstance(inner := loop.get_task_factory(), _Factory):
-        loop.set_task_factory(_Factory(inner))
 
 
 def is_call(coro: CoroutineType[Any, Any, Any]) -> bool:

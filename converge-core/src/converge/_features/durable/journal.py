@@ -12,14 +12,12 @@ from attrs import evolve
 
 from converge._features.durable.body import Wait
 from converge._features.durable.decisions import execute
-from converge._features.durable.defaults import forms_without_defaults
 from converge._features.durable.identity import Request
 from converge._features.durable.tries import Tries
 from converge.app._endings import GiveUp, Restart, Retry, details_of, reason_of, types_of
 from converge.app._handle import StepFailed
 from converge.app._options import seconds_of
 from converge.app._replaying import called_directly, current_replay
-from converge.app._worker import Worker
 from converge.core._typed_values import ValueType
 from converge.core.agent import Outcome
 from converge.core.decisions import InvokeTool, SendMessage, SubmitTask
@@ -37,6 +35,7 @@ if TYPE_CHECKING:
     from converge._features.durable.replay import Replay
     from converge._features.durable.sites import Site
     from converge._features.durable.waits import Events
+    from converge.app._worker import Worker
     from converge.coordination._journal import Entry
     from converge.core.decisions import Decision
 
@@ -242,7 +241,7 @@ class Journal:
 
 def current_journal() -> Journal:
     """Return the journal of the running durable task. Raises `RuntimeError` elsewhere, and inside a step."""
-    replay = current_replay.get()
+    replay = cast("Replay | None", current_replay.get())
     if replay is None and (name := called_directly.get()) is not None:
         raise RuntimeError(
             f"this needs the body of a durable task, and {name} was called directly; write `await {name}.submit(…)`, "
@@ -256,25 +255,6 @@ def current_journal() -> Journal:
     if not isinstance(replay.journal, Journal):
         replay.journal = Journal(replay)
     return replay.journal
-
-
-def recorded(name: str, about: Plain, effect: Callable[[], Awaitable[Plain]], value: object = None) -> Awaitable[Plain]:
-    """Make `effect` a step in the body of a durable task, whose replay must not repeat it. Elsewhere just call it.
-
-    If `about` is the plain form of `value`, a deploy may add fields with defaults to its class.
-    """
-    if current_replay.get() is None:
-        return effect()
-    check_text(name, "the name of a step")
-    check(arguments := {"about": about})
-    earlier = tuple if value is None else partial(forms_without_defaults, arguments, {"about": value}, {})
-    journal = current_journal()
-
-    async def once_stored() -> Plain:
-        await journal._replay.writer.flush()  # its caller has no key to give, so it must not overlap with its record
-        return await effect()
-
-    return journal._identified(Request("step", name, arguments, None, earlier), once_stored, False)()
 
 
 def sleep(name: str, duration: float | timedelta) -> Coroutine[Any, Any, object]:
@@ -324,8 +304,7 @@ def restart(*args: object, **kwargs: object) -> Coroutine[Any, Any, NoReturn]:
     retries. In a `Worker`, the keywords are the new inputs. Raises `TypeError` at once for an invalid argument.
     """
     replay = current_journal()._replay
-    agent = replay.attempt.agent
-    assert isinstance(agent, Worker)  # only a worker has a journal
+    agent = cast("Worker", replay.attempt.agent)  # only a worker has a journal
     if "session" in replay.attempt.task.constraints:
         raise GiveUp("a task of a session cannot restart, as the next task would wait for it; submit another task")
     inputs = _storable(agent._inputs_for(args, kwargs), "the arguments of its restart")

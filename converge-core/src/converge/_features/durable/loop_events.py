@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from converge._features.durable.branches import Branch, holding_end, is_call
 from converge._features.durable.facts import SEEN
@@ -12,7 +13,7 @@ from converge._features.durable.failures import end_of
 from converge._features.durable.idleness import error_of
 from converge._features.durable.order import CANCEL
 from converge._features.durable.timers import Timeout, Timer
-from converge.app._replaying import outside_replay
+from converge.app._replaying import current_replay, outside_replay
 from converge.coordination._journal import MARK
 
 if TYPE_CHECKING:
@@ -110,3 +111,31 @@ class LoopEvents:
         if replay.cleanup is not None:
             fact["in_cleanup"] = True
         replay.writer.note(slot, fact | {"kind": "end", "branch": branch.name})
+
+
+class _Factory:
+    """A task factory that lets a replay start the asyncio tasks of its body."""
+
+    def __init__(self, inner: Any) -> None:  # noqa: ANN401  # the factory before it
+        self._inner = inner
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._inner, name)  # anyio recognises the eager factory by its attributes
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> asyncio.Task[Any]:  # noqa: ANN401  # as asyncio gives them
+        def start(coro: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+            if self._inner is None:
+                return asyncio.Task(coro, loop=loop, **options)
+            return cast("asyncio.Task[Any]", self._inner(loop, coro, **options))
+
+        context = options.get("context")
+        replay = cast("Replay | None", current_replay.get() if context is None else context.get(current_replay))
+        if replay is None or replay.is_ending or not inspect.iscoroutine(coro):
+            return start(coro)
+        return replay.loop_events.start_branch(coro, start)
+
+
+def follow_branches(loop: asyncio.AbstractEventLoop) -> None:
+    """Have `loop` report the asyncio tasks that durable bodies start."""
+    if not isinstance(inner := loop.get_task_factory(), _Factory):
+        loop.set_task_factory(_Factory(inner))

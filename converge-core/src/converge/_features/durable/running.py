@@ -13,13 +13,14 @@ from typing import TYPE_CHECKING, Literal
 from attrs import evolve
 
 from converge._features.durable.body import Wait, this_task
-from converge._features.durable.branches import follow_branches
 from converge._features.durable.facts import MADE, SEEN
 from converge._features.durable.identity import Call, divergence
 from converge._features.durable.idleness import branches_of
+from converge._features.durable.loop_events import follow_branches
 from converge._features.durable.order import CANCEL
 from converge._features.durable.reach import added_obstacles, missed_blocks, missed_place, unreached_effects
-from converge._features.durable.replay import Replay
+from converge._features.durable.recording import Recording
+from converge._features.durable.source import project_of
 from converge._features.durable.timers import follow_timers
 from converge._features.durable.undos import is_done
 from converge._features.durable.writer import JournalWriter
@@ -35,7 +36,7 @@ from converge.core.tools import calling, current_call
 from converge.runtime._work.origins import origin_of, with_origin
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Awaitable, Callable, Mapping
 
     from converge._features.durable.cleanup import Cleanup
     from converge._features.durable.source import Project
@@ -55,13 +56,27 @@ _NOT_RUN = "so no later `finally` or `except` has run"
 _log = logging.getLogger("converge.app._durable.running")
 
 
+class Runner:
+    """Runs the attempts of one durable worker. It reads the project of `code` now, as a deploy may replace its files."""
+
+    def __init__(self, code: Callable[..., object]) -> None:
+        self._project = project_of(code)
+
+    def start(self, attempt: Attempt, work: Callable[[Task], object], kind: str | None) -> Awaitable[object]:
+        """Return the result of `work` in `attempt`; see `Run`."""
+        context = attempt.context
+        run = Run(attempt, self._project, lambda: context.is_draining, kind)
+        attempt.slot.only_waits = run.only_waits
+        return call_user_code(run.run, work)
+
+
 class Run:
     """Runs a body against the journal of `attempt`. Use it once, on the event loop of the worker.
 
     Once its worker `is_draining`, it begins no more calls. Before it records one, it keeps the task for `kind`.
     """
 
-    _replay: Replay
+    _replay: Recording
 
     def __init__(self, attempt: Attempt, project: Project, is_draining: Callable[[], bool], kind: str | None) -> None:
         self._attempt, self._project, self._is_draining = attempt, project, is_draining
@@ -78,7 +93,7 @@ class Run:
                 await self._begin_after(undone)
             elif undone["is_complete"]:  # a cleanup would undo it all again, under new keys
                 return None
-        replay = self._replay = Replay(self._attempt, writer, self._project, self._is_draining)
+        replay = self._replay = Recording(self._attempt, writer, self._project, self._is_draining)
         writer.on_error, self._has_begun = replay.fail, True
         if replay.cleanup is not None and (done := writer.log.marks.get(replay.cleanup.done_mark)) is not None:
             return done.get("gap")

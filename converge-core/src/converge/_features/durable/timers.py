@@ -6,7 +6,7 @@ import asyncio
 import sys
 from contextvars import Context, copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from converge.app._replaying import current_replay, outside_replay
 
@@ -145,7 +145,7 @@ def follow_timers(loop: Any) -> None:  # noqa: ANN401  # its methods are replace
 
 
 def _replay_in(context: Context | None) -> Replay | None:
-    replay = current_replay.get() if context is None else context.get(current_replay)
+    replay = cast("Replay | None", current_replay.get() if context is None else context.get(current_replay))
     return None if replay is None or replay.is_ending else replay
 
 

@@ -1,0 +1,52 @@
+"""The calls that the client, agents and topics of an app make in a durable body."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from converge._features.durable.defaults import earlier_forms, forms_without_defaults
+from converge._features.durable.identity import Request
+from converge._features.durable.journal import current_journal
+from converge._features.durable.replay import Replay
+from converge._features.durable.subtasks import Subtask
+from converge.core._exact_form import plain_inputs
+from converge.core.plain import Plain, check, check_text
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from converge.app._client import Client
+    from converge.app._typed_function import TypedFunction
+    from converge.core.task import Task
+
+_R = TypeVar("_R")
+
+
+class Recording(Replay):
+    """A replay with the methods of `converge.app._replaying.Replay`, which describes them."""
+
+    def start_subtask(
+        self, client: Client, task: Task, convert: Callable[[Plain], _R], typed: TypedFunction | None
+    ) -> Subtask[_R]:
+        return Subtask(self, client, task, convert, typed)
+
+    def record_effect(
+        self, name: str, about: Plain, effect: Callable[[], Awaitable[Plain]], value: object
+    ) -> Awaitable[Plain]:
+        check_text(name, "the name of a step")
+        check(arguments := {"about": about})
+        earlier = tuple if value is None else partial(forms_without_defaults, arguments, {"about": value}, {})
+
+        async def once_stored() -> Plain:
+            await self.writer.flush()  # its caller has no key to give, so it must not overlap with its record
+            return await effect()
+
+        return current_journal()._identified(Request("step", name, arguments, None, earlier), once_stored, False)()
+
+    def identify_question(
+        self, name: str, typed: TypedFunction, inputs: dict[str, Plain], key: str | None
+    ) -> Callable[[Callable[[], Awaitable[Plain]], Callable[[dict[str, Any]], Exception]], Awaitable[Plain]]:
+        call = self.identify(Request("step", name, plain_inputs(inputs), key, partial(earlier_forms, typed, inputs)))
+        journal = current_journal()
+        return lambda ask, error_of: journal._step(call, ask, None, error_of)
