@@ -10,5 +10,5 @@ Hooks: records.
 from converge.plugins import Feature, RecordKind
 
 feature = Feature(
-    records=[RecordKind("topic-subscription:", "converge.coordination._subscriptions:Subscription.from_record")]
+    records=[RecordKind("topic-subscription:", "converge._features.topics.subscriptions:Subscription.from_record")]
 )

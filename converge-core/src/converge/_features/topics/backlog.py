@@ -12,12 +12,12 @@ from converge.network.nodes import NodeDirectory
 from converge.network.transport._inheritance import close_mailbox, unread_in
 
 if TYPE_CHECKING:
-    from converge.coordination._subscriptions import Subscription
+    from converge._features.topics.subscriptions import Subscription
     from converge.coordination.task_manager import TaskManager
     from converge.runtime.context import AgentContext
 
 _LOOK_SEC = 5.0
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("converge.app._backlog")
 
 
 async def follow_backlog(context: AgentContext, subscription: Subscription, origin: str) -> None:

@@ -7,11 +7,11 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeVar, overload
 
+from converge._features.topics.subscriptions import Subscription, subscriptions_in
 from converge.app._callables import Callee
 from converge.app._functions import TaskFunction
 from converge.app._replaying import current_replay, recorded
 from converge.application._registry import Registered
-from converge.coordination._subscriptions import Subscription, subscriptions_in
 from converge.coordination.errors import TaskConflict
 from converge.core._exact_form import plain_part
 from converge.core._typed_values import ValueType
@@ -45,7 +45,7 @@ _TWICE = (
     "each event is handled on each machine. To handle it once, write subscribe(each='deployment'); "
     "to keep this without a warning, each='machine'"
 )
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("converge.app._topics")
 
 
 class _Decorator(Protocol[_E]):
@@ -161,7 +161,7 @@ class _Tasks(Registered):
         return worker
 
     async def _subscribe(self, context: AgentContext) -> asyncio.Task[None]:
-        from converge.app._backlog import follow_backlog  # only a worker needs it
+        from converge._features.topics.backlog import follow_backlog  # only a worker needs it
 
         assert context.tasks is not None  # a worker has them
         await context.node.caller(context.tasks)(self.subscription.save, versioned(context.tasks.store))
