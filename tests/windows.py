@@ -20,7 +20,7 @@ NEEDS = {
         core/app/test_processes.py::test_functions_take_turns_*
         core/app/test_processes.py::test_a_backlog_does_not_starve_*
         core/app/test_programs.py::test_a_script_runs_a_wrapped_function_*
-        core/app/test_streams.py::test_a_plain_function_emits_from_its_process
+        core/features/streams/test_streams.py::test_a_plain_function_emits_from_its_process
         core/app/test_task_processes.py
         core/application/test_endpoint.py::test_many_processes_*
         core/application/test_endpoint.py::test_a_task_is_counted_once_*

@@ -22,7 +22,7 @@ from converge.extensions.storage.memory import MemoryStore
 from converge.observability import _http
 from converge.observability._http import MAX_BODY_BYTES, Address, HttpServer
 from converge.runtime.errors import ConfigError
-from tests.core.coordination.test_task_io import append, events
+from tests.core.features.streams.test_task_io import append, events
 from tests.core.runtime.conftest import until
 
 if TYPE_CHECKING:

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
+from converge._features.streams.events import send_event
 from converge.app import App, GiveUp, Member, Retry, Worker, current_journal, receive
 from converge.app._worker import _kind_of
-from converge.coordination._events import send_event
 from converge.coordination._tasks.record import TaskRecord
 from converge.coordination.pool_manager import PoolManager
 from converge.core.identity import Identity

@@ -278,7 +278,7 @@ def receive(name: str, kind: object = object, *, timeout: float | timedelta | No
     `TimeoutError` if none is sent within `timeout` (seconds or a timedelta). A `name` of over 200 characters raises
     `ValueError` at once.
     """
-    from converge.coordination._events import check_event_name  # as above
+    from converge._features.streams.events import check_event_name  # as above
 
     if name and type(name) is str:  # first, because its limit is the lower one
         check_event_name(name)

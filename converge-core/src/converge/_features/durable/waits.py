@@ -14,7 +14,7 @@ from uuid import UUID
 from converge._features.approvals.approvals import Approvals
 from converge._features.approvals.record import ApprovalState, why_refused
 from converge._features.durable.body import Wait
-from converge.coordination._events import read_event
+from converge._features.streams.events import read_event
 from converge.core._lineage import digest
 
 if TYPE_CHECKING:

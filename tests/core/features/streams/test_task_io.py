@@ -5,9 +5,10 @@ from contextlib import suppress
 
 import pytest
 
-from converge.coordination import _events
-from converge.coordination._events import read_event
-from converge.coordination._streams import Appender, Item, last_items
+from converge._features.streams import events as _events
+from converge._features.streams import writer as _emitting
+from converge._features.streams.events import read_event
+from converge._features.streams.pages import Appender, Item, last_items
 from converge.coordination.errors import ClaimLost, InvalidTransition, TaskConflict, UnknownTask
 from converge.coordination.task_io import TaskStream, send_event
 from converge.coordination.task_manager import TaskManager
@@ -17,7 +18,6 @@ from converge.core.store import VersionedStore
 from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
 from converge.inspection import unreadable_records
-from converge.runtime import _emitting
 
 
 class Interrupted(MemoryStore):

@@ -16,20 +16,15 @@ from converge.core.errors import OutcomeUnknown, StoreUnavailable
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from converge.coordination._streams import Appender, Item
+    from converge._features.streams.pages import Appender, Item
     from converge.coordination.task_manager import TaskManager
     from converge.core.plain import Plain
-
-NO_TASK = (
-    "emit() needs a running task; call it in a submitted task, or in one of its steps or tools. "
-    "Start a thread with asyncio.to_thread or contextvars.copy_context().run"
-)
 
 _BATCH_SEC = 0.05
 _BATCH_ITEMS = 1_000
 _BATCH_BYTES = 256 * 1024
 _RETRY_SEC = 0.5
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("converge.runtime._emitting")
 
 
 class StreamWriter:
@@ -49,13 +44,13 @@ class StreamWriter:
 
     @cached_property
     def _appender(self) -> Appender:
-        from converge.coordination._streams import Appender  # worker processes import this module, too
+        from converge._features.streams.pages import Appender  # worker processes import this module, too
 
         return Appender(self.tasks, self._task_id, self._attempt)
 
     def add(self, value: Plain, replay_id: str | None = None) -> None:
         """Queue an item. Raises `ValueError` if it is too large."""
-        from converge.coordination._streams import Item, checked_size  # as above
+        from converge._features.streams.pages import Item, checked_size  # as above
 
         if self._error is not None:
             raise self._error.with_traceback(None)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from converge.coordination import _events
+from converge._features.streams import events as _events
 from converge.coordination._journal import JournalLog
 from converge.coordination.task_io import TaskNotes, send_event
 from converge.coordination.task_manager import TaskManager

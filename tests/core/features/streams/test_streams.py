@@ -7,15 +7,15 @@ from datetime import date
 
 import pytest
 
+from converge._features.streams import pages as _streams
 from converge.app import App, NotOpen, TaskFailed, emit, receive
-from converge.coordination import _streams
 from converge.coordination.task_io import TaskStream
 from converge.coordination.task_manager import TaskManager
 from converge.core.decisions import InvokeTool
 from converge.core.task import Task
 from converge.core.tools import ToolRegistry
 from converge.runtime.executor import StandardExecutor
-from tests.core.app import emitters
+from tests.core.features.streams import emitters
 
 
 @dataclass

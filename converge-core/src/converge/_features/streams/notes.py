@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import count, takewhile
 from typing import TYPE_CHECKING
 
-from converge.coordination._events import _create, _get, check_event, store_event
+from converge._features.streams.events import _create, _get, check_event, store_event
 from converge.coordination._journal import read_calls
 from converge.core._digits import split_digits
 from converge.core._exact_form import refuse_exact

@@ -13,15 +13,14 @@ from converge.app._replaying import replay_id
 from converge.core._typed_values import ValueType, as_plain
 from converge.core._user_code import call_in_thread
 from converge.core.task import Task, TaskState
-from converge.runtime._emitting import NO_TASK
 from converge.runtime._tools.remote import RemoteJob
-from converge.runtime._work.job import Attempt, current_job
+from converge.runtime._work.job import NO_TASK, Attempt, current_job
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
 
+    from converge._features.streams.pages import TaskStream
     from converge.app._client import Client
-    from converge.coordination._streams import TaskStream
     from converge.core.plain import Plain
 
 _UNCLAIMED_SEC = 5.0
@@ -54,7 +53,7 @@ def emit(item: object) -> Awaitable[None]:
     value = as_plain(item, "the item")
     job = current_job.get()
     if isinstance(job, RemoteJob):
-        from converge.coordination._streams import checked_size  # most worker processes never need it
+        from converge._features.streams.pages import checked_size  # most worker processes never need it
 
         checked_size(value, "the item")
         job.request("emit", value)
@@ -88,7 +87,7 @@ def send(
     ready: Callable[[], Awaitable[object]],
 ) -> Awaitable[None]:
     """Send an event after `ready`: now or, in an event loop, when the result is awaited."""
-    from converge.coordination._events import check_event, store_event  # as above
+    from converge._features.streams.events import check_event, store_event  # as above
 
     plain = as_plain(value, f"the event {name!r}")
     check_event(name, plain, key)
@@ -135,7 +134,7 @@ class Stream:
             await asyncio.sleep(reader._pause_sec)
 
     def _open(self) -> TaskStream:
-        from converge.coordination._streams import TaskStream  # as above
+        from converge._features.streams.pages import TaskStream  # as above
 
         return TaskStream(self._client._tasks_here(), self._task_id, after=self._after)
 
@@ -153,7 +152,7 @@ class Stream:
 
 def stream(client: Client, task_id: str, after: int | str | None, *, ready: Callable[[], Awaitable[object]]) -> Stream:
     """Return the stream of a task after a position. Raises `ValueError` for an invalid one."""
-    from converge.coordination._streams import position_of  # as above
+    from converge._features.streams.pages import position_of  # as above
 
     return Stream(client, task_id, position_of(after), ready)
 

@@ -12,8 +12,8 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, Final, cast
 from uuid import uuid4
 
+from converge._features.streams.pages import checked_size, first_number
 from converge.coordination._journal import last_restart, received
-from converge.coordination._streams import checked_size, first_number
 from converge.coordination.errors import InvalidTransition, TaskConflict
 from converge.core._digits import DIGITS, split_digits
 from converge.core._exact_form import refuse_exact
@@ -34,7 +34,7 @@ MAX_EVENTS: Final = 10_000
 MAX_NAME_LENGTH: Final = 200
 _DEPTH_IN_JOURNAL: Final = 4  # of the durable task that receives it
 _NUMBERED = re.compile(r"([0-9a-f]{32}):([0-9]+)")  # the end of an event's key; notes and keys have other forms
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("converge.coordination._events")
 
 
 def send_event(tasks: TaskManager, task_id: str, name: str, value: Plain, *, key: str | None = None) -> None:
