@@ -17,11 +17,11 @@ NEEDS = {
         core/app/test_app.py::test_a_script_without_a_main_guard_*
         core/app/test_app.py::test_plain_functions_run_in_processes_*
         core/app/test_hooks.py::test_hooks_run_in_the_process_*
-        core/app/test_processes.py::test_functions_take_turns_*
-        core/app/test_processes.py::test_a_backlog_does_not_starve_*
+        core/features/processes/test_processes.py::test_functions_take_turns_*
+        core/features/processes/test_processes.py::test_a_backlog_does_not_starve_*
         core/app/test_programs.py::test_a_script_runs_a_wrapped_function_*
         core/features/streams/test_streams.py::test_a_plain_function_emits_from_its_process
-        core/app/test_task_processes.py
+        core/features/processes/test_task_processes.py
         core/application/test_endpoint.py::test_many_processes_*
         core/application/test_endpoint.py::test_a_task_is_counted_once_*
         core/application/test_endpoint.py::test_a_process_that_hangs_*

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
+from converge._features.processes.executor import ProcessExecutor
 from converge.core.agent import Outcome
 from converge.core.decisions import Decision
 from converge.plugins import default_manager
-from converge.runtime._process_executor import ProcessExecutor
 from converge.runtime.executor import StandardExecutor
 from converge.testing.executor import ExecutorContract, MakeExecutor
 

@@ -11,13 +11,13 @@ from pathlib import Path
 import attrs
 import pytest
 
+from converge._features.processes.pool import DEFAULT_WORKERS, IDLE_SEC, LOAD_TIMEOUT_SEC
 from converge.application._plugins import ConfiguredPlugins
 from converge.core.agent import Agent
 from converge.core.tools import ISOLATIONS, ToolCall, calling
 from converge.plugins import default_manager
 from converge.runtime._tools.calls import DEFAULT_TOOL_TIMEOUT_SEC
 from converge.runtime._tools.limits import MAX_RESULT_BYTES, ToolLimits
-from converge.runtime._tools.pool import DEFAULT_WORKERS, IDLE_SEC, LOAD_TIMEOUT_SEC
 from converge.runtime.executor import ProcessExecutorOptions, StandardExecutorOptions
 from converge.testing.tool import ToolContract
 

@@ -10,7 +10,7 @@ from converge.core.task import TaskState
 from converge.runtime._cpus import usable_cpus
 from converge.runtime._tools.settings import TaskProcesses
 from converge.runtime.node import Node
-from tests.core.app import sharing
+from tests.core.features.processes import sharing
 from tests.core.runtime.conftest import until
 
 

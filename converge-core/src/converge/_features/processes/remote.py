@@ -6,8 +6,8 @@ import os
 import threading
 from typing import TYPE_CHECKING, Any
 
+from converge._features.processes.frames import CANCELLED, encode, receive
 from converge.runtime._budget_records import access
-from converge.runtime._tools.frames import CANCELLED, encode, receive
 from converge.runtime._work.job import NO_TASK, Job, current_job
 
 if TYPE_CHECKING:

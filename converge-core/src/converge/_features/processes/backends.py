@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 END_TIMEOUT_SEC = 2.0
 _BOOT = (
     "import json, sys; path, argv, *arguments = json.loads(sys.argv[1]); sys.path[:] = path; sys.argv[:] = argv; "
-    "from converge.runtime._tools.{} import main; main(*arguments)"
+    "from converge._features.processes.{} import main; main(*arguments)"
 )
 
 

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
+from converge._features.processes import pool as pool_module
+from converge._features.processes.pool import ToolPool
 from converge.core.decisions import InvokeTool
 from converge.core.errors import ToolNotImportable
 from converge.core.tools import ToolRegistry, current_call, tool
 from converge.plugins._reaper import child_processes
-from converge.runtime._tools import pool as pool_module
 from converge.runtime._tools.limits import ToolLimits
-from converge.runtime._tools.pool import ToolPool
 from converge.runtime._tools.reference import ToolReference, can_isolate
 from converge.runtime._tools.settings import TaskProcesses
 from converge.runtime.executor import StandardExecutor

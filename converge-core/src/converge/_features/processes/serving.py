@@ -19,16 +19,16 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from converge._features.processes.frames import CANCELLED, FLAG_BYTES, STARTED, encode, encode_answer, receive
+from converge._features.processes.leftovers import Children, ProcessState, resident_mb
+from converge._features.processes.logs import LogSender
+from converge._features.processes.remote import RemoteJob
 from converge.core._typed_values import as_plain
 from converge.core._user_code import _end_fork, as_exception, describe
 from converge.core.plain import pack, unpack_own
 from converge.core.tools import FunctionTool, ToolCall, _current
-from converge.runtime._tools.frames import CANCELLED, FLAG_BYTES, STARTED, encode, encode_answer, receive
-from converge.runtime._tools.leftovers import Children, ProcessState, resident_mb
 from converge.runtime._tools.limits import ToolLimits
-from converge.runtime._tools.logs import LogSender
 from converge.runtime._tools.reference import ToolReference
-from converge.runtime._tools.remote import RemoteJob
 from converge.runtime._tools.settings import TaskProcesses
 
 if TYPE_CHECKING:

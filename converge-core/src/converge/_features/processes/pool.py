@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, TypeVar
 
 from attrs import asdict, evolve
 
+from converge._features.processes.backends import Backend, ForkBackend, SpawnBackend
+from converge._features.processes.worker import CLEANUP_SEC, LOAD_TIMEOUT_SEC, NotStarted, ToolWorker
 from converge.runtime._main_guard import check_main_guard
-from converge.runtime._tools.backends import Backend, ForkBackend, SpawnBackend
 from converge.runtime._tools.limits import MAX_RESULT_BYTES, ToolLimits
 from converge.runtime._tools.settings import TaskProcesses
-from converge.runtime._tools.worker import CLEANUP_SEC, LOAD_TIMEOUT_SEC, NotStarted, ToolWorker
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -32,7 +32,7 @@ IDLE_SEC = 60.0
 _DEFAULT_LIMITS = ToolLimits()
 _START_PAUSES_SEC = 0.0, 0.0, 0.1, 0.4  # after each new process that has failed to start
 _T = TypeVar("_T")
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("converge.runtime._tools.pool")
 
 
 class ToolPool:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from attrs import astuple
 
+from converge._features.processes.frames import MAX_CALLS
 from converge.app._endings import GiveUp, Retry, details_of, reason_of, types_of, with_types
 from converge.app._hooks import TaskHooks
 from converge.app._typed_function import AppFunction, TypedFunction
@@ -20,16 +21,15 @@ from converge.core._digits import DIGITS
 from converge.core._user_code import as_exception, describe
 from converge.core.errors import ToolFailed, ToolNotImportable
 from converge.observability.tracing import parse_traceparent
-from converge.runtime._tools.frames import MAX_CALLS
 from converge.runtime._tools.limits import ToolLimits
 from converge.runtime._tools.reference import ToolReference, _origin, can_isolate
 from converge.runtime._work.job import call_for
 from converge.runtime._work.origins import Origin, origin_of, with_origin
 
 if TYPE_CHECKING:
+    from converge._features.processes.pool import ToolPool, ToolWorker
     from converge.core.plain import Plain
     from converge.core.tools import ToolCall
-    from converge.runtime._tools.pool import ToolPool, ToolWorker
     from converge.runtime._work.slots import Slot
     from converge.runtime.context import AgentContext
 
@@ -61,7 +61,7 @@ class ProcessBatch:
         try:
             return _result_of(await worker.next_result(task_id, _MAX_RESULT_BYTES), worker)
         except ToolFailed as error:
-            from converge.runtime._tools.pool import NotStarted  # these processes import this module, too
+            from converge._features.processes.pool import NotStarted  # these processes import this module, too
 
             if isinstance(error, NotStarted):
                 raise NotBegun from error
@@ -119,7 +119,10 @@ async def call_in_process(
     Raises `NotImportable`, `GiveUp` and `Retry` as the function did, and for any other error, or the death of the
     process, a `ToolFailed` that names it.
     """
-    from converge.runtime._tools.pool import LOAD_TIMEOUT_SEC, NotStarted  # these processes import this module, too
+    from converge._features.processes.pool import (  # these processes import this module, too
+        LOAD_TIMEOUT_SEC,
+        NotStarted,
+    )
 
     async def call_in(worker: ToolWorker) -> tuple[object, ToolWorker]:
         number = worker.functions.get(reference)
@@ -164,7 +167,7 @@ async def _import(
     worker: ToolWorker, reference: ToolReference, call: ToolCall, context: AgentContext, hooks: TaskHooks
 ) -> int:
     """Import a function in a process, and return its number there."""
-    from converge.runtime._tools.pool import LOAD_TIMEOUT_SEC  # these processes import this module, too
+    from converge._features.processes.pool import LOAD_TIMEOUT_SEC  # these processes import this module, too
 
     try:
         origins = [(hook.__qualname__, *_origin(hook.__module__)) for hook in hooks.all]

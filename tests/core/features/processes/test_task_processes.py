@@ -11,14 +11,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from converge._features.processes import backends, pool, worker
 from converge.app import TaskFailed
 from converge.observability.logging import JsonFormatter
-from converge.runtime._tools import backends, pool, worker
 from converge.runtime._tools.settings import TaskProcesses
-from tests.core.app import process_tasks as tasks
-from tests.core.app.process_tasks import app
+from tests.core.features.processes import process_tasks as tasks
+from tests.core.features.processes.process_tasks import app
+from tests.core.features.processes.test_tool_processes import gone, lives
 from tests.core.runtime.conftest import until
-from tests.core.runtime.test_tool_processes import gone, lives
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the tests read /proc")
 soak = pytest.mark.soak

@@ -16,13 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import astuple, fields_dict
 
-from converge.core._user_code import GRACE_SEC
-from converge.core.errors import ToolFailed
-from converge.core.plain import repack, unpack
-from converge.core.tools import ToolCall
-from converge.plugins._reaper import signal_group
-from converge.runtime._tools.backends import END_TIMEOUT_SEC
-from converge.runtime._tools.frames import (
+from converge._features.processes.backends import END_TIMEOUT_SEC
+from converge._features.processes.frames import (
     CANCELLED,
     FLAG_BYTES,
     MAX_CALLS,
@@ -32,14 +27,19 @@ from converge.runtime._tools.frames import (
     encode,
     take_frame,
 )
-from converge.runtime._tools.logs import LogReceiver, describe_loggers
-from converge.runtime._tools.remote import REQUESTS, serve_request
+from converge._features.processes.logs import LogReceiver, describe_loggers
+from converge._features.processes.remote import REQUESTS, serve_request
+from converge.core._user_code import GRACE_SEC
+from converge.core.errors import ToolFailed
+from converge.core.plain import repack, unpack
+from converge.core.tools import ToolCall
+from converge.plugins._reaper import signal_group
 from converge.runtime._work.origins import Origin, with_origin
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Sequence
 
-    from converge.runtime._tools.backends import Backend
+    from converge._features.processes.backends import Backend
     from converge.runtime._tools.limits import ToolLimits
     from converge.runtime._tools.reference import ToolReference
 

@@ -1,0 +1,13 @@
+"""The processes that run plain task functions and isolated tools, and can be killed.
+
+- In the runtime: `functions` sends the calls of task functions, and `executor` is the plugin that isolates all tools.
+  The `pool` has a `worker` for each process, which one of the `backends` starts, on Linux through the `guard`.
+- In such a process: `serving` runs the calls, `remote` reaches the runtime, and `leftovers` cleans up between calls.
+- Between the two: `frames` and `logs`.
+
+The kernel decides what runs where, in `converge.runtime._tools`. No hooks.
+"""
+
+from converge.plugins import Feature
+
+feature = Feature()
