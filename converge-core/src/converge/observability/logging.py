@@ -319,3 +319,8 @@ class _Budget:
                 break
             items.append(self.simplify(item, depth + 1))
         return items
+
+
+def _loggers() -> list[logging.Logger]:
+    named = [*logging.root.manager.loggerDict.values()]
+    return [logging.root, *(each for each in named if isinstance(each, logging.Logger))]

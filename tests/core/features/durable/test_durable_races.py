@@ -1,6 +1,7 @@
 """A workflow with races that crashes, is deployed or is cancelled has exactly the effects of the path that it reports.
 
-`python -m tests.core.features.durable.test_durable_races FIRST LAST` tries these seeds; with one number, it shows that run in full.
+`python -m tests.core.features.durable.test_durable_races FIRST LAST` tries these seeds; with one number, it shows that
+run in full.
 """
 # ruff: noqa: T201  # it is a command too
 

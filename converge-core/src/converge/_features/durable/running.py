@@ -57,7 +57,7 @@ _log = logging.getLogger("converge.app._durable.running")
 
 
 class Runner:
-    """Runs the attempts of one durable worker. It reads the project of `code` now, as a deploy may replace its files."""
+    """Runs the attempts of one durable worker. It reads the project of `code` now: a deploy may replace the files."""
 
     def __init__(self, code: Callable[..., object]) -> None:
         self._project = project_of(code)

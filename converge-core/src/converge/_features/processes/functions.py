@@ -23,7 +23,8 @@ from converge.core.errors import ToolFailed, ToolNotImportable
 from converge.observability.tracing import parse_traceparent
 from converge.runtime._tools.limits import ToolLimits
 from converge.runtime._tools.reference import ToolReference, _origin, can_isolate
-from converge.runtime._work.job import call_for
+from converge.runtime._tools.settings import LOAD_TIMEOUT_SEC
+from converge.runtime._work.job import begin_in, call_for
 from converge.runtime._work.origins import Origin, origin_of, with_origin
 
 if TYPE_CHECKING:
@@ -119,10 +120,7 @@ async def call_in_process(
     Raises `NotImportable`, `GiveUp` and `Retry` as the function did, and for any other error, or the death of the
     process, a `ToolFailed` that names it.
     """
-    from converge._features.processes.pool import (  # these processes import this module, too
-        LOAD_TIMEOUT_SEC,
-        NotStarted,
-    )
+    from converge._features.processes.pool import NotStarted  # these processes import this module, too
 
     async def call_in(worker: ToolWorker) -> tuple[object, ToolWorker]:
         number = worker.functions.get(reference)
@@ -167,8 +165,6 @@ async def _import(
     worker: ToolWorker, reference: ToolReference, call: ToolCall, context: AgentContext, hooks: TaskHooks
 ) -> int:
     """Import a function in a process, and return its number there."""
-    from converge._features.processes.pool import LOAD_TIMEOUT_SEC  # these processes import this module, too
-
     try:
         origins = [(hook.__qualname__, *_origin(hook.__module__)) for hook in hooks.all]
     except (ToolNotImportable, KeyError):
@@ -198,13 +194,6 @@ def _result_of(answer: object, worker: ToolWorker) -> Plain:
                 failure.add_note(details)
             raise failure
     raise ToolFailed("its process sent an invalid answer")
-
-
-def begin_in(seconds: float, call: ToolCall, context: AgentContext) -> None:
-    """Start the task's timeout `seconds` from now."""
-    if context.tasks is not None and call.task_id is not None:
-        context.tasks.begin_in(call.agent_id, call.task_id, seconds)
-        context.node.tasks(context.tasks).look_at_claims(call.agent_id)
 
 
 class _Runner:

@@ -17,7 +17,7 @@ from contextlib import suppress
 from contextvars import Context
 from typing import TYPE_CHECKING, Any
 
-from converge.observability.logging import _portable, logged_agent
+from converge.observability.logging import _loggers, _portable, logged_agent
 from converge.observability.tracing import continuing
 from converge.runtime._work.job import Attempt, current_job
 
@@ -40,11 +40,6 @@ def describe_loggers() -> dict[str, tuple[int, list[str]]]:
 
 def _kind(handler: logging.Handler) -> str:
     return f"{type(handler).__name__} {getattr(handler, 'baseFilename', '')!a}"
-
-
-def _loggers() -> list[logging.Logger]:
-    named = [*logging.root.manager.loggerDict.values()]
-    return [logging.root, *(each for each in named if isinstance(each, logging.Logger))]
 
 
 class LogSender(logging.Handler):

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, TypeVar
 from attrs import asdict, evolve
 
 from converge._features.processes.backends import Backend, ForkBackend, SpawnBackend
-from converge._features.processes.worker import CLEANUP_SEC, LOAD_TIMEOUT_SEC, NotStarted, ToolWorker
+from converge._features.processes.worker import CLEANUP_SEC, NotStarted, ToolWorker
 from converge.runtime._main_guard import check_main_guard
 from converge.runtime._tools.limits import MAX_RESULT_BYTES, ToolLimits
-from converge.runtime._tools.settings import TaskProcesses
+from converge.runtime._tools.settings import LOAD_TIMEOUT_SEC, TaskProcesses
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from converge._features.processes.frames import CANCELLED, encode, receive
 from converge.runtime._budget_records import access
-from converge.runtime._work.job import NO_TASK, Job, current_job
+from converge.runtime._work.job import NO_TASK, Job, RemoteJob, current_job
 
 if TYPE_CHECKING:
     import mmap
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 REQUESTS = ("emit", "budget", "wait")
 
 
-class RemoteJob(Job):
+class ChannelJob(RemoteJob):
     """In the worker `process`: the job of one call, until `end`. It raises the runtime's refusals. Thread-safe."""
 
     def __init__(self, channel: socket.socket, flags: mmap.mmap, process: int) -> None:

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from converge._features.processes.frames import CANCELLED, FLAG_BYTES, STARTED, encode, encode_answer, receive
 from converge._features.processes.leftovers import Children, ProcessState, resident_mb
 from converge._features.processes.logs import LogSender
-from converge._features.processes.remote import RemoteJob
+from converge._features.processes.remote import ChannelJob
 from converge.core._typed_values import as_plain
 from converge.core._user_code import _end_fork, as_exception, describe
 from converge.core.plain import pack, unpack_own
@@ -129,7 +129,7 @@ class _Server:
                 self._log.follow(loggers)
             self._limits.begin_call()
             tool = self._tools[named] if isinstance(named, int) else self._load(ToolReference(*named))
-            job, token = RemoteJob(self._channel, self._flags, self._pid), _current.set(call)
+            job, token = ChannelJob(self._channel, self._flags, self._pid), _current.set(call)
             try:
                 with _span_of(call):
                     # The context variables that an import sets stay, and those of a call do not.

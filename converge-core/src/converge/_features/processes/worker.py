@@ -34,6 +34,7 @@ from converge.core.errors import ToolFailed
 from converge.core.plain import repack, unpack
 from converge.core.tools import ToolCall
 from converge.plugins._reaper import signal_group
+from converge.runtime._tools.settings import LOAD_TIMEOUT_SEC
 from converge.runtime._work.origins import Origin, with_origin
 
 if TYPE_CHECKING:
@@ -43,8 +44,6 @@ if TYPE_CHECKING:
     from converge.runtime._tools.limits import ToolLimits
     from converge.runtime._tools.reference import ToolReference
 
-LOAD_TIMEOUT_SEC = 60.0
-"""How long importing a tool may take in its process; the timeout of the call begins after that."""
 CLEANUP_SEC = 2.0
 """How long a cancelled call has for its `finally` blocks. At its own timeout a tool has `GRACE_SEC`, as on the loop."""
 

@@ -8,13 +8,12 @@ import time
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any
 
-from converge._features.processes.remote import RemoteJob
 from converge.app._background import has_green_threads, running_loop
 from converge.app._replaying import replay_id
 from converge.core._typed_values import ValueType, as_plain
 from converge.core._user_code import call_in_thread
 from converge.core.task import Task, TaskState
-from converge.runtime._work.job import NO_TASK, Attempt, current_job
+from converge.runtime._work.job import NO_TASK, Attempt, RemoteJob, current_job
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator

@@ -1,1 +1,1 @@
-"""Where tools run: on the event loop, in threads, and in processes that can be killed."""
+"""Where a tool or a function runs, and under which limits. The processes themselves are a feature."""
