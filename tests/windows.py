@@ -22,9 +22,9 @@ NEEDS = {
         core/app/test_programs.py::test_a_script_runs_a_wrapped_function_*
         core/features/streams/test_streams.py::test_a_plain_function_emits_from_its_process
         core/features/processes/test_task_processes.py
-        core/application/test_endpoint.py::test_many_processes_*
-        core/application/test_endpoint.py::test_a_task_is_counted_once_*
-        core/application/test_endpoint.py::test_a_process_that_hangs_*
+        core/features/http/test_endpoint.py::test_many_processes_*
+        core/features/http/test_endpoint.py::test_a_task_is_counted_once_*
+        core/features/http/test_endpoint.py::test_a_process_that_hangs_*
         core/application/test_own_tools.py::test_a_rule_for_tools_that_the_executor_never_sees_*process*
         core/application/test_plugins.py::test_*the_process_executor*
         core/application/test_supervisor.py::test_a_process_that_*

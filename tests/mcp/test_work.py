@@ -18,6 +18,7 @@ import mcp
 import pytest
 from attrs import evolve
 
+from converge._features.http.server import Address
 from converge.application.config import ApprovalsConfig, Config
 from converge.coordination.approvals import Approvals
 from converge.coordination.ballots import PoolBallots
@@ -33,7 +34,6 @@ from converge.mcp_server._work.remote import TeamServer
 from converge.mcp_server._work.session import Session
 from converge.mcp_server._work.settings import check_enforceable
 from converge.mcp_server._work.worker import MAX_HELD, Team
-from converge.observability._http import Address
 from converge.policy.limits import Limit, Limits
 from converge.runtime.errors import ConfigError
 from tests.mcp.conftest import eventually

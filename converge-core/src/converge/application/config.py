@@ -101,6 +101,10 @@ class HttpConfig:
     public: bool = False
     token: str | dict[str, object] | None = field(default=None, repr=False)
 
+    @property
+    def _is_used(self) -> bool:
+        return self.listen is not None or self.token is not None
+
 
 @frozen(kw_only=True)
 class LogConfig:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from converge._features.http.asgi import AsgiGuard, read_tokens
+from converge._features.http.server import Address, HttpServer, Response, Route, is_loopback
 from converge.core._deprecated import keep_old_names
-from converge.observability._asgi import AsgiGuard, read_tokens
-from converge.observability._http import Address, HttpServer, Response, Route, is_loopback
 
 __all__ = ["Address", "AsgiGuard", "HttpServer", "Response", "Route", "is_loopback", "read_tokens"]
 

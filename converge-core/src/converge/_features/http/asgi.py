@@ -12,8 +12,8 @@ from collections import Counter, defaultdict
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from converge._features.http.server import Address, Response
 from converge.core.plain import has_too_many_values
-from converge.observability._http import Address, Response
 from converge.observability.errors import AddressError
 
 if TYPE_CHECKING:

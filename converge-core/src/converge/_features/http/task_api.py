@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
+from converge._features.http.server import Response, Timeouts
 from converge.coordination.errors import InvalidTransition, TaskConflict, UnknownTask
 from converge.coordination.task_io import TaskStream, send_event
 from converge.coordination.task_manager import TaskManager
@@ -21,14 +22,13 @@ from converge.core.errors import StoreError
 from converge.core.plain import parse_json, to_json
 from converge.core.text import read_text
 from converge.inspection import StoreView, TaskSubmitter
-from converge.observability._http import Response, Timeouts
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
 
+    from converge._features.http.server import Request
     from converge.core.plain import Plain
     from converge.core.store import Store
-    from converge.observability._http import Request
 
 MAX_WAIT_SEC: Final = 300
 MAX_REQUESTS: Final = 100
@@ -39,7 +39,7 @@ _STORE_TIMEOUT_SEC: Final = 30.0
 _KEEP_ALIVE_SEC: Final = 15.0
 _STREAM, _EVENT = "a stream", "an event"
 _PARAMETERS: Final = {"GET": ("wait",), "POST": ("wait", "pool", "priority"), _STREAM: ("wait", "after"), _EVENT: ()}
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("converge.application._task_api")
 
 
 class TaskApi:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from converge.observability import _http as module
-from converge.observability._http import MAX_CONNECTIONS, MAX_REQUEST_BYTES, Address, HttpServer, Response
+from converge._features.http import server as module
+from converge._features.http.server import MAX_CONNECTIONS, MAX_REQUEST_BYTES, Address, HttpServer, Response
 from converge.observability.errors import AddressError
 
 if TYPE_CHECKING:

@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from converge.application import _task_api
+from converge._features.http import server as _http
+from converge._features.http import task_api as _task_api
+from converge._features.http.server import MAX_BODY_BYTES, Address, HttpServer
+from converge._features.http.task_api import TaskApi
 from converge.application._supervisor import run
-from converge.application._task_api import TaskApi
 from converge.application.application import check
 from converge.application.config import load_config
 from converge.coordination.task_manager import TaskManager
 from converge.core.errors import StoreUnavailable
 from converge.core.task import Task
 from converge.extensions.storage.memory import MemoryStore
-from converge.observability import _http
-from converge.observability._http import MAX_BODY_BYTES, Address, HttpServer
 from converge.runtime.errors import ConfigError
 from tests.core.features.streams.test_task_io import append, events
 from tests.core.runtime.conftest import until
