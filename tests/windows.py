@@ -27,8 +27,8 @@ NEEDS = {
         core/features/http/test_endpoint.py::test_a_process_that_hangs_*
         core/application/test_own_tools.py::test_a_rule_for_tools_that_the_executor_never_sees_*process*
         core/application/test_plugins.py::test_*the_process_executor*
-        core/application/test_supervisor.py::test_a_process_that_*
-        core/application/test_supervisor.py::test_a_stop_ends_the_other_processes_*
+        core/features/supervisor/test_supervisor.py::test_a_process_that_*
+        core/features/supervisor/test_supervisor.py::test_a_stop_ends_the_other_processes_*
         core/plugins/test_child_processes.py
         core/runtime/test_executor_contract.py::TestProcessExecutor::*
         core/runtime/test_tools_page.py::test_the_contract_on_the_page_*
@@ -63,7 +63,7 @@ NEEDS = {
         storage_sqlite/test_processes.py::test_a_read_only_folder_*
     """,
     "to delete or replace an open file": """
-        core/application/test_runs.py::test_a_run_ends_when_its_store_is_deleted
+        core/features/supervisor/test_runs.py::test_a_run_ends_when_its_store_is_deleted
         core/observability/test_logging.py::test_a_file_gets_whole_lines_and_a_new_one_*
         core/observability/test_logging.py::test_a_file_that_can_no_longer_be_written_*
     """,

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 import pytest
 from click.testing import CliRunner
 
-from converge.application._dashboard import serve_dashboard
+from converge._features.supervisor.dashboard import serve_dashboard
 from converge.application.config import Config
 from converge.coordination.approvals import Approvals
 from converge.coordination.task_manager import TaskManager

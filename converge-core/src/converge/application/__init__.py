@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 from converge.core._imports import on_first_use
 
 if TYPE_CHECKING:
+    from converge._features.supervisor.launch import RunCallbacks, run
     from converge.application._builder import RuntimeBuilder
     from converge.application._importing import import_object
     from converge.application._keys import reserve_identity
-    from converge.application._launch import RunCallbacks, run
     from converge.application._project import find_config
     from converge.application._services import RunContext
     from converge.application._store_names import NamedStore, named_store
@@ -32,13 +32,13 @@ if not TYPE_CHECKING:  # a program that only submits tasks does not load the run
         __name__,
         {
             "NamedStore": "converge.application._store_names",
-            "RunCallbacks": "converge.application._launch",
+            "RunCallbacks": "converge._features.supervisor.launch",
             "RunContext": "converge.application._services",
             "RuntimeBuilder": "converge.application._builder",
             "find_config": "converge.application._project",
             "import_object": "converge.application._importing",
             "named_store": "converge.application._store_names",
             "reserve_identity": "converge.application._keys",
-            "run": "converge.application._launch",
+            "run": "converge._features.supervisor.launch",
         },
     )

@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from converge.application._health import Health, ProcessMonitor, Report, merge_reports
-from converge.application._supervisor import run
+from converge._features.supervisor.reports import merge_reports
+from converge._features.supervisor.supervisor import run
+from converge.application._health import Health, ProcessMonitor, Report
 from converge.application.config import load_config
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task

@@ -14,7 +14,7 @@ from converge._features.http import server as _http
 from converge._features.http import task_api as _task_api
 from converge._features.http.server import MAX_BODY_BYTES, Address, HttpServer
 from converge._features.http.task_api import TaskApi
-from converge.application._supervisor import run
+from converge._features.supervisor.supervisor import run
 from converge.application.application import check
 from converge.application.config import load_config
 from converge.coordination.task_manager import TaskManager

@@ -15,12 +15,19 @@ from typing import Any
 
 from attrs import define, field
 
-from converge.application._child import EXIT_CONFIG, EXIT_NOT_STARTED, OPTIONS_VARIABLE, STACK_SIGNAL, ChildOptions
-from converge.application._health import Report, ReportClient, merge_reports
+from converge._features.supervisor.child import (
+    EXIT_CONFIG,
+    EXIT_NOT_STARTED,
+    OPTIONS_VARIABLE,
+    STACK_SIGNAL,
+    ChildOptions,
+)
+from converge._features.supervisor.reports import ReportClient, merge_reports
+from converge._features.supervisor.runs import LeaseThread
+from converge.application._health import Report
 from converge.application._keys import members, run_lock
 from converge.application._plugins import ConfiguredPlugins
 from converge.application._program_config import ProgramAgent
-from converge.application._runs import LeaseThread
 from converge.application._signals import signal_grace
 from converge.application.application import Application, OnProgress, _is_terminal, check, in_thread, reporting
 from converge.application.config import Config
@@ -45,7 +52,7 @@ _MAX_LINE_BYTES = 1024 * 1024
 _MAX_LAST_LINE = 300
 CHECK_INTERVAL_SEC = 5.0
 BLOCKED_CHECKS = 2  # missed ones until a warning; they are counted, as time also passes on a suspended machine
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("converge.application._supervisor")
 
 
 async def run(
@@ -318,7 +325,7 @@ class _Process:
         try:
             return await asyncio.create_subprocess_exec(
                 sys.executable,
-                *("-u", "-m", "converge.application._start_child"),
+                *("-u", "-m", "converge._features.supervisor.start_child"),
                 env={**os.environ, OPTIONS_VARIABLE: options.to_json()},
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=pipes[0][1],

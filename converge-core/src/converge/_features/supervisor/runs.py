@@ -46,7 +46,7 @@ _RENEW_SEC = LEASE_SEC / 4
 _POLL_SEC = 0.5
 _STALE_SEC = 86_400.0  # more than the clocks of two hosts differ
 _PREFIX, _END = "run:", ":end"
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("converge.application._runs")
 
 
 @attrs.define

@@ -1,4 +1,4 @@
-"""One process of a run, started by `converge.application._supervisor` as `python -m converge.application._start_child`.
+"""One process of a run, started by `converge._features.supervisor.supervisor` as `python -m converge._features.supervisor.start_child`.
 
 It holds one end of a socket pair, the lifeline, to which the parent writes only that a stop has no grace period. When
 the parent ends, in whatever way, the lifeline is closed, and this process ends too.
@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from attrs import asdict, frozen
 
-from converge.application._health import answer_reports
+from converge._features.supervisor.reports import answer_reports
 from converge.application._private import private
 from converge.application._program import is_config_file, load_target
 from converge.application._signals import signal_grace
@@ -87,7 +87,7 @@ def main(request: StopRequest) -> int:
             asyncio.run(_run(options, config, request))
     except Exception as error:
         if options.debug or not isinstance(error, (ConvergeError, OSError)):
-            logging.getLogger(__name__).exception("this process is exiting")
+            logging.getLogger("converge.application._child").exception("this process is exiting")
         print(f"Error: {error}", file=sys.stderr)  # noqa: T201  # the parent shows it, and quotes it as the last line
         if isinstance(error, (ConfigError, PluginError)):
             return EXIT_CONFIG

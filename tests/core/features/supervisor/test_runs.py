@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from converge.application import _runs
+from converge._features.supervisor import runs as _runs
+from converge._features.supervisor.runs import LEASE_SEC, RunLease
+from converge._features.supervisor.supervisor import run
 from converge.application._keys import members
-from converge.application._runs import LEASE_SEC, RunLease
-from converge.application._supervisor import run
 from converge.application.config import Config, load_config
 from converge.core.errors import StoreReplaced
 from converge.extensions.storage.memory import MemoryStore

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from converge.coordination.task_manager import TaskProgress
 
 _STOP_TIMEOUT_SEC = 20.0  # after the grace period, a stop takes at most 10 s; child processes are killed after 15 s
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("converge.application._launch")
 
 
 class RunCallbacks(TypedDict, total=False):
@@ -53,9 +53,9 @@ def run(
     """
     with stop_signals(signal.SIGINT, signal.SIGTERM, timeout_sec=_STOP_TIMEOUT_SEC) as request:
         with fast_imports():
-            from converge.application import _supervisor
-            from converge.application._child import prepare
-            from converge.application._dashboard import serve_dashboard
+            from converge._features.supervisor import supervisor as _supervisor
+            from converge._features.supervisor.child import prepare
+            from converge._features.supervisor.dashboard import serve_dashboard
 
         if Path(target).is_file():  # a program may change the current folder before its children start
             target = str(Path(target).absolute())

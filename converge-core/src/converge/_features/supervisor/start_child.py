@@ -14,7 +14,7 @@ if __name__ == "__main__":
     # Ctrl-C reaches the whole group; the parent says when to stop
     with stop_signals(signal.SIGTERM, ignored=[signal.SIGINT], timeout_sec=_STOP_TIMEOUT_SEC) as request:
         with fast_imports():
-            from converge.application._child import main
+            from converge._features.supervisor.child import main
 
         code = main(request)
     sys.exit(code)

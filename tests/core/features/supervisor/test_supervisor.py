@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from converge.application import _supervisor
+from converge._features.supervisor import supervisor as _supervisor
 from converge.application.config import Config, load_config
 from converge.runtime._work.watch import watch_loop
 from converge.runtime.errors import ProcessFailed

@@ -1,0 +1,12 @@
+"""`converge run`: the processes of a run, started, watched and restarted.
+
+- `launch` loads the configuration, and takes over the signals. `runs` leases the identities of the run in its store.
+- `supervisor` runs the agents here or in child processes, which begin in `start_child` and go on in `child`.
+- `reports` collects the health of those processes, and `dashboard` starts that server beside them.
+
+No hooks: it is what runs the services of the others.
+"""
+
+from converge.plugins import Feature
+
+feature = Feature()
