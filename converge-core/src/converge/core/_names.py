@@ -3,7 +3,7 @@
 - `agent-key:<id>` has the `name` of a key and the `seat` of that name. The seat is the id of the name's first key. What
   must outlive keys, such as trust, is stored under it, so the records of an agent with one key need no migration.
 - `agent-name-ended:<id>` says that a key is `retired` or `revoked`, `at` which Unix time and `by` whom. It is final.
-- `agent-name:<name>` lists the replicas of a name; see `converge.coordination._names`.
+- `agent-name:<name>` lists the replicas of a name; see `converge.coordination._membership.names`.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING
 
-from converge.coordination._names import SILENT_SEC, Names
+from converge.coordination._membership.names import SILENT_SEC, Names
 from converge.core.topic import Topic
 from converge.network.nodes import NodeDirectory
 from converge.network.transport._inheritance import close_mailbox, unread_in

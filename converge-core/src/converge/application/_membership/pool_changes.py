@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 from attrs import evolve
 
 from converge.application._builder import spec_of
-from converge.application._naming import name_of
-from converge.coordination._names import BID, OWN, SILENT_SEC, UNABLE, VOTE
-from converge.coordination._seats import Seats, named_in
+from converge.application._membership.naming import name_of
+from converge.coordination._membership.names import BID, OWN, SILENT_SEC, UNABLE, VOTE
+from converge.coordination._membership.seats import Seats, named_in
 from converge.core._names import Key, is_fingerprint, read_keys
 from converge.core._store.records import Follower
 from converge.core.plain import same
@@ -27,15 +27,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from converge.application._keys import Member
-    from converge.application._naming import Naming
+    from converge.application._membership.naming import Naming
     from converge.application.config import Config
-    from converge.coordination._pools import PoolRecord
+    from converge.coordination._membership.pools import PoolRecord
     from converge.coordination.pool_manager import PoolManager
     from converge.core.agent import Agent
 
 _OPTIONS = {"admission_policy": "admission", "trust_model": "trust", "trust_threshold": "trust-threshold"}
 _HOW = "docs/cooperate.md says which agents can"
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("converge.application._pool_changes")
 
 
 class PoolChanges:
@@ -225,7 +225,7 @@ class PoolChanges:
         """Return the old and the new value of each setting that differs, without secrets."""
         if not (names := [name for name, value in old.settings.items() if not same(value, new.settings[name])]):
             return ""
-        from converge.inspection._pool_check import shown_rules  # few runs get here
+        from converge.inspection._membership.pool_check import shown_rules  # few runs get here
 
         was, now = (shown_rules(each, self._pools._policies.of(each)) for each in (old, new))
         return "; ".join(

@@ -7,8 +7,8 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from converge.coordination._names import SILENT_SEC, UNABLE
-from converge.coordination._seats import Seats
+from converge.coordination._membership.names import SILENT_SEC, UNABLE
+from converge.coordination._membership.seats import Seats
 from converge.core._names import ENDED, KEY, Key, read_key, read_keys
 from converge.core._store.memory import MemoryStore
 from converge.core.errors import ForeignRecord
@@ -18,13 +18,13 @@ from converge.core.text import shorten_ids
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from converge.coordination._names import NameRecord
-    from converge.coordination._pools import PoolRecord
-    from converge.coordination._seats import Seat
+    from converge.coordination._membership.names import NameRecord
+    from converge.coordination._membership.pools import PoolRecord
+    from converge.coordination._membership.seats import Seat
     from converge.core.store import VersionedStore
     from converge.network.nodes import NodeDirectory, NodeRecord
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("converge.inspection._roster")
 
 
 class Roster:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from converge.coordination._names import VOTE
-from converge.coordination._seats import named_in
+from converge.coordination._membership.names import VOTE
+from converge.coordination._membership.seats import named_in
 from converge.core._names import is_fingerprint
 from converge.core.text import shorten_ids
 from converge.policy.governance import BicameralGovernance, QuorumGovernance, UnrestoredGovernance, _decimal
@@ -14,8 +14,8 @@ from converge.policy.governance import BicameralGovernance, QuorumGovernance, Un
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from converge.coordination._pools import Policies, PoolRecord
-    from converge.coordination._seats import Seats
+    from converge.coordination._membership.pools import Policies, PoolRecord
+    from converge.coordination._membership.seats import Seats
     from converge.policy.governance import GovernanceModel
 
 _Member = dict[str, Any]  # as `Roster.members` describes it

@@ -7,7 +7,7 @@ import logging
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-from converge.coordination._names import HEARTBEAT_SEC
+from converge.coordination._membership.names import HEARTBEAT_SEC
 from converge.core._names import REVOKED
 from converge.core._user_code import FailureStreak
 from converge.runtime._jobs import start_job
@@ -17,12 +17,12 @@ if TYPE_CHECKING:
 
     from converge.application._builder import RuntimeBuilder
     from converge.application._keys import Member
-    from converge.application._naming import Naming
-    from converge.application._pool_changes import PoolChanges
+    from converge.application._membership.naming import Naming
+    from converge.application._membership.pool_changes import PoolChanges
 
 _LOOK_SEC = 1.0
 _STOP_SEC = 2.0
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("converge.application._key_watch")
 
 
 @asynccontextmanager

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from converge.coordination._names import Names
+from converge.coordination._membership.names import Names
 from converge.core._names import read_keys
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from converge.coordination._names import NameRecord
-    from converge.coordination._pools import PoolRecord
+    from converge.coordination._membership.names import NameRecord
+    from converge.coordination._membership.pools import PoolRecord
     from converge.core.store import VersionedStore
     from converge.policy.governance import GovernanceModel
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from converge.application._keys import Member, with_new_key
 from converge.application._program_config import ProgramAgent
-from converge.coordination._names import BID, OWN, SILENT_SEC, VOTE, Enrolment, NameRecord, Names
+from converge.coordination._membership.names import BID, OWN, SILENT_SEC, VOTE, Enrolment, NameRecord, Names
 from converge.coordination._tasks import terms
 from converge.core._names import NAME, RETIRED, REVOKED, read_key, read_keys
 from converge.core._store.records import Follower, decoded
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from converge.application.config import AgentConfig
-    from converge.coordination._names import Replica
+    from converge.coordination._membership.names import Replica
     from converge.coordination.pool_manager import PoolManager
     from converge.runtime.loop import AgentRuntime
 
 _OVERLAP_SEC = 600.0  # a key that goes on for longer beside a newer one is its peer, and is not replaced by it
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("converge.application._naming")
 
 
 class Named(NamedTuple):
