@@ -47,7 +47,7 @@ def with_pending_write():
         may_write.wait()
 
     async def submit():
-        app._client._background.start(block())
+        app._client.submitter.background.start(block())
         return double.submit(3)
 
     handle = asyncio.run(submit())

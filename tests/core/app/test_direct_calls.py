@@ -92,7 +92,7 @@ def test_steps_run_anywhere_and_subtasks_and_questions_in_an_open_app():
 
 
 async def test_a_subtask_on_a_shared_store_needs_a_worker(tmp_path, monkeypatch):
-    monkeypatch.setattr("converge.app._client._UNCLAIMED_SEC", 0.1)
+    monkeypatch.setattr("converge.app._client.waits._UNCLAIMED_SEC", 0.1)
     own, elsewhere = (shop(f"sqlite:{tmp_path / 'shop.db'}") for _ in range(2))
     with pytest.raises(NotOpen, match="order was called directly, and no worker runs for its subtask ship"):
         await own.order("subtask")

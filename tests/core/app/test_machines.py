@@ -495,7 +495,7 @@ async def test_messages_to_a_former_key_reach_its_replacement_and_those_of_a_rev
     old = await cluster.start(listener(heard))
     await old.stop()
     async with cluster.client(lambda app, _: app) as app:
-        network = app._client.require_agent().context.network
+        network = app._client.caller.require_agent().context.network
         await network.send(Message(recipient=key_of(old, "listener"), payload={"n": "before"}))
         new = await cluster.start(listener(heard))
         answer = await network.request(Message(recipient=key_of(old, "listener"), payload={"n": "ask"}))

@@ -94,7 +94,7 @@ def test_an_app_follows_the_retention_beside_it(tmp_path: Path) -> None:
 
     @app.agent
     async def kept_sec() -> float:
-        retention = app._client.require_agent().context.node._retention
+        retention = app._client.caller.require_agent().context.node._retention
         assert retention is not None
         return retention.completed_tasks_sec
 

@@ -38,7 +38,7 @@ async def test_running_tasks_finish_and_nothing_new_begins(monkeypatch):
 
     handles = []
     stopping = asyncio.create_task(stop())
-    await until(lambda: len(begun) == 2 and not app._client._agents)
+    await until(lambda: len(begun) == 2 and not app._client.runs.agents)
     await asyncio.sleep(0.05)
     go.set()
     await asyncio.wait_for(stopping, 20)

@@ -246,7 +246,7 @@ async def test_a_task_that_another_app_on_the_store_will_do_is_not_reported(capl
     async with working.workers():
         submitting.tasks.submit(Task(objective="unknown", required_capabilities=["unknown"]))
         double.submit(1)
-        submitting._client._stranded.report()
+        submitting._client.app_store.stranded.report()
         assert ("(unknown)" in caplog.text, "(double)" in caplog.text) == (True, False)
 
 

@@ -1,0 +1,172 @@
+"""Who is calling: the job or agent that the calling code acts for, and whose store that job has."""
+
+from __future__ import annotations
+
+import weakref
+from functools import partial
+from typing import TYPE_CHECKING, cast
+
+from converge.app._background import running_loop
+from converge.app._client.opened import AppStore, NotOpen, OpenRuns, block_agent
+from converge.app._store import is_same_store
+from converge.app._writes import outlast_outage
+from converge.core._task_text import current_user
+from converge.core._user_code import call_in_thread
+from converge.core.tools import current_call
+from converge.runtime._tools.remote import RemoteJob
+from converge.runtime._work.job import AgentJob, Attempt, current_job
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from converge.coordination.task_manager import Move, SubmitMove, TaskManager
+    from converge.core.agent import Agent
+    from converge.runtime.context import AgentContext
+
+
+class Caller:
+    """Finds the agent and the task manager for the calling code, and remembers which jobs have the app's store.
+
+    If the app `names_store` and the running job has another one, the app acts as it does outside any job. Comparing
+    the two stores may block, so in an event loop a job is unlocated until a thread has done that.
+    """
+
+    def __init__(self, app_store: AppStore, runs: OpenRuns, names_store: Callable[[], bool]) -> None:
+        self.app_store, self.runs, self._names_store = app_store, runs, names_store
+        self._is_own: weakref.WeakKeyDictionary[TaskManager, bool] = weakref.WeakKeyDictionary()  # by a job's manager
+        self._is_own_agent: dict[str, bool] = {}  # in a task process, which knows only the id of the job's agent
+        self.unlocated: dict[str, AgentContext] = {}  # the unlocated job that submitted a task, by the task's id
+
+    # -- whose store the running job has
+
+    def job_agent(self) -> Agent | None:
+        """Return the agent of the running job, unless that job is unlocated or has another store than this app."""
+        job = AgentJob.current()
+        if job is None:
+            return None
+        context = job.agent._context
+        if context is None or context.tasks is None:
+            return job.agent
+        if context.tasks is self.app_store.tasks_if_open or not self._names_store():  # there is nothing to compare
+            return job.agent
+        return job.agent if self.unlocated_job() is None and self._compare_stores(context) else None
+
+    def unlocated_job(self) -> AgentContext | None:
+        """Return the context of the running job, if finding out whose store it has would block this event loop."""
+        job = AgentJob.current() if self._names_store() else None
+        context = None if job is None else job.agent._context
+        if context is None or context.tasks is None:
+            return None
+        own_tasks = self.app_store.tasks_if_open
+        if context.tasks is own_tasks or context.tasks in self._is_own:  # it is located
+            return None
+        may_block = own_tasks is None or own_tasks.blocking
+        return context if may_block and in_event_loop() else None
+
+    async def locate(self) -> None:
+        """Find out, in a thread, whether the running job has the store of this app."""
+        if (context := self.unlocated_job()) is not None:
+            compare = partial(call_in_thread, "converge-open", partial(self._compare_stores, context))
+            attempt = Attempt.current()
+            await (compare() if attempt is None else outlast_outage(attempt.held.id, compare))
+
+    def drop_foreign_parents(self, moves: Sequence[Move]) -> None:
+        """Locate the jobs that made these moves. A task loses its parent if that is in another store. May block."""
+        for move in moves:
+            if (context := self.unlocated.get(move.task_id)) is not None:
+                if not self._compare_stores(context):
+                    cast("SubmitMove", move).task.constraints.pop("parent", None)
+                del self.unlocated[move.task_id]
+
+    def note_worker_on(self, tasks: TaskManager) -> None:
+        """Note that a worker of this app runs on `tasks`, as a config may say, whichever store the app names."""
+        self._is_own[tasks] = True
+
+    def detect_other_store(self) -> bool:
+        """Find out whether the running job has another store; False while it is unlocated. Store errors propagate."""
+        if AgentJob.current() is not None:
+            return self.unlocated_job() is None and self.job_agent() is None
+        if not isinstance(current_job.get(), RemoteJob) or not self._names_store():
+            return False
+        call = current_call()  # a task process does not know the store of its job, so it looks for the task
+        if call.task_id is not None and call.agent_id not in self._is_own_agent:
+            self._is_own_agent[call.agent_id] = self.app_store.tasks.get_task(call.task_id) is not None
+        return not self._is_own_agent.get(call.agent_id, True)
+
+    def _compare_stores(self, context: AgentContext) -> bool:
+        """Find out, and remember, whether `context` has the store of this app. The first call may block."""
+        assert context.tasks is not None  # a job without a task manager is never compared
+        if (is_own := self._is_own.get(context.tasks)) is None:
+            is_own = is_same_store(self.app_store.store, context.tasks.store, context.node.id)
+            self._is_own[context.tasks] = is_own
+        return is_own
+
+    # -- what the calling code acts with
+
+    def tasks(self) -> TaskManager:
+        """Return the task manager of the running job, or else that of the app."""
+        agent = self.job_agent()
+        if agent is None:
+            return self.app_store.tasks
+        if agent.context.tasks is None:
+            raise NotOpen(f"{agent.name} has no task manager to submit tasks with; give its runtime one")
+        return agent.context.tasks
+
+    def sender(self) -> str:
+        """Return who submits or cancels a task: the job's agent, or else an open agent of the app, or the user."""
+        agent = self.job_agent() or next(iter(self.runs.agents.copy()), None)
+        return current_user() if agent is None else agent.id
+
+    def lacks_workers(self) -> bool:
+        """Return whether the calling code's tasks go to a memory store on which the app has no workers."""
+        return self.job_agent() is None and not self.runs.with_workers and not self.app_store.is_shared
+
+    async def located_agent(self) -> Agent:
+        """Like `require_agent`, after `locate`."""
+        await self.locate()
+        return self.require_agent()
+
+    def require_agent(self) -> Agent:
+        """Return the agent that sends messages from this context and event loop. Raises `NotOpen` if there is none."""
+        loop, job_agent = running_loop(), self.job_agent()
+        if job_agent is not None and job_agent.context.node.loop is loop:
+            return job_agent
+        here = [agent for agent, its_loop in self.runs.agents.copy().items() if its_loop is loop]
+        if here:
+            return next((agent for agent in here if agent is block_agent.get()), here[0])
+        if self.runs.with_workers and not self.app_store.is_shared:
+            raise NotOpen(
+                "the agents of this app run in another event loop; to reach them, create it with "
+                '`App(transport="store")`, and write `async with app:` around this'
+            )
+        raise NotOpen(
+            "this app is not open in this event loop; write `async with app:` around this, or start it with "
+            "`app.run(...)`"
+        )
+
+    def check_can_await(self, call: str) -> None:
+        """Raise `RuntimeError` inside a synchronous job, which would mistake the coroutine for the answer."""
+        if in_event_loop():
+            return
+        if AgentJob.current() is not None or in_tool():
+            raise RuntimeError(f"a plain function cannot wait for {call}(…); write `async def`, and `await {call}(…)`")
+
+
+def in_event_loop() -> bool:
+    """Return whether this thread runs an event loop now."""
+    return running_loop() is not None
+
+
+def in_tool() -> bool:
+    """Return whether the calling code belongs to a tool or a task function, in any thread or process."""
+    try:
+        current_call()
+    except RuntimeError:
+        return False
+    return True
+
+
+def forget_job() -> None:
+    """After a fork, leave the running job to the parent. That of a task process stays: it refuses a fork itself."""
+    if not isinstance(current_job.get(), RemoteJob):
+        current_job.set(None)

@@ -1,0 +1,111 @@
+"""What an app has open in this process: its runs and its store."""
+
+from __future__ import annotations
+
+import threading
+from contextvars import ContextVar
+from typing import TYPE_CHECKING
+
+from converge.app._store import reopener
+from converge.app._stranded import NO_WORKERS, StrandedTasks
+from converge.core._store.memory import MemoryStore
+from converge.core._user_code import call_in_thread
+from converge.core.errors import ConvergeError
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable
+
+    from converge.coordination.task_manager import TaskManager
+    from converge.core.agent import Agent
+    from converge.core.store import Store
+    from converge.core.task import Task
+
+block_agent: ContextVar[Agent | None] = ContextVar("converge_block_agent", default=None)
+"""The agent of the enclosing `async with app:`. Waits that begin in the block end when it stops."""
+
+
+class NotOpen(ConvergeError, RuntimeError):
+    """The operation needs a running app, and there is none here. The message says how to start it."""
+
+    __module__ = "converge.app._client"  # stored failures and pickles name the class by this path
+
+
+class OpenRuns:
+    """The open runs of an app. Several threads change them, so iterate over copies."""
+
+    def __init__(self) -> None:
+        self.with_workers: set[object] = set()
+        self.agents: dict[Agent, asyncio.AbstractEventLoop] = {}  # the app's own agent in each run, with its loop
+
+    def forget(self) -> None:
+        """Drop all runs without stopping them: after a fork, they are the parent's."""
+        self.with_workers, self.agents = set(), {}
+
+
+class AppStore:
+    """Calls `open_store` when the store is first needed, and opens it again after `forget` or monkey-patching."""
+
+    def __init__(self, open_store: Callable[[], Store], runs: OpenRuns) -> None:
+        self._open_store, self._runs = open_store, runs
+        self._store: Store | None = None
+        self.forget()
+
+    def forget(self) -> None:
+        """Drop what has connections or locks. A memory store stays, because it cannot be opened again."""
+        if self._store is not None and getattr(self._store, "shared", False):
+            self._open_store, self._store = reopener(self._store) or self._open_store, None
+        self.tasks_if_open: TaskManager | None = None
+        self.stranded: StrandedTasks | None = None  # only for a memory store, whose tasks end with the process
+        self._opening, self._make_lock = threading.Lock(), threading.Lock
+
+    def _follow_patching(self) -> None:
+        # A greenlet that waits for a lock from before the patching blocks its thread, and so the holder of the lock.
+        if self._make_lock is not threading.Lock and not self._runs.agents:
+            self.forget()
+
+    @property
+    def store(self) -> Store:
+        """The store, opened on first use."""
+        self._follow_patching()
+        with self._opening:
+            if self._store is None:
+                self._store = self._open_store()
+            return self._store
+
+    @property
+    def tasks(self) -> TaskManager:
+        """The tasks in that store."""
+        self._follow_patching()
+        if self.tasks_if_open is None:
+            return self._open_tasks()
+        return self.tasks_if_open
+
+    def _open_tasks(self) -> TaskManager:
+        from converge.coordination.task_manager import TaskManager  # the processes of functions import this module
+
+        store = self.store
+        with self._opening:
+            if self.tasks_if_open is None:
+                tasks = TaskManager(store)
+                if isinstance(store, MemoryStore) and not store.shared:
+                    self.stranded = StrandedTasks(tasks, has_workers=lambda: bool(self._runs.with_workers))
+                self.tasks_if_open = tasks
+            return self.tasks_if_open
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether other processes can use the store."""
+        return bool(getattr(self.store, "shared", False))
+
+    async def open(self) -> None:
+        """Open the store in a thread, if it is not open yet."""
+        if self.tasks_if_open is None:
+            await call_in_thread("converge-open", lambda: self.tasks)
+
+    def require_ended(self, task: Task) -> Task:
+        """Read a task from a memory store that has no workers. Raises `NotOpen` unless it has ended."""
+        found = self.tasks.get_task(task.id)
+        if found is None or not found.state.is_final:
+            raise NotOpen(f"nobody works on this task: {NO_WORKERS}")
+        return found

@@ -1,0 +1,194 @@
+"""Storing submissions and cancellations, at once or in the background."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from functools import partial
+from typing import TYPE_CHECKING
+
+from converge.app._background import BackgroundLoop, at_exit, running_loop
+from converge.app._client.caller import Caller, in_event_loop, in_tool
+from converge.app._client.opened import NotOpen
+from converge.app._options import request_of
+from converge.app._protection import is_cleaning_up, is_shielded
+from converge.app._writes import BATCH_SIZE, NotStored, PendingWrites, Route, Write
+from converge.core._budgets import inherit_budgets
+from converge.core._user_code import describe
+from converge.core.tools import current_call
+from converge.observability.tracing import get_current_traceparent
+from converge.runtime._main_guard import check_main_guard
+from converge.runtime._work.job import Attempt
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from converge.coordination.task_manager import Move, MoveResult
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+
+
+class Submitter:
+    """Writes the tasks of one process to the store, and finishes the pending writes when that process exits.
+
+    An agent's job uses the batcher of that agent, so that its submissions precede its result. Other coroutines use a
+    background loop, because their own may end at any time. Code without an event loop uses the store directly,
+    and so does all code if the process `has_green_threads`, as under gevent, where no second loop can run.
+    """
+
+    def __init__(self, caller: Caller, has_green_threads: Callable[[], bool]) -> None:
+        self._caller, self._app_store, self.has_green_threads = caller, caller.app_store, has_green_threads
+        self.background = BackgroundLoop()
+        self._background_route = Route(None, self.background.start, self._carry_out, may_block=True)
+        self.writes = PendingWrites(lambda: bool(caller.runs.agents), self._background_route)
+        self._untaken: dict[str, Write] = {}  # by task id, until `take_write`
+        self._exit_pid: int | None = None  # a forked child inherits the exit handler, and must not act on it
+
+    def submit(self, task: Task) -> None:
+        """Store `task`. If that could block an event loop, it happens in the background; see `take_write`."""
+        self._prepare([task])
+        if self._would_block():
+            self._submit_in_background([task])
+        else:
+            self._caller.tasks().submit(task)
+            self._expect_workers()
+
+    def submit_many(self, tasks: Sequence[Task]) -> None:
+        """Like `submit`, in batches. Raises `NotStored` for the batch that fails here and for those after it."""
+        self._prepare(tasks)
+        would_block = self._would_block()
+        for start in range(0, len(tasks), BATCH_SIZE):
+            batch = tasks[start : start + BATCH_SIZE]
+            if would_block:
+                self._submit_in_background(batch)
+                continue
+            manager, stored = self._caller.tasks(), f"the first {start} of {len(tasks)} tasks are stored"
+            try:
+                manager.submit_many(batch)
+            except KeyboardInterrupt as interrupt:
+                interrupt.add_note(f"{stored}, and the next {len(batch)} may be")
+                raise
+            except Exception as error:
+                left = [task.id for task in tasks[start:]]
+                raise NotStored(f"{stored}; could not store the others: {describe(error)}", left) from error
+            self._expect_workers()
+
+    def take_write(self, task: Task) -> Write | None:
+        """Return the background write of a task that was just submitted, if any, for its handle to keep."""
+        return self._untaken.pop(task.id, None)
+
+    def cancel(self, task: Task, write: Write | None, reason: str | None = None) -> None:
+        """Cancel a task after its `write`. In an event loop this happens in the background."""
+        from converge.coordination.task_manager import CancelMove  # the processes of functions import this module
+
+        is_being_written = write is not None and not write.has_ended
+        if self._would_block() or is_being_written:
+            move = CancelMove(self._caller.sender(), task.id, reason)
+            self.writes.add([Write(task, move, running_loop(), is_submission=False)], self._route(), after=write)
+        else:
+            self._caller.tasks().cancel_task(task.id, reason, agent_id=self._caller.sender())
+
+    async def stored(self, write: Write | None) -> None:
+        """Wait for a write, however long it takes. Raises `NotStored`."""
+        if write is not None:
+            await self.writes.wait(write)
+            write.check()
+
+    async def confirm(self, submitted: Sequence[tuple[Task, Write | None]]) -> None:
+        """Wait until the tasks are stored where a worker can find them. Raises `NotStored` or `NotOpen`."""
+        await self.writes.confirm([write for _, write in submitted if write is not None])
+        if self._app_store.stranded is not None and self._caller.lacks_workers():
+            for task, _ in submitted:
+                self._app_store.require_ended(task)
+
+    async def flush_own(self) -> None:
+        """Finish the writes of the current asyncio task, or raise `NotStored`."""
+        current = asyncio.current_task()
+        await self.writes.flush(lambda write: write.caller is current)
+
+    def _prepare(self, tasks: Sequence[Task]) -> None:
+        """Check that the calling code may submit tasks, and record in them who does."""
+        check_main_guard()
+        if in_tool():
+            if not in_event_loop() and self._caller.lacks_workers():
+                raise NotOpen(
+                    "this runs in a process of its own, which does not see the memory of the one where the app runs. "
+                    "Make the function a coroutine (async def), or use a store that processes share, such as "
+                    "CONVERGE_STORE=sqlite:converge.db"
+                )
+            self._make_subtasks(tasks)
+        if self._exit_pid != os.getpid():
+            self._exit_pid = os.getpid()
+            at_exit(self._exit)
+        sender = self._caller.sender()
+        for task in tasks:
+            object.__setattr__(task, "submitted_by", sender)  # it has no converter for attrs to look for
+
+    def _make_subtasks(self, tasks: Sequence[Task]) -> None:
+        """Give the tasks the budgets of the current call, and its task as their parent."""
+        call = current_call()
+        protection = {"protected": True} if is_cleaning_up() or is_shielded() else {}
+        is_elsewhere = self._caller.detect_other_store()  # then the store of the tasks does not know their parent
+        for task in tasks:
+            inherit_budgets(task, call.budgets)
+            if call.task_id is not None and "parent" not in task.constraints:
+                key = call._next_key(task.required_capabilities[0], request_of(task))
+                lineage: dict[str, Plain] = {"parent": [call.task_id, call.epoch], "once_key": key, **protection}
+                task.constraints = ({"once_key": key} if is_elsewhere else lineage) | task.constraints
+
+    def _would_block(self) -> bool:
+        """Return whether a write has to go to the background, so that it does not block the caller's event loop."""
+        if not in_event_loop():
+            return False
+        if self.has_green_threads() and self._caller.job_agent() is None:  # no background loop can run
+            return False
+        must_open_store = self._app_store.tasks_if_open is None and self._caller.job_agent() is None
+        return must_open_store or self._caller.tasks().blocking
+
+    def _submit_in_background(self, tasks: Sequence[Task]) -> None:
+        from converge.coordination._tasks.record import pack_request  # the processes of functions import this module
+        from converge.coordination.task_manager import SubmitMove
+
+        for task in tasks:
+            if any(isinstance(value, dict | list) for value in task.inputs.values()):
+                pack_request({"inputs": task.inputs})  # raises now for what is too deep for a record
+        loop, traceparent = running_loop(), get_current_traceparent()
+        writes = [Write(task, SubmitMove(task, traceparent), loop, is_submission=True) for task in tasks]
+        if (unlocated := self._caller.unlocated_job()) is not None:
+            self._caller.unlocated.update({task.id: unlocated for task in tasks})
+        self.writes.add(writes, self._background_route if unlocated else self._route())
+        if (attempt := Attempt.current()) is not None:
+            bypasses_batcher = unlocated is not None or self._caller.job_agent() is None
+            if bypasses_batcher:  # then only the attempt can keep its result behind these writes
+                attempt.writes_elsewhere += (partial(self.writes.confirm, writes),)
+        for write in writes:
+            self._untaken[write.task.id] = write
+
+    def _route(self) -> Route:
+        """Return the way through the batcher of the job's agent, or else through the background loop."""
+        if (agent := self._caller.job_agent()) is None:
+            return self._background_route
+        node, tasks = agent.context.node, self._caller.tasks()
+        start = partial(asyncio.run_coroutine_threadsafe, loop=node.loop)
+        return Route((node, node.loop, tasks), start, lambda moves: node.tasks(tasks).batcher.carry_out(moves))
+
+    async def _carry_out(self, take_moves: Callable[[], Sequence[Move]]) -> list[MoveResult]:
+        """Commit a batch in the background loop, which may block."""
+        tasks, moves = self._app_store.tasks, take_moves()
+        if self._caller.unlocated:
+            self._caller.drop_foreign_parents(moves)
+        results = tasks.carry_out(moves)
+        self._expect_workers()
+        return results
+
+    def _expect_workers(self) -> None:
+        """Log the tasks in a memory store, unless workers start soon."""
+        if self._app_store.stranded is not None:
+            self._app_store.stranded.report_soon()
+
+    def _exit(self) -> None:
+        if self._exit_pid == os.getpid():
+            self.writes.flush_at_exit()
+            self.background.stop()
+            if self._app_store.stranded is not None:
+                self._app_store.stranded.report(is_exiting=True)

@@ -1,0 +1,243 @@
+"""Waiting for tasks to end, and telling the caller when nobody offers to do one."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import time
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from converge.app._background import call_here, running_loop
+from converge.app._client.caller import Caller, in_event_loop, in_tool
+from converge.app._client.opened import AppStore, NotOpen, block_agent
+from converge.app._protection import is_interrupted, is_shielded
+from converge.app._writes import Write, outlast_outage
+from converge.core._lineage import Parent, parent_of
+from converge.core._user_code import call_in_thread
+from converge.core.errors import StoreError
+from converge.core.tools import current_call
+from converge.runtime._work.job import SHORT_WAIT_SEC, AgentJob, Attempt
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from contextvars import ContextVar
+
+    from converge.app._client.submitter import Submitter
+    from converge.coordination._tasks.waiting import TaskWaits
+    from converge.core.agent import Agent
+    from converge.core.task import Task
+
+_UNCLAIMED_SEC = 5.0  # how long a task waits before a caller is told that nobody can do it
+_log = logging.getLogger("converge.app._client")  # users configure the logger by this name
+
+
+class Waits:
+    """The waits of one process. `called_directly` names the durable function, if any, that waits without a task."""
+
+    def __init__(self, caller: Caller, submitter: Submitter, called_directly: ContextVar[str | None]) -> None:
+        self._caller, self._app_store, self._submitter = caller, caller.app_store, submitter
+        self._called_directly = called_directly
+        self.hints = WorkerHints(caller.app_store)
+        # Both are for waits outside jobs. Several threads change them, so iterate over copies.
+        self._readers: dict[tuple[object, ...], TaskWaits] = {}  # by event loop and task manager
+        self._owners: dict[asyncio.Future[Task], Agent | None] = {}  # the `block_agent` of each wait
+
+    async def wait(self, task: Task, write: Write | None) -> Task:
+        """Wait for the task to end, and return it. Raises `NotStored` if its `write` fails."""
+        if task.id in self._caller.unlocated:  # the write decides whether the task keeps its parent
+            await self._submitter.stored(write)
+        await self._caller.locate()
+        agent, parent = self._caller.job_agent(), _own_parent(task)
+        is_protected = parent is not None and is_shielded()
+        if parent is not None and is_protected:
+            await self._submitter.stored(write)
+            await self._protect(parent, task)
+        if agent is None:
+            return await self._wait_outside_job(task, write)
+        waiting = partial(self._wait_in_job, task, is_tied=not is_protected and _awaiting_parent(task) is not None)
+        await self._submitter.stored(write)
+        loop = agent.context.node.loop
+        if running_loop() is not loop:  # a plain `work` may run one of its own, in its thread
+            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(waiting(), loop))
+        return await waiting()
+
+    def wait_blocking(self, task: Task, write: Write | None, timeout: float | None) -> Task:
+        """Block until the task ends, and return it. Raises `TimeoutError` after `timeout` seconds."""
+        if in_event_loop():
+            raise RuntimeError("result() would block the event loop; write `await handle` instead")
+        left, tied_to = timeout, None
+        try:
+            if write is not None:
+                began = time.monotonic()
+                self._submitter.writes.ending(write).result(timeout)
+                write.check()
+                left = None if timeout is None else max(0.0, timeout - (time.monotonic() - began))
+            if self._caller.lacks_workers():
+                return self._app_store.require_ended(task)
+            tasks = self._caller.tasks()
+            may_wait_long = left is None or left > SHORT_WAIT_SEC
+            if (parent := _awaiting_parent(task)) is not None and may_wait_long:
+                with suppress(TimeoutError):  # a short wait is not worth the write that ties the task to its parent
+                    return tasks.wait(task.id, SHORT_WAIT_SEC)
+                tasks._dependents.add("abandon", [(parent.id, task.id)], parent.attempt)
+                tied_to = parent
+                left = None if left is None else left - SHORT_WAIT_SEC
+            until_hint = _UNCLAIMED_SEC if left is None else min(left, _UNCLAIMED_SEC)
+            with suppress(TimeoutError):
+                return tasks.wait(task.id, until_hint)
+            self.hints.warn_if_unclaimable(self._caller.job_agent(), task)
+            return tasks.wait(task.id, None if left is None else left - until_hint)
+        except TimeoutError:
+            if tied_to is not None:  # it is no longer awaited, and goes on if this error fails its parent
+                self._caller.tasks()._dependents.remove("abandon", tied_to.id, task.id, tied_to.attempt)
+            raise TimeoutError(f"timed out after {timeout} s: task {task.id} has not ended") from None
+
+    def end(self, selects: Callable[[Agent | None], bool]) -> None:
+        """Make the waits outside jobs raise `NotOpen`, if `selects` is true of their `block_agent`."""
+        for ended, owner in self._owners.copy().items():
+            if selects(owner):
+                with suppress(RuntimeError):  # its loop is closed
+                    ended.get_loop().call_soon_threadsafe(ended.cancel)
+
+    async def _protect(self, parent: Parent, task: Task) -> None:
+        """Record in the store that a shielded subtask goes on if its parent is cancelled."""
+        if (attempt := Attempt.current()) is not None:
+            attempt.forget_awaited(task)
+        agent, tasks = self._caller.job_agent(), self._caller.tasks()
+        is_on_node = agent is not None and running_loop() is agent.context.node.loop
+        call = agent.context.node.caller(tasks) if agent is not None and is_on_node else call_here
+        await outlast_outage(parent.id, lambda: call(tasks._dependents.protect, parent, task.id))
+
+    async def _wait_in_job(self, task: Task, *, is_tied: bool) -> Task:
+        """Wait in the event loop of the job's agent. A task that `is_tied` is cancelled if the attempt is lost."""
+        if is_tied and (attempt := Attempt.current()) is not None:
+            attempt.note_awaited(task)
+        job = AgentJob.current()
+        assert job is not None  # `wait` has found its agent
+        with job.awaiting(task):
+            return await self._read_result(task)
+
+    async def _wait_outside_job(self, task: Task, write: Write | None) -> Task:
+        """Wait so that `end` can interrupt it: in the background loop if the store needs that, or else in this one."""
+        app_store, submitter = self._app_store, self._submitter
+        if app_store.tasks_if_open is None or not app_store.is_shared:  # else the background loop awaits the write
+            await submitter.stored(write)
+        await app_store.open()
+        if self._caller.lacks_workers():
+            return await call_in_thread("converge-read", app_store.require_ended, task)
+        watches = app_store.tasks.blocking or app_store.is_shared
+        durable_name = self._called_directly.get()  # the background loop does not see context variables
+        if watches and not submitter.has_green_threads():
+            job = submitter.background.start(self._read_result(task, write, watches=True, durable_name=durable_name))
+            ended = asyncio.wrap_future(job)
+            if write is not None:  # it may be given up while the store blocks that loop
+                submitter.writes.ending(write).add_done_callback(lambda _: write.failure and job.cancel())
+        else:
+            ended = asyncio.create_task(self._read_result(task, watches=watches, durable_name=durable_name))
+        self._owners[ended] = block_agent.get()
+        try:
+            if self._caller.lacks_workers():  # another thread has just stopped them
+                ended.cancel()
+            await asyncio.wait({ended})
+        finally:
+            del self._owners[ended]
+            ended.cancel()
+        if ended.cancelled():
+            if write is not None:
+                write.check()
+            raise NotOpen(f"this app was closed before task {task.id} has ended; the task stays")
+        return ended.result()
+
+    async def _read_result(
+        self, task: Task, write: Write | None = None, *, watches: bool = False, durable_name: str | None = None
+    ) -> Task:
+        """Return the task once it has ended. If that takes long, check that somebody offers to do it."""
+        from converge.coordination._tasks.waiting import TaskWaits  # the processes of functions import this module
+
+        await self._submitter.stored(write)
+        agent, tasks = self._caller.job_agent(), self._caller.tasks()
+        key = running_loop(), tasks
+        reader = self._readers.get(key) if agent is None else agent.context.node.tasks(tasks).waits
+        if reader is None:
+            for other_key, other in self._readers.copy().items():
+                if other.is_idle:  # or each event loop that ever waited would be kept
+                    self._readers.pop(other_key, None)
+            reader = self._readers[key] = TaskWaits(tasks, call_here, watches=watches)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_UNCLAIMED_SEC):
+                return await reader.wait(task.id)
+        if agent is None:
+            if durable_name is not None:
+                self.hints.refuse_if_unclaimable(durable_name, task)
+            self.hints.warn_if_unclaimable(None, task)
+        elif agent._context is not None:  # a shielded wait may outlast its worker
+            await agent.context.run(self.hints.warn_if_unclaimable, agent, task)
+        return await reader.wait(task.id)
+
+
+class WorkerHints:
+    """Tells a caller that no worker offers what its task needs. Its methods block on the store."""
+
+    def __init__(self, app_store: AppStore) -> None:
+        self._app_store = app_store
+        self._missing: set[str] = set()  # capabilities that nobody offered, so that each is logged once
+        self._checked_until: dict[str, float] = {}  # so that many waits share one lookup of a capability
+
+    def warn_if_unclaimable(self, agent: Agent | None, task: Task) -> None:
+        """Log that `task` waits for a worker that nobody has started."""
+        needed = ", ".join(task.required_capabilities)
+        if needed in self._missing or time.monotonic() < self._checked_until.get(needed, 0.0):
+            return
+        self._checked_until[needed] = time.monotonic() + _UNCLAIMED_SEC
+        with suppress(StoreError, OSError):  # a hint must not end the wait
+            if self._is_offered(agent, task):
+                return
+            self._missing.add(needed)
+            _log.warning("nobody offers %r, so task %s waits; start workers for it: `converge run`", needed, task.id)
+
+    def refuse_if_unclaimable(self, name: str, task: Task) -> None:
+        """Raise `NotOpen` if no worker runs for a task of the durable function `name`, which was called directly.
+
+        Where workers have done tasks before, they may be back after a deploy, so only a test gives up there.
+        """
+        with suppress(StoreError, OSError):  # an outage must not end the wait
+            tasks = self._app_store.tasks
+            if "PYTEST_CURRENT_TEST" not in os.environ and tasks._tasks.latest(["completed"], 1):
+                return
+            if self._is_offered(None, task) or not tasks.open_among([task.id]):
+                return
+            if task.idempotency_key is None and "detached" not in task.constraints:  # or a later run would do it
+                tasks.cancel_task(task.id, f"{name} was called directly, and no worker ran")
+            raise NotOpen(
+                f"{name} was called directly, and no worker runs for its subtask {task.required_capabilities[0]}; "
+                f"write `app.run({name}.submit(…))`, in a test with the fixture converge_sandbox, or start workers "
+                "with `converge run`"
+            )
+
+    def _is_offered(self, agent: Agent | None, task: Task) -> bool:
+        """Return whether a worker for `task` is registered in the network of `agent`, or else in the app's store."""
+        from converge.network.discovery import DiscoveryQuery, DiscoveryService  # most programs never need it
+
+        query = DiscoveryQuery(capabilities=task.required_capabilities)
+        if agent is not None:
+            return bool(agent.context.network.discover(query))
+        return bool(DiscoveryService(self._app_store.store).query(query, refresh_from_store=True))
+
+
+def _awaiting_parent(task: Task) -> Parent | None:
+    """Return the calling attempt if `task` is its own subtask, which nobody else needs."""
+    parent = _own_parent(task)
+    if parent is None or task.idempotency_key is not None:  # others may submit the same key
+        return None
+    return None if is_interrupted() else parent
+
+
+def _own_parent(task: Task) -> Parent | None:
+    """Return the calling attempt if it has submitted `task`, and has not detached it."""
+    parent = parent_of(task.constraints)
+    if parent is None or task.constraints.get("detached"):
+        return None
+    return parent if in_tool() and parent == (current_call().task_id, current_call().epoch) else None
