@@ -1,4 +1,4 @@
-"""One process of a run, started by `converge._features.supervisor.supervisor` as `python -m converge._features.supervisor.start_child`.
+"""One process of a run, which `supervisor` starts through `start_child`.
 
 It holds one end of a socket pair, the lifeline, to which the parent writes only that a stop has no grace period. When
 the parent ends, in whatever way, the lifeline is closed, and this process ends too.

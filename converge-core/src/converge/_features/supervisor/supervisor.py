@@ -11,7 +11,7 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, nullcontext, suppress
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from attrs import define, field
 
@@ -33,10 +33,12 @@ from converge.application.application import Application, OnProgress, _is_termin
 from converge.application.config import Config
 from converge.coordination.task_manager import TaskManager
 from converge.core._user_code import backoff, call_in_thread
-from converge.core.store import Store
 from converge.observability.metrics import MetricsCollector
 from converge.runtime._work.watch import place_in, watch_loop
 from converge.runtime.errors import ConfigError, ProcessFailed
+
+if TYPE_CHECKING:
+    from converge.core.store import Store
 
 OnOutput = Callable[[str, bool], None]
 """Called with each line that a child process prints, and whether it was to its standard error."""

@@ -1,0 +1,151 @@
+"""Submitting tasks and waiting for them, from any event loop and from code without one.
+
+`Client` joins the parts, and renews them after a fork. Each part knows only those above it in this list:
+
+opened.py      the app's open runs, and its store, which opens on first use and again after a fork or monkey-patching
+caller.py      the job or agent that the calling code acts for, and whose store that job has
+submitter.py   storing submissions and cancellations, at once or in the background
+waits.py       waiting for results, and telling the caller when nobody offers to do a task
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import weakref
+from contextlib import asynccontextmanager, contextmanager
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from converge.app._background import has_green_threads
+from converge.app._client.caller import Caller, forget_job, in_event_loop
+from converge.app._client.opened import AppStore, NotOpen, OpenRuns, block_agent
+from converge.app._client.submitter import Submitter
+from converge.app._client.waits import Waits
+from converge.app._handle import Handle
+from converge.app._replaying import called_directly, current_replay
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterator
+
+    from converge.app._typed_function import TypedFunction
+    from converge.app._writes import Write
+    from converge.core.agent import Agent
+    from converge.core.plain import Plain
+    from converge.core.store import Store
+    from converge.core.task import Task
+
+__all__ = ["Client", "NotOpen", "block_agent", "in_event_loop"]
+
+_R = TypeVar("_R")
+
+
+class Client:
+    """Holds the parts that submit an app's tasks and wait for them. All may be called from any thread.
+
+    Do not keep a reference to `submitter` or `waits`: a fork replaces them.
+    """
+
+    def __init__(self, open_store: Callable[[], Store], names_store: Callable[[], bool] = bool) -> None:
+        self.keeps_tasks = False
+        """Whether the program was interrupted, so that what it waited for stays in the store."""
+        self.steps: dict[str, bool] = {}
+        """The steps of the app by name, and whether each needs approval."""
+        self.runs = OpenRuns()
+        self.app_store = AppStore(open_store, self.runs)
+        self.caller = Caller(self.app_store, self.runs, names_store)
+        self._start_in_process()
+        _clients.add(self)
+
+    def _start_in_process(self) -> None:
+        """Start without runs, connections, pending writes or waits."""
+        self.runs.forget()
+        self.app_store.forget()
+        self.submitter = Submitter(self.caller, has_green_threads)
+        self.waits = Waits(self.caller, self.submitter, called_directly)
+
+    def _snapshot(self) -> dict[object, dict[str, Any]]:
+        """Return the attributes that `_start_in_process` replaces, by their owner."""
+        return {owner: vars(owner).copy() for owner in (self, self.runs, self.app_store)}
+
+    def _start_in_child(self) -> None:
+        self._of_parent = self._snapshot()  # if it were collected, its cleanup would act on shared descriptors
+        self._start_in_process()
+
+    @property
+    def store(self) -> Store:
+        """The app's store, opened on first use."""
+        return self.app_store.store
+
+    def start(self, task: Task, convert: Callable[[Plain], _R], typed: TypedFunction | None = None) -> Handle[_R]:
+        """Submit `task`, through the journal if a durable task calls this, and return its handle."""
+        if (replay := current_replay.get()) is not None:
+            return replay.start_subtask(self, task, convert, typed)
+        self.submit(task)
+        return Handle(self, task, convert)
+
+    def submit(self, task: Task) -> None:
+        """Store `task` without a journal or a handle."""
+        self.submitter.submit(task)
+
+    def abandon(self, task: Task, write: Write | None) -> None:
+        """Cancel a task that is no longer awaited, unless the program was interrupted."""
+        agent = self.caller.job_agent()
+        if agent is not None and agent._context is None:  # a wait that has outlasted the stop was protected from it
+            return
+        if not self.keeps_tasks or agent is not None:  # work that is done again submits its tasks again
+            self.submitter.cancel(task, write, "cancelled, as nobody waits for it any more")
+
+    def declare_steps(self, agent: Agent) -> None:
+        """Tell the runtime of a durable worker about the app's steps, so that `[approvals]` applies to them."""
+        agent._step_names = (*agent._step_names, *self.steps)
+        rules = [f"InvokeTool:{name}" for name, needs_approval in self.steps.items() if needs_approval]
+        agent.needs_approval = (*agent.needs_approval, *rules)
+
+    @contextmanager
+    def starting(self, *, works: bool) -> Iterator[None]:
+        """Enclose a run of the app, from before its start until after its stop. If it `works`, it has workers."""
+        run = object()
+        self.keeps_tasks = False
+        if works:
+            self.runs.with_workers.add(run)
+        failure = None
+        try:
+            yield
+        except Exception as error:
+            failure = error
+            raise
+        finally:
+            self.runs.with_workers.discard(run)
+            if not self.runs.with_workers and not self.app_store.is_shared:
+                self.waits.end(lambda _: True)
+            if self.app_store.stranded is not None:
+                self.app_store.stranded.report(failure=failure)
+
+    @asynccontextmanager
+    async def using(self, agent: Agent) -> AsyncIterator[None]:
+        """Act as `agent` in this event loop. At the end, finish the writes of this loop or raise `NotStored`."""
+        loop = self.runs.agents[agent] = asyncio.get_running_loop()
+        try:
+            yield
+        finally:
+            del self.runs.agents[agent]
+            is_last = not self.runs.agents
+            try:
+                await self.submitter.writes.flush(lambda write: is_last or write.loop is loop)
+            finally:
+                self.waits.end(lambda owner: owner is agent)
+
+
+_clients: weakref.WeakSet[Client] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    for client in [*_clients]:
+        client._start_in_child()
+    for of_parent in (block_agent, current_replay):
+        of_parent.set(None)
+    forget_job()
+
+
+if hasattr(os, "register_at_fork"):  # not on Windows
+    os.register_at_fork(after_in_child=_after_fork)
