@@ -29,7 +29,7 @@ NEEDS = {
         core/application/test_plugins.py::test_*the_process_executor*
         core/features/supervisor/test_supervisor.py::test_a_process_that_*
         core/features/supervisor/test_supervisor.py::test_a_stop_ends_the_other_processes_*
-        core/plugins/test_child_processes.py
+        core/features/processes/test_child_processes.py
         core/runtime/test_executor_contract.py::TestProcessExecutor::*
         core/runtime/test_tools_page.py::test_the_contract_on_the_page_*
         core/runtime/test_traces.py::test_a_tool_sees_the_span_of_its_call_wherever_*

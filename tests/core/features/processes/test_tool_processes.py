@@ -14,10 +14,10 @@ import pytest
 
 from converge._features.processes import pool as pool_module
 from converge._features.processes.pool import ToolPool
+from converge._features.processes.reaper import child_processes
 from converge.core.decisions import InvokeTool
 from converge.core.errors import ToolNotImportable
 from converge.core.tools import ToolRegistry, current_call, tool
-from converge.plugins._reaper import child_processes
 from converge.runtime._tools.limits import ToolLimits
 from converge.runtime._tools.reference import ToolReference, can_isolate
 from converge.runtime._tools.settings import TaskProcesses

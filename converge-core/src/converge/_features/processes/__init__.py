@@ -4,6 +4,7 @@
   The `pool` has a `worker` for each process, which one of the `backends` starts, on Linux through the `guard`.
 - In such a process: `serving` runs the calls, `remote` reaches the runtime, and `leftovers` cleans up between calls.
 - Between the two: `frames` and `logs`.
+- `reaper` ends a process with all that it has started. `children` offers that to plugins which start programs.
 
 The kernel decides what runs where, in `converge.runtime._tools`. No hooks.
 """

@@ -15,7 +15,7 @@ import subprocess
 import sys
 from typing import TYPE_CHECKING, Protocol
 
-from converge.plugins import _reaper
+from converge._features.processes import reaper as _reaper
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -18,7 +18,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from converge._features.processes import serving
-from converge.plugins._reaper import adopt_orphans, die_with_parent, end_orphans, report
+from converge._features.processes.reaper import adopt_orphans, die_with_parent, end_orphans, report
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

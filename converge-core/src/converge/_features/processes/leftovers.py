@@ -11,7 +11,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from converge.plugins._reaper import child_processes
+from converge._features.processes.reaper import child_processes
 
 _TIMERS = signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF
 _SIGNALS = signal.SIGINT, signal.SIGPIPE, signal.SIGCHLD  # cancelling, sockets and subprocesses rely on their handlers

@@ -28,12 +28,12 @@ from converge._features.processes.frames import (
     take_frame,
 )
 from converge._features.processes.logs import LogReceiver, describe_loggers
+from converge._features.processes.reaper import signal_group
 from converge._features.processes.remote import REQUESTS, serve_request
 from converge.core._user_code import GRACE_SEC
 from converge.core.errors import ToolFailed
 from converge.core.plain import repack, unpack
 from converge.core.tools import ToolCall
-from converge.plugins._reaper import signal_group
 from converge.runtime._tools.settings import LOAD_TIMEOUT_SEC
 from converge.runtime._work.origins import Origin, with_origin
 

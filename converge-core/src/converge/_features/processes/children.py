@@ -15,7 +15,7 @@ import time
 from contextlib import asynccontextmanager, closing, suppress
 from typing import TYPE_CHECKING
 
-from converge.plugins import _reaper
+from converge._features.processes import reaper as _reaper
 from converge.plugins._diagnostics import Diagnostics, reveal_secrets
 
 if TYPE_CHECKING:
