@@ -4,6 +4,7 @@ import os
 import sys
 
 import pytest
+
 from converge.plugins.processes import Diagnostics, open_process, run_while
 
 ENV = {"PATH": os.defpath, "API_KEY": "hunter22"}
