@@ -65,6 +65,9 @@ def environment():
     variables = {name: value for name, value in os.environ.items() if not re.match(r"CONVERGE_|.*_API_KEY$", name)}
     for name, first in (("PATH", Path(sys.executable).parent), ("PYTHONPATH", Path(__file__).parent)):
         variables[name] = os.pathsep.join(filter(None, [str(first), variables.get(name)]))
+    # From e48f21c to 63d404c, test_signals_and_exits_do_to_a_child_what_they_do_elsewhere forks with text in its output
+    # buffer, and each child prints that again. It fails on its own release too, unless output is unbuffered.
+    variables["PYTHONUNBUFFERED"] = "1"
     return variables
 
 
