@@ -4,6 +4,7 @@ Each test lists the effects of the release and of the present code together, so 
 """
 
 import asyncio
+import shutil
 import time
 from contextlib import closing
 from unittest.mock import patch
@@ -11,11 +12,14 @@ from unittest.mock import patch
 import pytest
 from langgraph.types import Command
 
-from converge.app import App
+from converge.app import App, BallotReport, BiddingReport, Sale
 from converge.coordination.approvals import Approvals
 from converge.coordination.task_manager import TaskManager
 from converge.core.clock import SystemClock
+from converge.inspection import StoreView
+from converge.ops import Operator, read_audit
 from tests.releases import durable_programs as programs
+from tests.releases import durable_programs_0_3 as programs_0_3
 from tests.releases.durable_programs import QUOTE
 from tests.releases.recorded import DURABLE_STORES, RELEASES
 from tests.releases.samples import DAY, WRITTEN_AT, clock_set_to, until
@@ -25,12 +29,19 @@ pytestmark = pytest.mark.timeout(120, func_only=True)  # work that was lost neve
 
 
 @pytest.fixture
-def upgrade(store, tmp_path):
+def upgrade(written, store, tmp_path, monkeypatch):
     """Returns a program on the present code. The claims of killed workers have expired."""
+    monkeypatch.setenv("CONVERGE_RUN__STATE", str(tmp_path / "state"))
     with closing(TaskManager(store)) as tasks:
         for hours in (0, 1):  # a claim expires when it is seen unchanged for its whole length
             tasks.release_expired_claims(time.monotonic() + 3600 * hours)
-    return lambda kind: kind(App(store), store, tmp_path, is_upgraded=True)
+
+    def upgrade(kind):
+        if written.release == "5c3c734" and kind in programs_0_3.PROGRAMS:
+            pytest.skip("this program needs version 0.3")
+        return kind(App(store), store, tmp_path, is_upgraded=True)
+
+    return upgrade
 
 
 def test_every_release_with_durable_tasks_has_left_some_in_every_kind_of_store():
@@ -145,3 +156,67 @@ async def test_what_a_task_and_its_subtask_have_spent_still_counts(upgrade):
             await handle.send("continue")
             assert await handle == "used up"
     assert sorted(lab.effects) == ["requests"] * 5 + ["tokens"] * 4
+
+
+async def test_a_class_of_converge_in_an_untyped_result_is_replayed_as_that_class(upgrade):
+    shop = upgrade(programs_0_3.Receipts)
+    async with shop.app.workers():
+        handle = shop.purchase.handle(shop.saved("purchase"))
+        await handle.send("continue")
+        await handle
+    sale, reports = shop.replayed
+    assert [type(value) for value in (sale, *reports)] == [Sale, BallotReport, BiddingReport]  # a Sale equals a tuple
+    assert type(reports[1].sale) is Sale
+    assert (sale, reports) == (programs_0_3.SALE, programs_0_3.REPORTS)
+    assert shop.effects == ["buy", "summarize"]
+
+
+@pytest.mark.parametrize("keys", ["kept", "new"])
+async def test_names_keep_their_seats_bids_votes_and_durable_work(keys, upgrade, tmp_path):
+    board = upgrade(programs_0_3.Board)
+    if keys == "new":
+        shutil.rmtree(tmp_path / "state")
+    assert sorted(board.effects) == ["ann bids", "ann votes", "bob bids", "draft"]
+    async with board.app.workers():
+        sale, votes = await board.meeting.handle(board.saved("meeting"))
+        minutes = board.ann.handle(board.saved("minutes"))
+        await minutes.send("signature", "signed")
+        assert await minutes == ["minutes", "signed"]
+        assert board.seats() == board.saved("seats")
+    assert (sale.winner, sale.price, votes) == ("ann", 8, {"ann": "yes", "bob": "yes"})
+    assert sorted(board.effects) == ["ann bids", "ann votes", "bob bids", "bob votes", "draft"]
+
+
+async def test_controls_hold_until_they_are_ended_and_stay_in_the_audit_trail(upgrade, store):
+    billing = upgrade(programs_0_3.Controls)
+    name = billing.invoice.name
+    controls = {(control.name, control.where, control.running, control.by) for control in StoreView(store).controls()}
+    assert controls == {(name, ("tenant", "acme"), None, "erin"), (name, None, 1, "erin")}
+    assert [(entry.action, entry.reason) for entry in read_audit(store)] == [("limit", None), ("pause", "unpaid")]
+    async with billing.app.workers():
+        await billing.invoice.submit("late")
+        assert billing.effects == ["early", "late"]
+        Operator(store, user="erin").resume(name, where={"tenant": "acme"})
+        await billing.invoice.handle(billing.saved("paused"))
+    assert billing.effects == ["early", "late", "acme"]
+
+
+async def test_a_subscriber_handles_each_event_once(upgrade, store):
+    post = upgrade(programs_0_3.Parcels)
+    assert [subscription["topic"] for subscription in StoreView(store).describe_subscriptions()] == ["parcels"]
+    async with post.app.workers():
+        handle = post.ship.handle(post.saved("ship"))
+        await handle.send("next", 2)
+        await handle
+        await until(lambda: {"deliver 1", "deliver 2"} <= set(post.effects))
+    assert sorted(post.effects) == ["deliver 1", "deliver 2"]
+
+
+async def test_a_restarted_task_and_the_cleanup_of_a_cancelled_one_go_on(upgrade):
+    agency = upgrade(programs_0_3.Trips)
+    async with agency.app.workers():
+        await until(lambda: "unbook cancelled" in agency.effects)
+        handle = agency.trip.handle(agency.saved("waiting"))
+        await handle.send("arrived")
+        assert await handle is True
+    assert agency.effects == ["book waiting", "book cancelled", "unbook cancelled", "unbook waiting"]

@@ -1,6 +1,7 @@
 """Leaves the programs of durable_programs.py half done, with the installed release. record.py runs it."""
 
 import asyncio
+import importlib.util
 import os
 from pathlib import Path
 from unittest.mock import patch
@@ -9,6 +10,11 @@ from converge.app import App
 from converge.core.clock import SystemClock
 from converge.plugins import default_manager
 from tests.releases.durable_programs import PROGRAMS
+
+if importlib.util.find_spec("converge.ops"):  # new in 0.3
+    from tests.releases import durable_programs_0_3
+
+    PROGRAMS = [*PROGRAMS, *durable_programs_0_3.PROGRAMS]
 
 
 async def begin_all(store, ending):
@@ -24,5 +30,6 @@ async def begin_all(store, ending):
 
 def write_durable(table, ending):
     """Fill the store that `table` configures. The workers end as `ending` says: "stopped" or "killed"."""
+    os.environ["CONVERGE_RUN__STATE"] = str(Path.cwd() / "state")  # the agents' keys are archived with the store
     with patch.object(SystemClock, "origin", "elsewhere"), default_manager().build("store", table) as store:
         asyncio.run(begin_all(store, ending))
