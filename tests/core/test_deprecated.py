@@ -16,6 +16,7 @@ import pytest
 
 from converge.coordination.task_manager import TaskManager
 from converge.core._deprecated import moved_names, table
+from converge.core._deprecated.names import NAMES
 from converge.core.agent import Agent
 from converge.core.decisions import ReportTask, SubmitTask
 from converge.core.identity import Identity
@@ -80,7 +81,7 @@ def transport_of(agent_id):
 
 
 def test_every_name_in_the_table_is_its_successor():
-    for module in table.NAMES:
+    for module in NAMES:
         for old, (home, new) in moved_names(module).items():
             with deprecated(table.SUCCESSORS[new] if home.endswith(table.ADAPTERS) else f"{home}.{new}"):
                 value = getattr(importlib.import_module(f"converge.{module}"), old)
@@ -90,7 +91,7 @@ def test_every_name_in_the_table_is_its_successor():
 def one_module_of_each_package():
     source = Path(__file__).parents[2] / "converge-core/src/converge"
     quick = {"core.feed", "network.transport.mailbox", "policy.rates"}
-    found = {name.rpartition(".")[0]: name for name in table.NAMES}
+    found = {name.rpartition(".")[0]: name for name in NAMES}
     slow = {name for name in found.values() if not (source / f"{name.replace('.', '/')}.py").exists()} - quick
     return [*sorted(quick), *(pytest.param(name, marks=pytest.mark.soak) for name in sorted(slow))]
 

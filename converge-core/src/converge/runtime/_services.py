@@ -11,7 +11,7 @@ import time
 from collections import deque
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from converge.coordination._tasks.waiting import TaskWaits
 from converge.coordination.retention import Retention, Sweeper
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from converge.core.agent import Agent
     from converge.core.store import Notices
     from converge.runtime._work.slots import Slots
-    from converge.runtime._work.source import TaskSource
     from converge.runtime._work.watch import LoopWatch
 
 _CLAIM_CHECK_SEC = 30.0  # for claims that an agent made by itself, in a `decide` that goes on
@@ -48,11 +47,24 @@ _is_worker_commit = contextvars.ContextVar("converge_is_worker_commit", default=
 _log = logging.getLogger("converge.runtime.node")  # the public name that users configure
 
 
+class _Source(Protocol):
+    """The part of an agent's `TaskSource` that the service uses."""
+
+    takes_offers: bool
+    slots: Slots | None
+
+    @property
+    def has_room(self) -> bool: ...
+    def is_working(self, *, is_in_turn: bool) -> bool: ...
+    def team(self) -> str: ...
+    def tasks_changed(self, *, is_ready: bool, is_awarded: bool) -> None: ...
+
+
 class _Member(NamedTuple):
     agent: Agent
     wake: Callable[..., None]
     renewal_failed: Callable[[], None]
-    source: TaskSource | None = None
+    source: _Source | None = None
 
     @property
     def takes_offers(self) -> bool:
@@ -150,9 +162,8 @@ class TaskService:
         self._members[agent.id] = _Member(agent, lambda **_: wake(), renewal_failed)
         self.look_at_claims(agent.id)
 
-    def _add(self, source: TaskSource, renewal_failed: Callable[[], None]) -> None:
+    def _add(self, agent: Agent, source: _Source, renewal_failed: Callable[[], None]) -> None:
         """Like `add`, for the agent of a runtime."""
-        agent = source.parts.agent
         self._members[agent.id] = _Member(agent, source.tasks_changed, renewal_failed, source)
         self._stop_resting()
         self.look_at_claims(agent.id)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar
 
 from converge.network.discovery import DiscoveryQuery
 
@@ -14,13 +14,14 @@ if TYPE_CHECKING:
     from converge._features.polls.ballots import BallotBox
     from converge.coordination.pool_manager import PoolManager
     from converge.coordination.task_manager import TaskManager
+    from converge.core.agent import Outcome
+    from converge.core.decisions import Decision
     from converge.core.store import Store
     from converge.core.task import Task
     from converge.core.tools import ToolRegistry
     from converge.network.discovery import AgentDescriptor
     from converge.network.network import AgentNetwork
     from converge.observability.metrics import MetricsCollector
-    from converge.runtime._agent.decisions import DecisionRunner
     from converge.runtime._agent.gate import Gate
     from converge.runtime.node import Node
 
@@ -28,6 +29,13 @@ __all__ = ["AgentContext"]
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
+
+
+class _JobDecisions(Protocol):
+    """The part of a `DecisionRunner` that the jobs of its agent use."""
+
+    def is_forbidden(self, decision: Decision) -> bool: ...
+    async def execute_for_job(self, decision: Decision, *, may_wait: bool = False) -> Outcome: ...
 
 
 class AgentContext:
@@ -44,7 +52,7 @@ class AgentContext:
 
     _seat_id: str | None = None
     _gate: Gate | None = None
-    _decisions: DecisionRunner | None = None
+    _decisions: _JobDecisions | None = None
 
     def __init__(
         self,

@@ -7,7 +7,7 @@ import sys
 import time
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
 from converge._features.durable.body import Body, Wait, this_task
 from converge._features.durable.changes import Changes
@@ -420,7 +420,7 @@ class Replay:
     def _check_caller(self, *, is_new_call: bool = False) -> None:
         if running_loop() is not self._loop:
             raise RuntimeError("a durable task makes its calls on its event loop; run this thread inside an @app.step")
-        is_left_behind = self.main.done() and current_replay.get() is self
+        is_left_behind = self.main.done() and cast("object", current_replay.get()) is self
         if self.is_ending or is_left_behind:  # a `finally` that runs because of a deploy must start nothing
             if is_new_call and not self.main.done() and self.cleanup is None and handles_cancel():
                 self.writer.expect_cleanup()

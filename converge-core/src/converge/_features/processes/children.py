@@ -16,11 +16,12 @@ from contextlib import asynccontextmanager, closing, suppress
 from typing import TYPE_CHECKING
 
 from converge._features.processes import reaper as _reaper
-from converge.plugins._diagnostics import Diagnostics
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
     from pathlib import Path
+
+    from converge.plugins._diagnostics import Diagnostics
 
 _TERM_GRACE_SEC = 0.5  # well within the time that a runtime gives `on_stop`
 _REAP_SEC = 3.5  # longer than the reaper takes after SIGKILL

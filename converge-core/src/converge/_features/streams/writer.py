@@ -11,12 +11,13 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
+from converge._features.streams.pages import Appender, Item, checked_size
+from converge.coordination.errors import ClaimLost
 from converge.core.errors import OutcomeUnknown, StoreUnavailable
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from converge._features.streams.pages import Appender, Item
     from converge.coordination.task_manager import TaskManager
     from converge.core.plain import Plain
 
@@ -44,14 +45,10 @@ class StreamWriter:
 
     @cached_property
     def _appender(self) -> Appender:
-        from converge._features.streams.pages import Appender  # worker processes import this module, too
-
         return Appender(self.tasks, self._task_id, self._attempt)
 
     def add(self, value: Plain, replay_id: str | None = None) -> None:
         """Queue an item. Raises `ValueError` if it is too large."""
-        from converge._features.streams.pages import Item, checked_size  # as above
-
         if self._error is not None:
             raise self._error.with_traceback(None)
         size = checked_size(value, "the item")
@@ -74,11 +71,8 @@ class StreamWriter:
         if self._writing is not None and not self._writing.done():
             self._is_due.set()
             await self._writing
-        if self._error is not None:
-            from converge.coordination.errors import ClaimLost  # as above
-
-            if not isinstance(self._error, ClaimLost):
-                raise self._error
+        if self._error is not None and not isinstance(self._error, ClaimLost):
+            raise self._error
 
     async def _write(self) -> None:
         try:
