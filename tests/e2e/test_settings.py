@@ -189,7 +189,8 @@ TABLE = {
 def test_every_key_of_the_configuration_has_a_row():
     keys = set()
     for table in attrs.fields(attrs.resolve_types(Config)):
-        if table.name not in ("file", "agents_elsewhere"):  # these are derived
+        # Two are derived, and `features` holds the tables of plugins: tests/core/application/test_features.py
+        if table.name not in ("file", "agents_elsewhere", "features"):
             kind = next((each for each in (table.type, *get_args(table.type)) if attrs.has(each)), None)
             keys |= {f"{table.name}.{key}" for key in attrs.fields_dict(kind)} if kind else {table.name}
     keys = keys - {"agents.place", "agents.kind", "agents.driver"} | {"agents.class", "agents.function"}

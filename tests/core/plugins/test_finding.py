@@ -97,6 +97,7 @@ def test_the_groups_are_those_of_the_contract() -> None:
         "agent": "converge.agents",
         "hooks": "converge.hooks",
         "handlers": "converge.handlers",
+        "feature": "converge.features",
     }
 
 

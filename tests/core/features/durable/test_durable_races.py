@@ -298,7 +298,7 @@ RULES = {  # a seed that needs it, and what switches it off
 @pytest.mark.parametrize("rule", RULES)
 def test_it_catches_each_rule_that_is_switched_off(rule, tmp_path, monkeypatch):
     first, name, replacement = RULES[rule]
-    monkeypatch.setattr(f"converge.app._durable.{name}", replacement)
+    monkeypatch.setattr(f"converge._features.durable.{name}", replacement)
     assert any(verdict(seed, tmp_path) != "right" for seed in (first, *range(SEEDS)))
 
 

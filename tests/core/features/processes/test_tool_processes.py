@@ -118,7 +118,7 @@ def descendants(pid: int) -> list[int]:
 def is_guard(pid):
     """Other tests of this process may have children too, such as the PostgreSQL server that they share."""
     try:
-        return b"converge.runtime._tools." in Path(f"/proc/{pid}/cmdline").read_bytes()
+        return b"converge._features.processes." in Path(f"/proc/{pid}/cmdline").read_bytes()
     except OSError:
         return False
 

@@ -1,6 +1,6 @@
 """Ending a process together with everything it has started.
 
-As a script, `python -I -S _reaper.py LIFELINE GRACE COMMAND…` runs a command until it exits or the other end of the
+As a script, `python -I -S reaper.py LIFELINE GRACE COMMAND…` runs a command until it exits or the other end of the
 socket LIFELINE is closed, which also happens when its holder is killed. SIGKILL follows SIGTERM after GRACE seconds.
 It writes two lines to the socket: the process id of the command, and its exit code once nothing is left (0 if it was
 stopped). If the command cannot start, it writes only the negated errno. To start fast, it imports nothing of ours.

@@ -64,7 +64,7 @@ class Schedule:
             warnings.warn(
                 f"timezone={timezone!r} is not applied: an interval is counted in UTC; "
                 "for local times, write a cron expression such as '0 */6 * * *'",
-                stacklevel=3,
+                stacklevel=4,  # the caller of `App.every`
             )
 
     def __str__(self) -> str:

@@ -1,0 +1,59 @@
+"""A class or a logger whose module has moved keeps the name under which releases stored and configured it."""
+
+import ast
+import importlib
+import pickle
+import subprocess
+import sys
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from converge.app import Member, Sale
+from converge.app._endings import types_of
+from converge.app._worker import _kind_of
+from converge.core._exact_form import ExactForm, _name_of
+from converge.core._moved import MOVED
+from converge.core.identity import Identity
+from converge.core.plain import repack
+
+
+@pytest.mark.parametrize("released", MOVED)
+def test_each_class_is_written_and_found_under_its_released_path(released):
+    module = importlib.import_module(MOVED[released])
+    for name, kind in vars(module).items():
+        if isinstance(kind, type) and kind.__module__ == module.__name__:
+            assert _name_of(kind) == f"{released}:{name}"
+            assert ExactForm()._class(f"{released}:{name}") is kind
+            assert pickle.loads(f"c{released}\n{name}\n.".encode()) is kind
+            if issubclass(kind, Exception):
+                assert types_of(kind.__new__(kind))[0] == f"{released}.{name}"
+
+
+@pytest.mark.parametrize("released", MOVED)
+def test_no_logger_is_named_after_the_new_path(released):
+    tree = ast.parse(Path(importlib.import_module(MOVED[released]).__file__).read_bytes())
+    calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call)]
+    names = [ast.unparse(call.args[0]) for call in calls if ast.unparse(call.func) == "logging.getLogger" and call.args]
+    assert [name for name in names if name == "__name__" or "_features" in name or "_membership" in name] == []
+
+
+def test_a_stored_value_loads_the_feature_of_its_class():
+    packed = repack(ExactForm().node(Sale("ann", 8.0, "id")))
+    assert b"converge.app._pools:Sale" in packed
+    code = f"from converge.core._exact_form import ExactForm; print(ExactForm().restore({packed!r}, list))"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True).startswith("Sale(winner='ann'")
+
+
+def test_a_member_keeps_its_journal_kind():
+    assert _kind_of(Member(Identity.generate())) == "worker"
+
+
+@pytest.mark.parametrize("name", ["MAX_WAITING", "uuid4"])
+def test_patching_a_public_module_reaches_the_code_that_has_left_it(name):
+    moved = importlib.import_module(MOVED["converge.coordination.approvals"])
+    original = getattr(moved, name)
+    with mock.patch(f"converge.coordination.approvals.{name}", 3):
+        assert getattr(moved, name) == 3
+    assert getattr(moved, name) is original

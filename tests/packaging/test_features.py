@@ -1,0 +1,71 @@
+"""The kernel does without its features until it uses one, and each feature is registered."""
+
+import ast
+import re
+import tomllib
+
+from tests.packaging.conftest import ROOT
+from tests.packaging.test_layers import settings
+
+SOURCE = ROOT / "converge-core/src"
+FEATURES = "converge._features."
+MODULES = {
+    ".".join(file.relative_to(SOURCE).with_suffix("").parts).removesuffix(".__init__"): ast.parse(file.read_bytes())
+    for file in SOURCE.rglob("*.py")
+}
+EXCEPTIONS = [line.split(" -> ") for line in settings()["contracts"][0]["ignored_imports"]]
+FRONTS = {module for module, target in EXCEPTIONS if "*" in target and "*" not in module}
+LAZY = {(module, target) for module, target in EXCEPTIONS if "*" not in target}
+ONLY_FOR_TYPES = {
+    ("converge.runtime.executor", "converge._features.negotiation.delegations"),
+    ("converge.runtime.executor", "converge._features.negotiation.sessions"),
+    ("converge.runtime.executor", "converge._features.polls.bidding"),
+    ("converge.runtime.loop", "converge._features.approvals.approvals"),
+    ("converge.runtime.node", "converge._features.approvals.approvals"),
+}
+"""Public signatures of the kernel name these classes. import-linter does not see such imports."""
+LAZY_FRONTS = {"converge.app", "converge.application"}
+KERNEL = {
+    name: tree
+    for name, tree in MODULES.items()
+    if not re.match(r"converge\.(_features|inspection|testing)\b", name) and name not in FRONTS | LAZY_FRONTS
+}
+
+
+def imports(node, *, at_load_time):
+    """The features that `node` imports, also through their public modules."""
+    if isinstance(node, ast.Import | ast.ImportFrom):
+        module = getattr(node, "module", None)
+        paths = [alias.name if module is None else f"{module}.{alias.name}" for alias in node.names]
+        names = {path if path in MODULES else module or path for path in paths}
+        return {name for name in names if name.startswith(FEATURES) or name in FRONTS}
+    is_for_types = isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
+    if at_load_time and (is_for_types or isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)):
+        return set()
+    return set().union(*(imports(child, at_load_time=at_load_time) for child in ast.iter_child_nodes(node)))
+
+
+def test_the_kernel_imports_no_feature_at_load_time():
+    trees = KERNEL | {name: MODULES[name] for name in LAZY_FRONTS}
+    assert [(name, target) for name, tree in trees.items() for target in imports(tree, at_load_time=True)] == []
+
+
+def test_the_kernel_imports_only_the_listed_parts_of_features():
+    found = {(name, target) for name, tree in KERNEL.items() for target in imports(tree, at_load_time=False)}
+    assert found == LAZY | ONLY_FOR_TYPES
+    assert len(found) <= 29, "reach the feature through a hook; lower this number when an import goes"
+
+
+def test_the_public_module_of_a_feature_only_re_exports():
+    definitions = (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
+    assert [name for name in FRONTS if any(isinstance(node, definitions) for node in MODULES[name].body)] == []
+
+
+def test_each_folder_has_an_entry_point_and_names_its_files():
+    manifest = tomllib.loads((ROOT / "converge-core/pyproject.toml").read_text())
+    folders = [file.parent for file in (SOURCE / "converge/_features").glob("*/__init__.py")]
+    expected = {folder.name: f"{FEATURES}{folder.name}:feature" for folder in folders}
+    assert manifest["project"]["entry-points"]["converge.features"] == expected
+    for folder in folders:
+        named = re.findall(r"`(\w+)`", ast.get_docstring(MODULES[FEATURES + folder.name]))
+        assert {file.stem for file in folder.glob("[a-z]*.py")} - {*named} == set(), folder.name
