@@ -59,6 +59,8 @@ def test_a_new_command_runs_as_its_readme_says(converge: Converge, site: Site) -
         ),
         ("store", "sqlite", "already installed"),
         ("command", "run", "already installed"),
+        ("feature", "polls", "already installed"),
+        ("feature", "log", "already has a table [log]"),
         ("store", "versioned", "already has a class VersionedStore"),
         ("shop", "mine", "'transport', 'store'"),
     ],

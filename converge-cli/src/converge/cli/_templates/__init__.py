@@ -9,6 +9,10 @@ from importlib import metadata, resources
 from string import Template
 from typing import TYPE_CHECKING, Any
 
+from attrs import fields_dict
+
+from converge.application.config import Config
+
 if TYPE_CHECKING:
     from converge.plugins import Kind
 
@@ -34,6 +38,8 @@ def render(kind: Kind, name: str) -> dict[str, str]:
     class_name = "".join(word.capitalize() for word in re.split("[-_]", name)) + kind.split("_")[-1].capitalize()
     if re.search(rf"\b{class_name}\b", template["module"]):
         raise ValueError(f"Converge already has a class {class_name}; choose another name")
+    if kind == "feature" and name in fields_dict(Config):
+        raise ValueError(f"a config file already has a table [{name}]; choose another name")
     major, minor = metadata.version("converge-core").split(".")[:2]
     versions = f">={major}.{minor}"  # no upper bound: plugins keep working with later versions
     template.pop("folders", None)
@@ -42,9 +48,11 @@ def render(kind: Kind, name: str) -> dict[str, str]:
         "name": name,
         "group": f"converge.{kind}" if kind in _GROUPS_NAMED_AS_KIND else f"converge.{kind}s",
         "distribution": distribution,
+        "identifier": name.replace("-", "_"),
         "package": distribution.replace("-", "_"),
         "Class": class_name,
         "target": class_name,
+        "about_tests": "The tests inherit the contract that Converge's own plugins pass.",
         "install": install_command(kind),
         "dependencies": json.dumps(sorted([f"converge-core{versions}", *template.pop("requires", ["attrs>=24.2"])])),
     }
