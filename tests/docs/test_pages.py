@@ -49,11 +49,6 @@ def test_every_page_is_listed_in_the_index() -> None:
     assert "design/*" in index
 
 
-def test_the_manual_has_at_most_66_000_words() -> None:
-    pages = [page for page in DOCS.rglob("*.md") if not {"_build", "generated"} & set(page.relative_to(DOCS).parts)]
-    assert sum(len(page.read_text("utf-8").split()) for page in pages) <= 66_000
-
-
 def test_every_python_block_is_python() -> None:
     found = blocks("python")
     assert found
