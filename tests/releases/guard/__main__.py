@@ -167,6 +167,7 @@ def main():
         others = "".join(f", {count} are {reason}" for reason, count in reasons.items())
         print(f"{release}: {len(tests)} test functions and classes to run{others}")
         if tests:
+            suite.follow_moves()
             suite.replace_gone_imports(promised_names(release))
             problems += check(release, tree, tests, [*selected, *left_out], arguments.workers)
             print(f"{release}: took {time.monotonic() - started:.0f} s")

@@ -11,6 +11,11 @@ FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 DEFINITIONS = (*FUNCTIONS, ast.ClassDef)
 IMPORTS = (ast.Import, ast.ImportFrom)
 GONE = object()
+MOVED_TEXTS = {
+    'b"converge.runtime._tools."': 'b"converge._features.processes."',  # in the command line of a task process
+    "table.NAMES": "__import__('converge.core._deprecated.names', fromlist=['NAMES']).NAMES",
+}
+"""`converge.core._moved` makes each moved module importable. These are the other ways in which a test names one."""
 
 
 @cache
@@ -133,6 +138,16 @@ class Suite:
         place = word.replace(":", ".")
         module = self.modules.get(place) or self.modules.get(place.rpartition(".")[0])
         return [(module, each) for each in module.statements] if module else []
+
+    def follow_moves(self):
+        """Rewrite what the tests know of a place that has changed. Imports of moved modules work as they are."""
+        for name, module in self.modules.items():
+            old = new = module.file.read_text("utf-8")
+            for released, present in MOVED_TEXTS.items():
+                new = new.replace(released, present)
+            if new != old:
+                module.file.write_text(new, "utf-8")
+                self.modules[name] = Module(module.file)
 
     def replace_gone_imports(self, promised):
         """Rewrite the modules that import a name that is gone and not `promised`, so that they still load."""
