@@ -235,6 +235,42 @@ def test_forget_deletes_the_records_of_a_task_and_of_its_subtasks(install):
     assert store.list("notes.") == ["notes.page:other"]
 
 
+@pytest.mark.parametrize(("by_retention", "left"), [(False, ["open"]), (True, ["ended", "open"])])
+def test_forgetting_old_tasks_by_hand_deletes_their_records(install, by_retention, left):
+    install()
+    store = MemoryStore()
+    tasks = TaskManager(store)
+    tasks.submit_many([Task("ended"), Task("open")])
+    tasks.cancel_task("ended")
+    store.put_many({f"notes.page:{name}": page(task=name, closed_at=time.time()) for name in ("ended", "open")})
+    if by_retention:
+        sweeper = Sweeper(store, Retention(cancelled_tasks_sec=0))
+        while sweeper.step():
+            pass
+    else:
+        tasks.forget_ended(0)
+    assert (tasks.get_task("ended"), store.list("notes.")) == (None, [f"notes.page:{name}" for name in left])
+
+
+def test_a_check_says_that_a_new_field_needs_a_default(install):
+    install()
+    store = MemoryStore()
+    store.put("notes.page:old", {"task": "t", "closed_at": None})
+    (problem,) = unreadable_records(store)
+    assert "`expires_at` (if it is new in Page, give it a default, and do not repair)" in str(problem)
+
+
+async def test_a_service_knows_its_process_and_the_folder_of_its_config(install, config, events, tmp_path):
+    @asynccontextmanager
+    async def serve(run, options):
+        events.append((run.process, run.config_folder))
+        yield
+
+    install(service=serve)
+    await run_until(config("[notes]"), lambda: events)
+    assert events[0] == (0, tmp_path)
+
+
 @pytest.mark.parametrize(
     ("kind", "error"),
     [

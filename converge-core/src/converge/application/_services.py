@@ -31,6 +31,8 @@ class RunContext:
         """The `TaskManager` on that store. Its methods block too."""
         self.process = process
         """The number of this process among those of one `converge run`, from 0."""
+        self.config_folder = builder._config.folder
+        """The folder of the config file. Join a relative path in the options to it."""
         self._feature = feature
         self._config = builder._config
         self._node = builder._node
