@@ -15,12 +15,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias, cast
 from attrs import frozen
 
 from converge.core.text import did_you_mean
-from converge.plugins._errors import (
-    PluginBroken,
-    PluginError,
-    PluginIncompatible,
-    PluginOptionsError,
-)
+from converge.plugins._errors import PluginBroken, PluginError, PluginIncompatible, PluginOptionsError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

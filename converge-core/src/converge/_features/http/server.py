@@ -7,7 +7,6 @@ Requests are parsed by h11 (RFC 9112). A connection is closed after its answer.
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import logging
 import re
 from collections import Counter
@@ -17,6 +16,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeAlias
 from urllib.parse import parse_qsl, unquote
 
+from converge.core._hosts import is_loopback
 from converge.observability.errors import AddressError
 
 if TYPE_CHECKING:
@@ -73,14 +73,6 @@ Handler: TypeAlias = "Callable[[Request], Awaitable[Response | None]]"
 
 Route: TypeAlias = "Callable[[], Awaitable[Response]]"
 """Returns the response for its path. An exception is logged and becomes a 500 without details."""
-
-
-def is_loopback(host: str | None) -> bool:
-    """Return whether `host` is `localhost` or a loopback IP address. Names are not resolved."""
-    try:
-        return ipaddress.ip_address(host or "").is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 class Address(NamedTuple):
