@@ -57,3 +57,13 @@ def test_patching_a_public_module_reaches_the_code_that_has_left_it(name):
     with mock.patch(f"converge.coordination.approvals.{name}", 3):
         assert getattr(moved, name) == 3
     assert getattr(moved, name) is original
+
+
+@pytest.mark.parametrize("name", ["MAX_WAITING", "uuid4"])
+def test_monkeypatch_gives_back_what_it_replaced(name):
+    moved = importlib.import_module(MOVED["converge.coordination.approvals"])
+    original = getattr(moved, name)
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr(f"converge.coordination.approvals.{name}", 3)
+        assert getattr(moved, name) == 3
+    assert getattr(moved, name) is original

@@ -24,7 +24,7 @@ ONLY_FOR_TYPES = {
     ("converge.runtime.node", "converge._features.approvals.approvals"),
 }
 """Public signatures of the kernel name these classes. import-linter does not see such imports."""
-LAZY_FRONTS = {"converge.app", "converge.application"}
+LAZY_FRONTS = {"converge.app", "converge.application", "converge.observability.http"}
 KERNEL = {
     name: tree
     for name, tree in MODULES.items()
@@ -38,7 +38,7 @@ def imports(node, *, at_load_time):
         module = getattr(node, "module", None)
         paths = [alias.name if module is None else f"{module}.{alias.name}" for alias in node.names]
         names = {path if path in MODULES else module or path for path in paths}
-        return {name for name in names if name.startswith(FEATURES) or name in FRONTS}
+        return {name for name in names if name.startswith(FEATURES) or name in FRONTS | {"converge.observability.http"}}
     is_for_types = isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
     if at_load_time and (is_for_types or isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)):
         return set()
