@@ -22,7 +22,8 @@ RE_EXPORTS = {
     "converge.network.discovery": {"AgentDescriptor"},  # made beside the form in which it is stored
     "converge.runtime.loop": {"Inbox"},  # the contract's place for it
     "converge.runtime.node": {"ApprovalService"},  # of a feature, and imported on first use
-    "converge.observability.http": {"Address", "AsgiGuard", "HttpServer", "Response", "Route", "read_tokens"},  # alike
+    # These are of a feature too, and imported on first use.
+    "converge.observability.http": {"Address", "AsgiGuard", "HttpServer", "Response", "Route", "read_tokens"},
     "converge.runtime.executor": {"DEFAULT_TOOL_TIMEOUT_SEC", "Refused"},  # where they were first
 }
 """What a module offers besides its own, on purpose. Packages re-export what their modules make."""

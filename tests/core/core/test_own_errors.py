@@ -1,0 +1,32 @@
+"""A program's own subclasses of Converge's errors keep their fields in a pickle."""
+
+import pickle
+
+import attrs
+import pytest
+
+from converge.app import GiveUp
+from converge.core.errors import ConvergeError
+
+
+@attrs.define
+class Declined(GiveUp):
+    code: int
+
+
+@attrs.frozen
+class Rejected(ConvergeError):
+    code: int
+
+
+class Missing(ConvergeError, OSError):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("error", "field", "value"),
+    [(Declined(3), "code", 3), (Rejected(4), "code", 4), (Missing(2, "gone", "a.txt"), "filename", "a.txt")],
+)
+def test_a_pickled_subclass_keeps_its_fields(error, field, value):
+    copy = pickle.loads(pickle.dumps(error))
+    assert (type(copy), getattr(copy, field), str(copy)) == (type(error), value, str(error))
