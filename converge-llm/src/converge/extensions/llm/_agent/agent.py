@@ -25,7 +25,7 @@ from converge.extensions.llm._agent.decisions import MAX_DECISIONS, DecisionRule
 from converge.extensions.llm._agent.host import Counts, Host
 from converge.extensions.llm._agent.job import Job
 from converge.extensions.llm._agent.memory import MemoryWindow, Talk
-from converge.extensions.llm._agent.model import Model
+from converge.extensions.llm._agent.model import DEFAULT_LIMIT, Model
 from converge.extensions.llm._agent.prompt import (
     message_text,
     pending_text,
@@ -36,11 +36,7 @@ from converge.extensions.llm._agent.records import Records
 from converge.extensions.llm._agent.requests import NEED_PEERS, Requests
 from converge.extensions.llm._agent.result import ResultType
 from converge.extensions.llm._agent.specialists import AddedAgent, AgentTool, Handoff, Specialist, as_tool
-from converge.extensions.llm._providers.base import (
-    DEFAULT_OUTPUT_TOKENS,
-    as_chat_provider,
-    check_ready,
-)
+from converge.extensions.llm._providers.base import as_chat_provider, check_ready
 from converge.extensions.llm.chat import Attachment, ChatProvider, LLMProvider, Reply, Usage
 from converge.plugins import plugin_field
 
@@ -77,8 +73,8 @@ class LLMAgentOptions:
     topics: list[str] | None = None
     budget: Budget = _DEFAULT_BUDGET
     memory: MemoryWindow = field(factory=MemoryWindow)
-    timeout_sec: float = 120.0
-    max_output_tokens: int | None = DEFAULT_OUTPUT_TOKENS
+    timeout_sec: float | None = None
+    max_output_tokens: int | None = DEFAULT_LIMIT
     temperature: float | None = None
     max_prompt_bytes: int = _DEFAULT_PROMPT_BYTES
     native_calls: bool = True
@@ -109,8 +105,9 @@ class LLMAgent(Host):
     among its tools gets them for the parameters of those names, and so does an agent that hides them too.
 
     `provider` is any object with `chat(messages) -> str`, or with `complete`, for the vendor's function calling;
-    `native_calls=False`, or `calls_functions = False` on the provider, turns function calling off. Each call takes at
-    most `timeout_sec` seconds. `verbose` prints the conversation to stderr.
+    `native_calls=False`, or `calls_functions = False` on the provider, turns function calling off. `timeout_sec` limits
+    a whole call; without it, a call ends after 300 s of silence. Without `max_output_tokens`, the provider's limit
+    applies, or else 4096. `verbose` prints the conversation to stderr.
 
     docs/llm-limits.md describes what a reply can cause. Refusals are counted in `counts` and, as
     `converge_llm_…_total`, in `metrics` (default: those of the runtime). While a `budget` is used up the model is not
@@ -140,8 +137,8 @@ class LLMAgent(Host):
         rules: DecisionRules | None = None,
         budget: Budget | None = None,
         memory: MemoryWindow | None = None,
-        timeout_sec: float = 120.0,
-        max_output_tokens: int | None = DEFAULT_OUTPUT_TOKENS,
+        timeout_sec: float | None = None,
+        max_output_tokens: int | None = DEFAULT_LIMIT,
         temperature: float | None = None,
         max_prompt_bytes: int = _DEFAULT_PROMPT_BYTES,
         native_calls: bool = True,
@@ -185,7 +182,6 @@ class LLMAgent(Host):
         self._ledger = Ledger(budget, clock, str(getattr(self.provider, "model", "")), self.provider)
         self._records = Records(self, self._ledger, MemoryWindow() if memory is None else memory, clock, timeout_sec)
         self._requests = Requests(self, self._words, max_prompt_bytes, native=native_calls and can_call)
-        self._reader = ReplyReader(self, self._requests, corrections, budget.calls_in_a_row, max_output_tokens)
         self._model_calls = Model(
             self,
             self._requests,
@@ -196,6 +192,8 @@ class LLMAgent(Host):
             max_output_tokens=max_output_tokens,
             temperature=temperature,
         )
+        longest_reply = self._model_calls.max_output_tokens
+        self._reader = ReplyReader(self, self._requests, corrections, budget.calls_in_a_row, longest_reply)
         self._work: dict[tuple[str, int], Talk] = {}  # about the tasks that have no job, by id and attempt
         self._mail: list[Talk] = []  # about messages and events
         self._seen_tasks: frozenset[tuple[str, int]] = frozenset()
@@ -217,8 +215,8 @@ class LLMAgent(Host):
             raise ValueError(
                 f"system_prompt has {size} bytes; at most {most}, a quarter of max_prompt_bytes, are allowed"
             )
-        if not 0 < self._timeout < float("inf"):
-            raise ValueError(f"timeout_sec is {self._timeout!r}; give seconds, finite and above 0")
+        if self._timeout is not None and not 0 < self._timeout < float("inf"):
+            raise ValueError(f"timeout_sec is {self._timeout!r}; give seconds, finite and above 0, or None")
         if type(self.concurrency) is not int or self.concurrency < 1:
             raise ValueError(f"concurrency is {self.concurrency!r}; give an int, at least 1")
         if self.concurrency > 1 and self._overrides_decide:
