@@ -1,0 +1,97 @@
+"""The HTTP connections to a model's server: TLS, proxies, and the size of a response."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+from converge.extensions.llm.errors import BadReply
+from converge.observability.http import is_loopback
+
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import AsyncIterator
+
+    from httpx2 import Response
+
+
+def is_on_loopback(url: str | None) -> bool:
+    """Whether the server at `url` is on this machine."""
+    host = "" if url is None else urlsplit(url).hostname or ""
+    is_wildcard = host in ("0.0.0.0", "::")  # noqa: S104  # some servers print it as their address
+    return is_loopback(host) or is_wildcard or host.endswith(".localhost")
+
+
+async def unstreamed(events: object) -> object:
+    """Return the whole response, if the server did not stream it although that was requested; else None."""
+    response = getattr(events, "response", None)
+    kind = "" if response is None else response.headers.get("content-type", "")
+    if response is None or not ("json" in kind or "html" in kind):
+        return None
+    await response.aread()
+    return json.loads(response.content) if "json" in kind else response.text
+
+
+@cache
+def tls_context() -> ssl.SSLContext:
+    """Return the TLS context of all connections. Reading the certificates takes 50 ms."""
+    try:
+        context: ssl.SSLContext = importlib.import_module("httpx2").create_ssl_context()  # all vendors need it
+    except OSError as error:
+        given = ", ".join(
+            f"{name}={os.environ[name]}" for name in ("SSL_CERT_FILE", "SSL_CERT_DIR") if name in os.environ
+        )
+        raise OSError(
+            f"cannot read the TLS certificates ({error}); correct or unset {given or 'SSL_CERT_FILE'}"
+        ) from None
+    return context
+
+
+def http_options(base_url: str | None, max_bytes: int) -> dict[str, Any]:
+    """Arguments for an `httpx2.AsyncClient`. Compression is off: a few bytes could expand to gigabytes."""
+    options: dict[str, Any] = {}
+    if base_url is not None and base_url.startswith("http://"):  # llama.cpp closes a connection after a stream
+        options["limits"] = importlib.import_module("httpx2").Limits(max_keepalive_connections=0)
+    return options | {
+        "trust_env": not is_on_loopback(base_url),  # a proxy cannot reach this machine by that name
+        "verify": tls_context(),
+        "headers": {"Accept-Encoding": "identity"},
+        "event_hooks": {"response": [partial(_limit_response, max_bytes)]},
+    }
+
+
+async def _limit_response(max_bytes: int, response: Response) -> None:
+    encoding = response.headers.get("content-encoding", "identity")
+    if encoding != "identity":
+        await response.aclose()
+        raise BadReply(f"the response is compressed ({encoding:.40}), although that was not requested")
+    response.stream = _limited_stream()(response.stream, max_bytes)
+
+
+@cache
+def _limited_stream() -> type[Any]:
+    base: Any = importlib.import_module("httpx2").AsyncByteStream
+
+    class LimitedStream(base):  # type: ignore[misc]  # the base class exists only if a vendor's library is installed
+        """A body that fails after `max_bytes`."""
+
+        def __init__(self, stream: Any, max_bytes: int) -> None:  # noqa: ANN401  # an AsyncByteStream
+            self._stream = stream
+            self._max_bytes = max_bytes
+
+        async def __aiter__(self) -> AsyncIterator[bytes]:
+            left = self._max_bytes
+            async for part in self._stream:
+                left -= len(part)
+                if left < 0:
+                    raise BadReply(f"the response has more than {self._max_bytes} bytes")
+                yield part
+
+        async def aclose(self) -> None:
+            await self._stream.aclose()
+
+    return LimitedStream
