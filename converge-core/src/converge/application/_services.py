@@ -39,6 +39,7 @@ class RunContext:
         self._pools = builder.pools
         self._naming = naming
         self._waiting: list[Callable[[], None]] | None = []  # for the start of the agents; None after it
+        self._on_agents: list[Callable[[], None]] = []  # for that start, and for each agent that starts or joins later
         self._jobs: list[asyncio.Task[None]] = []
 
     def every(self, interval_sec: float, function: Callable[[], object]) -> None:
@@ -75,7 +76,7 @@ class RunContext:
 
     def _announce_start(self) -> None:
         waiting, self._waiting = self._waiting or [], None
-        for callback in waiting:
+        for callback in [*waiting, *self._on_agents]:
             callback()
 
     def _start_job(self, work: Coroutine[None, None, None]) -> None:

@@ -11,7 +11,7 @@ from converge._features.topics.subscriptions import Subscription, subscriptions_
 from converge.app._callables import Callee
 from converge.app._functions import TaskFunction
 from converge.app._replaying import current_replay, recorded
-from converge.application._registry import Registered
+from converge.application._registry import Program, Registered
 from converge.coordination.errors import TaskConflict
 from converge.core._exact_form import plain_part
 from converge.core._typed_values import ValueType
@@ -60,6 +60,7 @@ class AppTopic(Generic[_E]):
         self._own: dict[str, Subscription] = {}  # those for the deployment that this app declares, by name
         self._topic, self._type = Topic(name), ValueType(kind)
         self._kind = kind
+        self._program: Program | None = None  # once it has a subscriber
 
     @overload
     def subscribe(
@@ -93,6 +94,7 @@ class AppTopic(Generic[_E]):
             raise TypeError(f"{callee.function.__name__} must take one argument, the event: {error}") from None
         subscriber = _Tasks(self, callee, options) if each == "deployment" else _Subscription(self, callee, each)
         self._register(subscriber)
+        self._program = subscriber._program
         if isinstance(subscriber, _Tasks):
             self._own[subscriber.name] = subscriber.subscription
         return function
@@ -106,6 +108,8 @@ class AppTopic(Generic[_E]):
         is_step = current_replay.get() is not None
 
         async def send() -> None:
+            if self._program is not None:
+                await self._program._wait_for_runs()  # for subscribers that were just added
             agent, message = await self._client.caller.located_agent(), Message(topics=[self._topic], payload=payload)
             if is_step:  # one that was in flight runs again, and must not make a second task
                 message = message.evolve(id=current_call().once_key)
