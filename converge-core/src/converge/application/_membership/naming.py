@@ -156,7 +156,9 @@ class Naming:
     def _named(self, member: Member, runtime: AgentRuntime) -> Named:
         agent, name, entry = runtime.agent, self._name_for(member), member.config
         is_program = isinstance(entry, ProgramAgent)
-        if is_program and name == member.name == entry.name and name in agent.capabilities:
+        # A model votes by a task. That requires its seat, so that a pause of its name does not hold it back.
+        is_model = bool(entry.pools) and bool(getattr(agent, "answers_by_task", None))
+        if is_program and not is_model and name == member.name == entry.name and name in agent.capabilities:
             return Named(name, member, runtime, name)
         capability = f"seat:{name}"
         may_win = is_program and entry.pools and agent._way_to_answer(BID) != "unable"
