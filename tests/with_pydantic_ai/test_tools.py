@@ -9,7 +9,7 @@ import pytest
 from pydantic import Field
 from pydantic_ai import ApprovalRequired, FunctionToolset, RunContext, Tool
 
-from converge.app import App, TaskFailed
+from converge.app import App, TaskFailed, tool
 from converge.coordination.approvals import Approvals
 from converge.pydantic_ai import durable
 from tests.with_pydantic_ai.shop import JOB, Shop, app_in, record_of
@@ -25,6 +25,18 @@ def asks_by_itself():
         if not ctx.tool_call_approved:
             raise ApprovalRequired
         return await shop.pay(amount)
+
+    return shop
+
+
+def asks_by_our_mark():
+    shop = Shop([[("refund", {"amount": 7})], "Paid."])
+
+    @shop.agent.tool_plain
+    @tool(approval=True)
+    def refund(amount: int) -> str:
+        shop.payments.append(amount)
+        return "paid"
 
     return shop
 
@@ -49,6 +61,7 @@ async def answer(app, handle, verdict):
         ("", lambda: Shop(approval=True)),
         (RULE, lambda: Shop(approval=True)),
         ("", asks_by_itself),
+        ("", asks_by_our_mark),
         (RULE.replace("pay", "refund"), asks_by_itself),
     ],
 )

@@ -69,8 +69,8 @@ class Tool(Protocol):
     `name` must not change. `run` is called with the parameters of an `InvokeTool` decision; treat them as untrusted. It
     may be a coroutine function, which runs on the event loop; a plain one runs in a thread or, so that it can be
     killed, in a process. An attribute `isolation` (`"auto"`, `"inline"`, `"thread"` or `"process"`) selects this per
-    tool, and `timeout_sec` limits its run time. The agent receives the return value, or the text of the exception.
-    `converge.core.tools.current_call` describes the running call.
+    tool, `timeout_sec` limits its run time, and with `approval = True` a person has to allow each call. The agent
+    receives the return value, or the text of the exception. `current_call` describes the running call.
     """
 
     @property
@@ -112,11 +112,19 @@ class ToolRegistry:
         """Return the names of all tools, sorted."""
         return sorted(self._tools)
 
+    def _to_approve(self) -> list[str]:
+        """Return the names of the tools that ask for approval."""
+        return [name for name in self.list_names() if _needs_approval(self.get(name))]
+
     def __contains__(self, name: object) -> bool:
         return name in self._tools
 
     def __len__(self) -> int:
         return len(self._tools)
+
+
+def _needs_approval(tool: object) -> bool:
+    return getattr(tool, "approval", False) is True
 
 
 def _name_of(candidate: object) -> str:
@@ -147,10 +155,12 @@ class FunctionTool(Generic[P, R_co]):
         description: str | None,
         isolation: Isolation = "auto",
         timeout_sec: float | None = None,
+        approval: bool = False,
     ) -> None:
         functools.update_wrapper(self, function)
         self.name = name
         self.isolation, self.timeout_sec = isolation, timeout_sec
+        self.approval = approval
         self._function = function
         self._description = description
 
@@ -180,7 +190,7 @@ class FunctionTool(Generic[P, R_co]):
         if instance is None or not self.is_unbound:
             return self
         method = self._function.__get__(instance, owner)  # a function of a class
-        bound = type(self)(method, self.name, self._description, self.isolation, self.timeout_sec)
+        bound = type(self)(method, self.name, self._description, self.isolation, self.timeout_sec, self.approval)
         with suppress(AttributeError):  # an object with slots gets a new one each time
             vars(instance)[self._function.__name__] = bound
         return bound
@@ -226,6 +236,7 @@ def tool(
     description: str | None = None,
     isolation: Isolation = "auto",
     timeout_sec: float | None = None,
+    approval: bool = False,
 ) -> Callable[[Callable[P, R_co]], FunctionTool[P, R_co]]: ...
 
 
@@ -237,16 +248,21 @@ def tool(
     description: str | None = None,
     isolation: Isolation = "auto",
     timeout_sec: float | None = None,
+    approval: bool = False,
 ) -> FunctionTool[P, R_co] | Callable[[Callable[P, R_co]], FunctionTool[P, R_co]]:
     """Turn a typed function, sync or async, into a Tool. Use it as a decorator, with or without arguments.
 
     The name and description default to the function's name and docstring. Each parameter needs a type hint, from which
     the JSON schema and the check of the parameters are made. `Annotated[int, "text"]` describes one, and a `Field` of
     pydantic works in a hint and as a default. A method becomes one tool per instance. `isolation` says where it runs
-    (docs/tools.md); `timeout_sec` overrides the executor's. Raises `TypeError` when a parameter has no hint, or one
-    without a JSON form, or the function takes `*args`, `**kwargs` or positional-only parameters; `ValueError` for an
-    isolation that does not exist.
+    (docs/tools.md); `timeout_sec` overrides the executor's. With `approval`, a person has to allow each call that an
+    agent makes; your own code can still call the function.
+
+    Raises `TypeError` when a parameter has no hint, or one without a JSON form, or the function takes `*args`,
+    `**kwargs` or positional-only parameters; `ValueError` for an isolation that does not exist.
     """
+    if type(approval) is not bool:
+        raise TypeError(f"approval must be True or False, not {approval!r:.80}")
     if isolation not in ISOLATIONS:
         raise ValueError(f"isolation must be one of {', '.join(ISOLATIONS)}, not {isolation!r}")
     if timeout_sec is not None and not 0 < timeout_sec < float("inf"):
@@ -256,6 +272,7 @@ def tool(
         "description": description,
         "isolation": isolation,
         "timeout_sec": timeout_sec,
+        "approval": approval,
     }
     if function is None:
         return functools.partial(_function_tool, **options)
@@ -267,6 +284,7 @@ class _Options(TypedDict):
     description: str | None
     isolation: Isolation
     timeout_sec: float | None
+    approval: bool
 
 
 def _function_tool(
@@ -276,6 +294,7 @@ def _function_tool(
     description: str | None,
     isolation: Isolation,
     timeout_sec: float | None,
+    approval: bool,
 ) -> FunctionTool[P, R_co]:
     if not inspect.isroutine(function):
         raise TypeError(
@@ -286,7 +305,7 @@ def _function_tool(
     if not is_simple(called):
         schema_of(called, function.__name__)  # raises what is wrong now, and not when a model calls the tool
     kind = _AsyncFunctionTool if inspect.iscoroutinefunction(function) else FunctionTool
-    return kind(function, name or function.__name__, description, isolation, timeout_sec)
+    return kind(function, name or function.__name__, description, isolation, timeout_sec, approval)
 
 
 def _is_unbound(function: Callable[..., object]) -> bool:

@@ -51,6 +51,7 @@ class AgentContext:
     """Whether the runtime is about to stop: it lets running work end, and a durable task begins no more steps."""
 
     _seat_id: str | None = None
+    _has_logged_wait = False  # of a durable task for an event
     _gate: Gate | None = None
     _decisions: _JobDecisions | None = None
 

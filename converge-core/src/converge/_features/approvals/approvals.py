@@ -22,6 +22,7 @@ from converge.coordination.errors import ApprovalRefused, ForeignRecord, Unknown
 from converge.core._store.records import Follower, Records
 from converge.core._store.task_layout import wake_up
 from converge.core.clock import Clock, SystemClock
+from converge.core.decisions import InvokeTool
 from converge.core.store import DELETED
 
 if TYPE_CHECKING:
@@ -181,7 +182,17 @@ class Approvals:
         about = record.text if about is None else about
         if len(about) > _MAX_ABOUT:
             about = f"{about[:_MAX_ABOUT]}… (cut: {len(about)} characters in all)"
-        self._records.create(evolve(record, about=about))
+        if self._records.create(evolve(record, about=about)) is None:
+            self._log_wait(record, decision)
+
+    def _log_wait(self, record: ApprovalRecord, decision: Decision) -> None:
+        """Say how to answer a new request. Its arguments may be secret, so they stay out of the log."""
+        who = f"agent {record.agent_id[:8]}" if record.task_id is None else f"task {record.task_id}"
+        what = decision.tool_name if isinstance(decision, InvokeTool) else type(decision).__name__
+        how = f"read it with `converge approvals list`, then run `converge approvals approve {record.id[:8]}`"
+        if not getattr(self._records.store, "shared", False):  # no command can reach the memory of this process
+            how = f'call Approvals(app.tasks.store).approve("{record.id}", by="NAME")'
+        _log.warning("%s waits for a person to approve %r; %s", who, what, how)
 
     def of_agent(self, agent_id: str) -> list[ApprovalRecord]:
         """Return the agent's requests that are open or whose result it has not seen yet, oldest first."""

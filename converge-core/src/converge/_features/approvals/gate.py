@@ -23,6 +23,7 @@ from converge.core.decisions import (
     Vote,
 )
 from converge.core.task import TaskState
+from converge.core.tools import ToolRegistry, _needs_approval
 from converge.policy.approval import ApprovalPolicy
 
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ class ApprovalGate:
 
     `kinds` are the custom decision classes that may wait, besides the built-in ones. With `tasks`, a decision belongs
     to the attempt in which it was made, and expires when that attempt is lost. `always` are rules that hold besides
-    those of `policy`.
+    those of `policy`, and each of `tools` may ask for approval itself.
     """
 
     def __init__(
@@ -52,10 +53,12 @@ class ApprovalGate:
         kinds: Mapping[str, type[Decision]] | None = None,
         tasks: TaskManager | None = None,
         always: Collection[str] = (),
+        tools: ToolRegistry | None = None,
     ) -> None:
         self.agent_id, self.approvals, self.policy = agent_id, approvals, policy
         self._kinds = {**DECISIONS, **(kinds or {})}
         self._tasks, self._always = tasks, ApprovalPolicy(always)
+        self._tools = ToolRegistry() if tools is None else tools
         self._attempts: set[tuple[str | None, int]] = set()  # the claims for which decisions wait
         self._allowed: list[Decision] = []  # approved, and being executed now
         self.cleared: set[int] = set()
@@ -88,6 +91,8 @@ class ApprovalGate:
         if self.allowed(decision) or id(decision) in self.cleared:
             return False
         try:
+            if isinstance(decision, InvokeTool) and _needs_approval(self._tools.get(decision.tool_name)):
+                return True
             return self._always.asks(name, decision) or self.policy.asks(name, decision) is not False
         except BaseException:  # noqa: BLE001  # a failing policy requires approval; nothing awaits here
             _log.warning("the approval policy failed on %s of %s, so it asks", name, self.agent_id, exc_info=True)
@@ -233,6 +238,7 @@ def gate_of(
     policy: ApprovalPolicy | None,
     handlers: Mapping[type[Decision], Any] | None,
     tasks: TaskManager | None,
+    tools: ToolRegistry,
 ) -> ApprovalGate:
     """Return the gate of an agent that needs one. `approvals` and `policy` go together, or `ValueError`."""
     if (approvals is None) is not (policy is None):
@@ -242,4 +248,4 @@ def gate_of(
             raise ValueError(f"{agent.name} needs approvals; give its runtime approvals and an approval_policy")
         approvals, policy = Approvals(tasks.store), ApprovalPolicy(())
     kinds = {kind.__name__: kind for kind in handlers or ()}
-    return ApprovalGate(agent.id, approvals, policy, kinds, tasks, agent.needs_approval)
+    return ApprovalGate(agent.id, approvals, policy, kinds, tasks, agent.needs_approval, tools)

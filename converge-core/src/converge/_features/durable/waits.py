@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import shlex
 import time
 from collections import Counter
 from datetime import UTC, datetime
@@ -64,6 +65,7 @@ class Events:
             if index != self._next[name]:  # another branch has taken it
                 continue
             if found is None and not is_late:
+                _log_first_wait(replay, name)
                 await replay.wait_or_look(call, Wait(f"the event {name!r}{skipped}", until), _poll(has_news))
                 continue
             if found is None or found[1] > until:
@@ -83,6 +85,18 @@ class Events:
         if self._replay.entries.get(call.slot, {}).get("index") == self._next[call.name] - 1:
             self._next[call.name] -= 1
             self._replay.record(call, again=True, cancelled=True, index=None, result=None)
+
+
+def _log_first_wait(replay: Replay, name: str) -> None:
+    """Say how to send an event, once for each worker: a program that sends its own events may wait very often."""
+    context, task_id = replay.attempt.context, replay.attempt.task.id
+    if context._has_logged_wait:
+        return
+    context._has_logged_wait = True
+    how = f"run `converge event {shlex.join([task_id, name])} VALUE`"
+    if not getattr(replay.writer.tasks.store, "shared", False):  # no command can reach the memory of this process
+        how = f"call handle.send({name!r}, value)"
+    _log.warning("task %s waits for the event %r; to send it, %s. Later waits are not logged", task_id, name, how)
 
 
 async def wait_for_approval(replay: Replay, call: Call, decision: Decision, policy: ApprovalPolicy) -> Entry:
