@@ -451,3 +451,19 @@ async def test_it_works_with_converge_a2a_serve(tmp_path, monkeypatch):
         for process in (worker, server):
             process.terminate()
             await process.communicate()
+
+
+@pytest.mark.parametrize(
+    ("given", "is_sent", "is_told"), [(None, True, True), (False, True, False), (True, False, False)]
+)
+async def test_a_task_that_names_nobody_leaves_the_house_only_with_a_warning(given, is_sent, is_told, caplog):
+    async with serving() as remote:
+        remote.orders = ["Hello."] * 2
+        app = App("memory")
+        far = app.add("far", "a2a", url=remote.url, **({} if given is None else {"addressed_only": given}))
+        async with app.workers():
+            payroll = app.tasks.submit(Task(objective="Run the payroll"))
+            await far.ask("Hello")  # it is the younger task
+        assert (app.tasks.get_task(payroll).state is TaskState.COMPLETED) == is_sent
+    assert len(remote.started) == 1 + is_sent
+    assert sum("addressed_only=True" in line for line in caplog.messages) == is_told

@@ -53,7 +53,8 @@ class A2AOptions:
     `token` is sent as a bearer token, and `skill` in the metadata of each message. It works on `concurrency` tasks at a
     time, not counting those that wait without a worker. `timeout_sec` and `max_reply_bytes` bound each request. Set
     `deduplicates` if the server ignores a message whose id it has seen, and `ignore_budgets` to accept tasks that have
-    a budget, which cannot be enforced there.
+    a budget, which cannot be enforced there. With `addressed_only`, it gets no task that names no agent, capability or
+    pool; if that is not set, it takes those and warns at the start.
     """
 
     url: str
@@ -64,6 +65,7 @@ class A2AOptions:
     max_reply_bytes: int = field(default=4 * 2**20, validator=validators.gt(0))
     deduplicates: bool = False
     ignore_budgets: bool = False
+    addressed_only: bool | None = None
 
     def __attrs_post_init__(self) -> None:
         url = urlsplit(self.url)
@@ -109,11 +111,20 @@ class A2AAgent(Worker):
         super().__init__(identity)
         self.options = A2AOptions(**options)
         self.concurrency = self.options.concurrency
+        if self.options.addressed_only is not None:
+            self.addressed_only = self.options.addressed_only
         if self.journal_kind is None:  # only one server knows a remote task
             self.journal_kind = f"a2a:{self.options.url.rstrip('/')}"
 
     async def on_start(self) -> None:
         """Prepare the client. The remote agent need not be up."""
+        if self.options.addressed_only is None and not self.addressed_only:
+            _log.warning(
+                "%s will send tasks that name no agent or pool to %s, with their inputs. To stop that, give it the "
+                "option addressed_only=True (in a config file: addressed_only = true); False silences this warning",
+                self.name,
+                self.options.url,
+            )
         await asyncio.to_thread(importlib.import_module, "converge.a2a._turn")  # the SDK is slow to import
         from converge.a2a._remote import Remote
 

@@ -857,8 +857,8 @@ class TaskManager:
     ) -> Filter:
         if not agent_id:
             return Filter(pool_ids, capabilities, topics)
-        kind = self._terms.journal_kinds.get(agent_id)
-        return AgentFilter(pool_ids, capabilities, topics, kind, self._controls.allows_function)
+        kind, accepts = self._terms.journal_kinds.get(agent_id), self._terms.accepts.get(agent_id)
+        return AgentFilter(pool_ids, capabilities, topics, kind, self._controls.allows_function, accepts)
 
     def _offers(self, wanted: Filter, limit: int) -> tuple[list[TaskRecord], bool]:
         """Return the first tasks that no other worker was just offered, and whether a later call may find more.

@@ -13,7 +13,7 @@ from converge.core._shapes import PARAMETERS
 from converge.core._store.task_layout import INDEX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Collection, Iterable, Mapping
 
     from converge.coordination._tasks.record import TaskRecord
     from converge.core.capability import Capability
@@ -48,6 +48,7 @@ class Terms:
     def __init__(self) -> None:
         self._functions: dict[str, dict[str, dict[str, Any]]] = {}  # their constraints, by agent and name
         self.journal_kinds: dict[str, str | None] = {}
+        self.accepts: dict[str, Callable[[str | None, Collection[str]], bool] | None] = {}  # for `AgentFilter`
         self._parameters: dict[str, Any] = {}  # as published, by function
         self.defaults: dict[str, Callable[[], dict[str, Plain]]] = {}
         """By function: returns the defaults of its parameters, as far as they can be stored."""
@@ -71,6 +72,7 @@ class Terms:
         """Undo `add`."""
         self._functions.pop(agent_id, None)
         self.journal_kinds.pop(agent_id, None)
+        self.accepts.pop(agent_id, None)
         self.details_of.pop(agent_id, None)
         self.version += 1
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 from enum import Enum, auto
@@ -17,6 +18,7 @@ from converge.core.decisions import ClaimTask, ReportTask
 from converge.core.task import Task
 from converge.runtime._inbox import loop_time
 from converge.runtime._work.ahead import can_wait
+from converge.runtime._work.queue_watch import warn_of_queue
 from converge.runtime._work.source import TaskSource
 from converge.runtime.executor import _NOT_CLAIMABLE
 
@@ -150,6 +152,7 @@ class OfferedTasks(TaskSource):
         self._must_read_held = True  # the worker may hold tasks that it did not claim here, such as awards
         self._has_declined = False  # the worker has left an offer, and has claimed nothing since
         self._is_listing = False  # the value of `_needs_lists` at the start of this turn
+        self._queue_watch: asyncio.Task[None] | None = None
 
     @property
     def has_room(self) -> bool:
@@ -164,6 +167,8 @@ class OfferedTasks(TaskSource):
 
     async def close(self) -> None:
         """See `TaskSource`."""
+        if self._queue_watch is not None:
+            self._queue_watch.cancel()
         await super().close()
         await self.slots.settle()
         self._last_results = self.slots.close()
@@ -270,6 +275,8 @@ class OfferedTasks(TaskSource):
     def prepare_to_wait(self) -> None:
         """See `TaskSource`. A worker with nothing to claim gives back its processes, and one that lacks one queues."""
         self._service._rest_if_idle()
+        if self.slots.warns_of_queue and not self.slots.has_warned_of_queue:
+            self._watch_queue()
         processes = self.slots.processes
         if processes.share is None:
             return
@@ -278,6 +285,11 @@ class OfferedTasks(TaskSource):
             processes.reserve(room)
         elif processes.reserved:
             processes.recount(reserved=0)
+
+    def _watch_queue(self) -> None:
+        is_watched = self._queue_watch is not None and not self._queue_watch.done()
+        if not is_watched and not self.slots.room and self.slots.running:
+            self._queue_watch = asyncio.create_task(warn_of_queue(self.parts, self.slots), name="converge-queue")
 
     def due_at(self) -> float:
         """See `TaskSource`."""

@@ -94,6 +94,7 @@ class TaskSource:
         """Begin, once the agent is bound."""
         if self._tasks is not None:
             self._tasks._terms.add(self._agent.id, self._agent.capabilities, self._agent._journal_kind)
+            self._tasks._terms.accepts[self._agent.id] = self._agent._accepts
             if self.slots is not None:
                 self._tasks._terms.details_of[self._agent.id] = self.slots.timeout_details
 
@@ -123,7 +124,8 @@ class TaskSource:
     def team(self) -> str:
         """Return a text that the agents which can claim the same tasks have in common."""
         agent = self._agent
-        return repr((sorted(agent.capabilities.names()), agent.topics, agent._journal_kind))
+        own_filter = None if agent._accepts is None else agent.id
+        return repr((sorted(agent.capabilities.names()), agent.topics, agent._journal_kind, own_filter))
 
     async def close(self) -> None:
         """Start no more jobs, after the last turn."""

@@ -1,0 +1,35 @@
+"""Finding another agent of a run by its name, so that two agents can name each other before both exist."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from converge.app._agents import PluginAgent
+from converge.app._client import Client
+from converge.application._program_config import ProgramAgent
+from converge.core._store.memory import MemoryStore
+from converge.core.text import did_you_mean
+from converge.runtime.errors import ConfigError
+
+if TYPE_CHECKING:
+    from converge.application.config import AgentConfig, Config
+
+
+def agent_named(name: str, asker: AgentConfig, config: Config) -> object:
+    """Return what `App.add` returned for `name`, or the like for an `[[agents]]` entry. Raises `ConfigError`."""
+    entries = [*config.agents_elsewhere, *config.agents, asker]  # of two with one name, the later counts
+    known: dict[str, object] = {entry.name: entry for entry in entries}
+    for program in dict.fromkeys(entry.source._program for entry in entries if isinstance(entry, ProgramAgent)):
+        known |= program._registered
+    if name not in known:
+        hint = did_you_mean(name, known) or f" The agents are {', '.join(known)}."
+        raise ConfigError(asker.place, f"there is no agent named {name!r}.{hint}")
+    entry = next((entry for entry in entries if entry is known[name]), None)
+    if entry is None:
+        return known[name]
+    if name not in entry.capabilities:
+        raise ConfigError(entry.place, f'{asker.name} cannot send it tasks; add capabilities = ["{name}"]')
+    # A client that names no store submits to that of the job which uses it.
+    agent = PluginAgent(Client(MemoryStore), name, entry.driver, {"pools": entry.pools})
+    agent._declare({}, entry.options.get("hidden"))
+    return agent
