@@ -110,6 +110,7 @@ def main(folder: Path) -> None:
     if TYPE_CHECKING:
         assert_type(add.submit_many([1], range(1)), Batch[int])
         assert_type(add.submit_many([1])[0], Handle[int])
+        app.run(app.agents["clerk"].ask("why"))
         add.submit_many(["1"])  # type: ignore[list-item]  # the mistake
         add.submit_many([1], ["2"])  # type: ignore[list-item]  # as above
         add.submit_many([1], b="2")  # type: ignore[call-overload]  # as above
