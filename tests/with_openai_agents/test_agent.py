@@ -13,10 +13,11 @@ from agents import Agent, GuardrailFunctionOutput, RunContextWrapper, Runner, fu
 from agents.mcp import MCPServerStdio
 from pydantic import BaseModel
 
-from converge.app import App, TaskFailed
+from converge.app import App, TaskFailed, tool
 from converge.coordination.approvals import Approvals
 from converge.core.identity import Identity
 from converge.core.task import TaskState
+from converge.extensions.storage.memory import MemoryStore
 from converge.openai_agents import OpenAIAgent
 from converge.runtime.errors import ConfigError
 
@@ -343,3 +344,40 @@ def hosted(**config):
 def test_what_cannot_be_supported_is_refused_at_the_start(options, text):
     with pytest.raises(ConfigError, match=text):
         OpenAIAgent(Identity.generate(), **options)
+
+
+@pytest.mark.parametrize("memory", [{}, {"tool_calls": False}, {"messages": 0}])
+async def test_with_keep_handoffs_a_session_goes_on_with_the_agent_that_has_answered(vendor, memory):
+    billing, store = Agent("billing", model="b"), MemoryStore()
+    triage = Agent("triage", model="t", handoffs=[billing])
+    billing.handoffs.append(triage)
+    vendor.replies = {
+        "t": [[("transfer_to_billing", {})], "Hello, Bob.", "Bye.", [("transfer_to_billing", {})], "Only me."],
+        "b": ["Which invoice?", "Paid.", [("transfer_to_triage", {})], "Again?"],
+    }
+    turns = [("ann", "Which invoice?"), ("bob", "Hello, Bob."), ("ann", "Paid."), ("ann", "Bye."), ("ann", "Again?")]
+    deploys = [(triage, turns), (Agent("triage", model="t"), [("ann", "Only me.")])]
+    for agent, expected in deploys:
+        app = App(store)
+        support = app.add("support", agent, keep_handoffs=True, memory=memory)
+        async with app:
+            assert [(who, await support.options(session=who).ask("…")) for who, _ in expected] == expected
+
+
+async def test_keep_handoffs_refuses_two_agents_of_one_name():
+    app = App("memory")
+    app.add("support", Agent("a", handoffs=[Agent("b", handoffs=[Agent("a")])]), keep_handoffs=True)
+    with pytest.raises(ConfigError, match="two are named 'a'"):
+        async with app:
+            pass
+
+
+async def test_a_function_that_is_marked_by_converge_waits_for_approval(vendor):
+    @tool(approval=True)
+    def refund(order: int) -> str:
+        return "refunded"
+
+    vendor.replies, app = {"m": [REFUND, "Done."]}, App()
+    clerk = app.add("clerk", Agent("clerk", model="m", tools=[function_tool(refund)]))
+    async with app:
+        assert await approved(app, clerk.submit("Refund it.")) == "Done."

@@ -425,7 +425,7 @@ def test_a_later_failure_of_the_specialist_fails_the_task():
 
 def test_only_an_added_agent_takes_over_a_session():
     app = App(MemoryStore())
-    for wrong in ("billing", app.task(task_of), app.add("typed", Worker).returning(Refund)):
+    for wrong in (17, app.task(task_of), app.add("typed", Worker).returning(Refund)):
         with pytest.raises(TypeError, match="cannot take over a session"):
             LLMAgent(Identity.generate(), ScriptedProvider([]), handoffs=[wrong])
 

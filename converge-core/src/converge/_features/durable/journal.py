@@ -22,7 +22,7 @@ from converge.core._typed_values import ValueType
 from converge.core.agent import Outcome
 from converge.core.decisions import InvokeTool, SendMessage, SubmitTask
 from converge.core.plain import Plain, check, check_text, pack, unpack_own
-from converge.core.task import TaskState
+from converge.core.task import Task, TaskState
 from converge.core.tools import calling, current_call
 from converge.observability.logging import log_with_details
 from converge.runtime._work.origins import Origin, origin_of, with_origin
@@ -124,6 +124,13 @@ class Journal:
 
         writer, task = self._replay.writer, self._replay.attempt.task
         return await writer.on_store(load_state, writer.tasks, task) if "session" in task.constraints else None
+
+    async def _load_session_of(self, capability: str, session: str) -> Plain:
+        """Like `load_session`, for a session in which this task has asked another agent."""
+        from converge.coordination._sessions import load_state  # as above
+
+        writer, task = self._replay.writer, Task(required_capabilities=[capability], constraints={"session": session})
+        return await writer.on_store(load_state, writer.tasks, task)
 
     async def save_session(self, state: Plain) -> None:
         """Leave `state`, of up to 8 MiB, to the next task of the session, if there is a session. Safe to repeat."""

@@ -35,13 +35,14 @@ from converge.extensions.llm._agent.reading import ReplyReader
 from converge.extensions.llm._agent.records import Records
 from converge.extensions.llm._agent.requests import NEED_PEERS, Requests
 from converge.extensions.llm._agent.result import ResultType
-from converge.extensions.llm._agent.specialists import AddedAgent, AgentTool, Handoff, Specialist, as_tool
+from converge.extensions.llm._agent.specialists import Handoff, Handoffs, Specialist, as_tool, handoffs_of
+from converge.extensions.llm._agent.tables import from_table, provider_of
 from converge.extensions.llm._providers.base import as_chat_provider, check_ready
 from converge.extensions.llm.chat import Attachment, ChatProvider, LLMProvider, Reply, Usage
 from converge.plugins import plugin_field
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from converge.core.agent import Outcome
     from converge.core.identity import Identity
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from converge.core.task import Task
     from converge.core.tools import Tool
     from converge.observability.metrics import MetricsCollector
+    from converge.runtime.context import AgentContext
 
 __all__ = ["Counts", "LLMAgent", "LLMAgentOptions"]
 
@@ -82,7 +84,7 @@ class LLMAgentOptions:
     verbose: bool = False
     concurrency: int = 1
     hidden: list[str] = field(factory=list)
-    handoffs: list[Any] = field(factory=list)
+    handoffs: list[Any] | dict[Any, str] = field(factory=list)
 
     def arguments(self) -> dict[str, Any]:
         """Return the `LLMAgent` arguments except identity and provider. Raises `ValueError` for an unknown decision."""
@@ -101,8 +103,12 @@ class LLMAgent(Host):
     the task fails with the reason. Other decisions are offered to the model if `rules` list them.
 
     `tools` may also hold agents and task functions of the app; see `AgentTool`. The model can hand its task and its
-    session over to one of the added agents in `handoffs`. It never sees the inputs that `hidden` names; a function
-    among its tools gets them for the parameters of those names, and so does an agent that hides them too.
+    session over to one of `handoffs`: added agents or their names, or a dict that tells the model what each is for.
+    It never sees the inputs that `hidden` names; a function among its tools gets them for the parameters of those
+    names, and so does an agent that hides them too.
+
+    Arguments may be written as in a config file: the provider and tools by plugin name or as `{"use": name, …}`,
+    `budget` and `memory` as dicts, and `decisions`, `broadcast` and `topics` in place of `rules`.
 
     `provider` is any object with `chat(messages) -> str`, or with `complete`, for the vendor's function calling;
     `native_calls=False`, or `calls_functions = False` on the provider, turns function calling off. `timeout_sec` limits
@@ -127,16 +133,19 @@ class LLMAgent(Host):
     def __init__(
         self,
         identity: Identity,
-        provider: LLMProvider | ChatProvider,
+        provider: LLMProvider | ChatProvider | str | dict[str, Any],
         system_prompt: str | None = None,
         *,
-        tools: Sequence[Tool | Specialist] = (),
-        handoffs: Sequence[AddedAgent | AgentTool] = (),
+        tools: Sequence[Tool | Specialist | str | dict[str, Any]] = (),
+        handoffs: Handoffs = (),
         hidden: Collection[str] = (),
         result: Any = None,  # noqa: ANN401  # a type hint need not be a class
         rules: DecisionRules | None = None,
-        budget: Budget | None = None,
-        memory: MemoryWindow | None = None,
+        decisions: Sequence[str] | None = None,
+        broadcast: bool = True,
+        topics: Sequence[str] | None = None,
+        budget: Budget | Mapping[str, float | None] | None = None,
+        memory: MemoryWindow | Mapping[str, int | None] | None = None,
         timeout_sec: float | None = None,
         max_output_tokens: int | None = DEFAULT_LIMIT,
         temperature: float | None = None,
@@ -153,9 +162,14 @@ class LLMAgent(Host):
             raise TypeError(f'hidden is a list of the names of inputs, such as ["token"], not {hidden!r:.80}')
         if handoffs and self._overrides_decide:
             raise ValueError(f"{type(self).__name__} overrides decide, so it has no handoffs; use DecisionRules")
+        if isinstance(tools, str):
+            raise TypeError(f'tools is a list; write tools=["{tools}"]')
+        if rules is not None and (decisions, broadcast, topics) != (None, True, None):
+            raise TypeError("give either rules, or decisions, broadcast and topics, which are arguments of the rules")
         self.hidden = tuple(hidden)
-        self.tools = (*map(as_tool, tools), *map(Handoff, handoffs))
-        self.rules = DecisionRules() if rules is None else rules
+        self.tools = (*map(as_tool, tools), *handoffs_of(handoffs))  # a run builds those that are plugins
+        self.rules = DecisionRules(decisions, broadcast=broadcast, topics=topics) if rules is None else rules
+        provider = cast("ChatProvider", provider_of(provider))
         if self.answers_by_task is LLMAgent.answers_by_task:
             # A model that is offered the decision gets the pool's message, and so does a subclass's `decide`.
             kinds = () if self._overrides_decide else self.answers_by_task
@@ -179,8 +193,10 @@ class LLMAgent(Host):
         clock = SystemClock() if clock is None else clock
         if budget is None or budget is _DEFAULT_BUDGET:
             budget = Budget(requests_per_minute=(_DEFAULT_BUDGET.requests_per_minute or 1) * self.concurrency)
+        budget = from_table(Budget, budget, "budget")
+        window = MemoryWindow() if memory is None else from_table(MemoryWindow, memory, "memory")
         self._ledger = Ledger(budget, clock, str(getattr(self.provider, "model", "")), self.provider)
-        self._records = Records(self, self._ledger, MemoryWindow() if memory is None else memory, clock, timeout_sec)
+        self._records = Records(self, self._ledger, window, clock, timeout_sec)
         self._requests = Requests(self, self._words, max_prompt_bytes, native=native_calls and can_call)
         self._model_calls = Model(
             self,
@@ -244,6 +260,13 @@ class LLMAgent(Host):
         """
         is_copy = isinstance(decision, ReportTask)  # a worker makes its own
         return any(decision == asked if is_copy else decision is asked for asked in self._reader.to_ask.copy())
+
+    def bind(self, context: AgentContext | None) -> None:
+        """Set the context like `Worker.bind`, and find the agents that `handoffs` names."""
+        for tool in () if context is None else self.tools:
+            if isinstance(tool, Handoff) and tool.named is not None:
+                tool.connect(self._agent_named(tool.named))
+        super().bind(context)
 
     def on_start(self) -> None:
         """Raise if the provider is not ready, for example without a key."""

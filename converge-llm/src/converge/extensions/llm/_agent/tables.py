@@ -1,0 +1,33 @@
+"""Arguments of `LLMAgent` that are written as in a config file: a name, or a table."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, TypeVar
+
+from attrs import fields_dict
+
+from converge.core.text import did_you_mean
+from converge.plugins import default_manager
+
+_T = TypeVar("_T")
+
+
+def from_table(kind: type[_T], given: _T | Mapping[str, Any], argument: str) -> _T:
+    """Return `given` as a `kind`, which is an attrs class. Raises `TypeError` for a key that it does not have."""
+    if isinstance(given, kind):
+        return given
+    if not isinstance(given, Mapping):
+        raise TypeError(f"{argument} is {given!r:.80}; give a dict or a {kind.__name__}")
+    known = fields_dict(kind)  # type: ignore[arg-type]  # see above
+    for key in given.keys() - known.keys():
+        hint = did_you_mean(str(key), known) or f" Its keys are {', '.join(known)}."
+        raise TypeError(f"{argument} has no key {key!r}.{hint}")
+    return kind(**given)
+
+
+def provider_of(given: object) -> object:
+    """Return the provider that a name or a table `{"use": name, …}` describes, and anything else as it is."""
+    if isinstance(given, str) or type(given) is dict:
+        return default_manager().build("llm_provider", given, where="provider")
+    return given
