@@ -140,3 +140,10 @@ def test_wait_prints_a_line_for_each_row(submit, tasks):
     done = submit(*command, "--wait", "0")
     assert (done.code, done.out) == (1, 'null\n{"a": 1}\n')
     assert f"row 1, task {first}: broken" in done.err
+
+
+@pytest.mark.parametrize("given", [["A7"], ["A7", "2"], ["[1]"]])
+def test_inputs_that_are_no_object_are_answered_with_the_parameters_of_the_function(converge, tasks, given):
+    done = converge("submit", "ship", *given)
+    assert done.code == 2
+    assert """converge submit ship '{"code": "...", "count": 1, "kg": 1.5, "fast": true, "day": "...",""" in done.err
