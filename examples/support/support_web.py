@@ -1,4 +1,4 @@
-"""The web front of the desk. It keeps no state, so it can be restarted or run several times."""
+"""The web front of the chat. It keeps no state, so it can be restarted or run several times."""
 
 import asyncio
 import json
@@ -10,7 +10,7 @@ from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import FileResponse, JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
-from support import app, desk
+from support import app, triage
 
 from converge.app import TaskFailed
 
@@ -21,7 +21,7 @@ async def page(_request: Request) -> Response:
 
 async def ask(request: Request) -> Response:
     customer = request.cookies.get("customer") or secrets.token_hex(16)  # a real shop takes it from the login
-    handle = await desk.options(session=customer).submit((await request.body()).decode()).stored()
+    handle = await triage.options(session=customer).submit((await request.body()).decode()).stored()
     response = JSONResponse({"id": handle.id}, 202)
     response.set_cookie("customer", customer, httponly=True)
     return response
@@ -35,7 +35,7 @@ async def answer(request: Request) -> Response:
 
 
 async def events(task_id: str, after: str | None) -> AsyncIterator[str]:
-    handle = desk.handle(task_id)
+    handle = triage.handle(task_id)
     async for position, item in handle.stream(after=after):
         yield f"id: {position}\ndata: {json.dumps(item)}\n\n"
     try:
