@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from converge.app._agents import PluginAgent
+from converge.app._added_agents import PluginAgent
 from converge.app._client import Client
 from converge.application._program_config import ProgramAgent
 from converge.core._store.memory import MemoryStore
