@@ -62,7 +62,8 @@ async def test_anthropic_is_sent_turns_that_alternate() -> None:
     seen = await sent(AnthropicProvider, "anthropic", tools=[TOOL], temperature=0.25)
     assert seen.path == "/anthropic/v1/messages"
     assert seen.headers["authorization"] == "Bearer sk-the-key"
-    assert (seen.body["system"], seen.body["max_tokens"], seen.body["temperature"]) == ("Be brief.", 4096, 0.25)
+    assert seen.body["system"] == [{"type": "text", "text": "Be brief.", "cache_control": {"type": "ephemeral"}}]
+    assert (seen.body["max_tokens"], seen.body["temperature"]) == (4096, 0.25)
     assert [turn["role"] for turn in seen.body["messages"]] == ["user", "assistant", "user"]
     asked, called, found = (turn["content"] for turn in seen.body["messages"])
     assert [block["text"] for block in asked] == ["Where is Nice?", "And quickly."]

@@ -64,7 +64,7 @@ class Overloaded(_RetryLater, ConnectionError):
 
 
 class ProviderTimeout(ProviderError, TimeoutError):
-    """The reply was not complete within the provider's `timeout_sec`. Tokens may have been used."""
+    """The call exceeded `timeout_sec` or, without one, was silent for 300 s. Tokens may have been used."""
 
 
 class BadReply(ProviderError, ValueError):

@@ -1,0 +1,34 @@
+"""Marks in a request where the part ends that all tasks of an agent share, so that the vendor caches it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from converge.extensions.llm._providers.context import agent_call
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+CACHE_MARKS: Final = ("cache_control", "prompt_cache_breakpoint")
+"""The fields by which Anthropic and OpenAI mark a block."""
+
+
+def system_blocks(system: str, mark: Mapping[str, Any], *, has_tools: bool, kind: str = "text") -> list[dict[str, Any]]:
+    """Return a system prompt as blocks, with `mark` after the agent's instructions.
+
+    The rest depends on the kind of task. It gets a mark too if the request has no tools, as it may then describe them.
+    """
+    instructions = agent_call.get().instructions
+    end = len(instructions) if instructions and system.startswith(instructions) else len(system)
+    parts = [(system[:end], mark), (system[end:], {} if has_tools else mark)]
+    return [{"type": kind, "text": text, **fields} for text, fields in parts if text.strip()]
+
+
+def without_marks(value: object, depth: int = 2) -> object:
+    """Return a list of tools, blocks or messages without its marks. Schemas and arguments stay as they are."""
+    if not isinstance(value, list) or not depth:
+        return value
+    items = [{name: field for name, field in item.items() if name not in CACHE_MARKS} for item in value]
+    return [
+        item | {"content": without_marks(item["content"], depth - 1)} if "content" in item else item for item in items
+    ]
