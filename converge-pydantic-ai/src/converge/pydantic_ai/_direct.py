@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
     from pydantic_ai.settings import ModelSettings
 
+_SILENCE_SEC: Final = 300.0  # as for Converge's own providers
 _PLAIN_KEYWORDS: Final = frozenset(
     {"type", "properties", "required", "additionalProperties", "items", "anyOf", "enum", "const", "$ref", "$defs"}
     | {"title", "description", "default"}
@@ -89,25 +90,50 @@ class Request:
     max_output_tokens: int | None
     temperature: float | None
 
-    async def send(self, timeout_sec: float, on_text: Callable[[str], None] | None) -> Reply:
+    async def send(self, timeout_sec: float | None, on_text: Callable[[str], None] | None) -> Reply:
         """Return the reply, streamed if there is `on_text`. Errors are not chained, because they hold the key."""
+        options = self._options(timeout_sec)
+        counts_events = timeout_sec is None and not self._has_read_timeout
+
+        def end_silence() -> None:
+            if counts_events:
+                limit.reschedule(asyncio.get_running_loop().time() + _SILENCE_SEC)
+
         try:
-            async with asyncio.timeout(timeout_sec):
+            async with asyncio.timeout(_SILENCE_SEC if counts_events else timeout_sec) as limit:
                 if on_text is not None:
-                    return _reply(await self._stream(on_text), self.model)
-                return _reply(await model_request(self.model, self._history(), **self._options()), self.model)
+                    return await self._stream(options, on_text, end_silence)
+                if timeout_sec is None and self.model.provider is not None:  # only a stream shows that it still writes
+                    with suppress(NotImplementedError):
+                        return await self._stream(options, lambda _: None, end_silence)
+                return _reply(await model_request(self.model, self._history(), **options), self.model)
         except Exception as error:  # noqa: BLE001  # every error of a library becomes a ProviderError
             problem = _translated(error, self.model)
         raise problem
 
-    async def _stream(self, on_text: Callable[[str], None]) -> parts.ModelResponse:
-        async with model_request_stream(self.model, self._history(), **self._options()) as stream:
-            await read(stream, on_text)
-        return checked(stream.get())
+    @property
+    def _has_read_timeout(self) -> bool:
+        """Whether the setting `timeout` limits silence, with pings as signs of life. Google's limits a whole call."""
+        model = self.model
+        return (
+            model.provider is not None and "timeout" not in model.unsupported_settings and "google" not in model.system
+        )
 
-    def _options(self) -> dict[str, Any]:
+    async def _stream(
+        self, options: dict[str, Any], on_text: Callable[[str], None], on_event: Callable[[], None]
+    ) -> Reply:
+        async with model_request_stream(self.model, self._history(), **options) as stream:
+            await read(stream, on_text, on_event)
+        return _reply(checked(stream.get()), self.model)
+
+    def _options(self, timeout_sec: float | None) -> dict[str, Any]:
         settings: ModelSettings = {}
-        if "max_retries" not in {*self.model.unsupported_settings, *(self.model.settings or ())}:
+        decided = {*self.model.unsupported_settings, *(self.model.settings or ())}
+        if self._has_read_timeout and "timeout" not in decided:
+            settings["timeout"] = timeout_sec or _SILENCE_SEC
+        if self.model.provider is not None and "cache" not in decided:
+            settings["cache"] = True
+        if "max_retries" not in decided:
             settings["max_retries"] = 0  # the agent retries, and counts each request
         if self.max_output_tokens is not None:
             settings["max_tokens"] = self.max_output_tokens

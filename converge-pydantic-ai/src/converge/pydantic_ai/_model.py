@@ -70,9 +70,12 @@ def reply_of(response: ModelResponse) -> Reply:
     return Reply(text, tuple(map(_tool_call, response.tool_calls)), usage, response.model_name or "", finish)
 
 
-async def read(stream: StreamedResponse, on_text: Callable[[str], None]) -> None:
-    """Pass the text of `stream` to `on_text`, until it ends."""
+async def read(
+    stream: StreamedResponse, on_text: Callable[[str], None], on_event: Callable[[], None] = lambda: None
+) -> None:
+    """Pass the text of `stream` to `on_text`, until it ends. `on_event` is called for every event."""
     async for event in stream:
+        on_event()
         match event:
             case (
                 PartStartEvent(part=TextPart(content=text)) | PartDeltaEvent(delta=TextPartDelta(content_delta=text))

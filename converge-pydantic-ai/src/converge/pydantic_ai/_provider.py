@@ -26,13 +26,15 @@ class ProviderOptions:
     """The options of `provider = { use = "pydantic-ai" }`."""
 
     model: str
-    timeout_sec: float = field(default=60.0, validator=validators.gt(0))
+    timeout_sec: float | None = field(default=None, validator=validators.optional(validators.gt(0)))
 
 
 class PydanticAIProvider(BlockingChat):
     """Calls a model through Pydantic AI. `model` is a name such as "google:gemini-3.5-flash", or a `Model`.
 
-    `timeout_sec` limits a whole call, streamed or not. Raises `SDKMissing` if the vendor's library is not installed.
+    `timeout_sec` limits a whole call, streamed or not; without it, a call ends after 300 s of silence. Raises
+    `SDKMissing` if the vendor's library is not installed.
+
     A named model has a client for each event loop, which `aclose` closes. A `Model` keeps its own settings and client:
     its creator closes it, and uses it on one event loop at a time.
     """
@@ -40,13 +42,14 @@ class PydanticAIProvider(BlockingChat):
     converge_options: ClassVar[type] = ProviderOptions
     takes_schema = True
 
-    def __init__(self, model: str | Model, *, timeout_sec: float = 60.0) -> None:
+    def __init__(self, model: str | Model, *, timeout_sec: float | None = None) -> None:
         from converge.pydantic_ai import _direct  # imports the framework, which takes a second
 
-        if not 0 < timeout_sec < math.inf:
-            raise ValueError(f"timeout_sec must be a number of seconds above 0, not {timeout_sec!r}")
+        if timeout_sec is not None and not 0 < timeout_sec < math.inf:
+            raise ValueError(f"timeout_sec must be a number of seconds above 0, or None; not {timeout_sec!r}")
         self.vendor, self.model = _direct.names_of(model)
         self.timeout_sec = timeout_sec
+        self.max_output_tokens = None if isinstance(model, str) else (model.settings or {}).get("max_tokens")
         self._given = model
         self._models: WeakKeyDictionary[asyncio.AbstractEventLoop, Model] = WeakKeyDictionary()
         with suppress(KeyMissing):  # a fallback may stand in for this provider
