@@ -29,10 +29,12 @@ BLOCKS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 
 
 def test_the_tools_on_the_page_can_be_called() -> None:
-    count, pay, _ = BLOCKS
+    count, refund, pay, _ = BLOCKS
     made: dict[str, object] = {"__name__": "page"}
     exec(compile(count, "docs/tools.md", "exec", dont_inherit=True), made)
     exec(compile(pay, "docs/tools.md", "exec", dont_inherit=True), made)
+    exec(compile(refund, "docs/tools.md", "exec", dont_inherit=True), made)
+    assert made["refund"].approval is True
     assert made["word_count"].run({"text": "a b a"}) == {"a": 2, "b": 1}  # type: ignore[attr-defined]  # a tool
     assert made["word_count"].parameters["properties"]["longest"]["default"] == 40  # type: ignore[attr-defined]  # as above
     with calling(ToolCall("pay", "me", "t:1:2")):
@@ -41,7 +43,7 @@ def test_the_tools_on_the_page_can_be_called() -> None:
 
 @pytest.mark.soak
 def test_the_contract_on_the_page_passes_for_the_tool_on_the_page(tmp_path: Path) -> None:
-    count, _, contract = BLOCKS
+    count, *_, contract = BLOCKS
     (tmp_path / "acme_words.py").write_text(count)
     (tmp_path / "test_words.py").write_text(f"from acme_words import word_count\n{contract}")
     done = subprocess.run(
