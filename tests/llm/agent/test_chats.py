@@ -12,6 +12,7 @@ from converge.coordination.approvals import Approvals
 from converge.coordination.task_manager import TaskManager
 from converge.core.task import Task
 from converge.extensions.llm import DecisionRules, LLMAgent, ScriptedProvider
+from converge.extensions.storage.memory import MemoryStore
 from converge.extensions.storage.sqlite import SQLiteStore
 from converge.plugins import default_manager
 from converge.runtime.errors import ConfigError
@@ -163,6 +164,58 @@ def test_many_handoffs_make_neither_turns_nor_prompts_grow():
     taken_over = models["wifi"].asked[-1].messages[1].content
     assert taken_over.count("You take over") == 1
     assert [taken_over.count(f'\\"{number}\\""') for number in range(11)] == [1] * 11
+
+
+@pytest.mark.parametrize("earlier_turns", [[], ["Hello."]])
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_a_deploy_that_replaces_a_handoff_lets_the_old_specialist_finish_its_turn(earlier_turns, is_kept):
+    store, cancelled = MemoryStore(), []
+
+    @tool(approval=True)
+    async def cancel() -> str:
+        cancelled.append(1)
+        return "cancelled"
+
+    def deploy(target, specialists):
+        def reply(messages):
+            return "ok" if messages[-1].role == "tool" or "Cancel" not in last_line(messages) else calls("cancel")
+
+        app = App(store)
+        for name in specialists:
+            app.add(name, LLMAgent, ScriptedProvider(reply), tools=[cancel])
+        front = app.add("front", LLMAgent, delegating(f"transfer_to_{target}"), handoffs=[target])
+        return app, front.options(session="ann")
+
+    app, chat = deploy("old", ["old"])
+
+    async def begin():
+        for line in earlier_turns:
+            await chat.ask(line)
+        handle = chat.options(detached=True).submit("Cancel it.")
+        await requests(app)
+        await asyncio.sleep(10)
+        return handle.id
+
+    async def approve():
+        approvals, (asked,) = await requests(app)
+        approvals.approve(asked.id, by="carol")
+        await asyncio.sleep(10)
+
+    task_id = run(app, begin)
+    if not is_kept:  # the specialist finishes while the front is down, and is gone afterwards
+        app = App(store)
+        app.add("old", LLMAgent, ScriptedProvider(["ok"]), tools=[cancel])
+        run(app, approve)
+    app, chat = deploy("new", ["new", "old"] if is_kept else ["new"])
+
+    async def end():
+        if is_kept:
+            await approve()
+        return await chat.handle(task_id), await chat.ask("Thanks.")
+
+    assert run(app, end) == ("ok", "ok")
+    assert (cancelled, len(Approvals(store).all())) == ([1], 1)
+    assert [task.required_capabilities for task in app.tasks.list_tasks()].count(["new"]) == 1
 
 
 @pytest.mark.parametrize(

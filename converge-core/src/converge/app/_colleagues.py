@@ -15,12 +15,17 @@ if TYPE_CHECKING:
     from converge.application.config import AgentConfig, Config
 
 
-def agent_named(name: str, asker: AgentConfig, config: Config) -> object:
-    """Return what `App.add` returned for `name`, or the like for an `[[agents]]` entry. Raises `ConfigError`."""
+def agent_named(name: str, asker: AgentConfig, config: Config, *, may_be_gone: bool) -> object:
+    """Return what `App.add` returned for `name`, or the like for an `[[agents]]` entry. Raises `ConfigError`.
+
+    An agent that `may_be_gone` need not be known here: an earlier deploy has given it a task.
+    """
     entries = [*config.agents_elsewhere, *config.agents, asker]  # of two with one name, the later counts
     known: dict[str, object] = {entry.name: entry for entry in entries}
     for program in dict.fromkeys(entry.source._program for entry in entries if isinstance(entry, ProgramAgent)):
         known |= program._registered
+    if name not in known and may_be_gone:
+        return _elsewhere(name, [], None)
     if name not in known:
         hint = did_you_mean(name, known) or f" The agents are {', '.join(known)}."
         raise ConfigError(asker.place, f"there is no agent named {name!r}.{hint}")
@@ -29,7 +34,11 @@ def agent_named(name: str, asker: AgentConfig, config: Config) -> object:
         return known[name]
     if name not in entry.capabilities:
         raise ConfigError(entry.place, f'{asker.name} cannot send it tasks; add capabilities = ["{name}"]')
-    # A client that names no store submits to that of the job which uses it.
-    agent = PluginAgent(Client(MemoryStore), name, entry.driver, {"pools": entry.pools})
-    agent._declare({}, entry.options.get("hidden"))
+    return _elsewhere(name, entry.pools, entry.options.get("hidden"))
+
+
+def _elsewhere(name: str, pools: list[str], hidden: object) -> PluginAgent:
+    """Return an agent only to submit tasks to. Its client names no store, so it uses that of the calling job."""
+    agent = PluginAgent(Client(MemoryStore), name, name, {"pools": pools})
+    agent._declare({}, hidden)
     return agent

@@ -43,10 +43,11 @@ async def warn_of_queue(parts: SourceParts, slots: Slots) -> None:
 
 
 def _waiting(parts: SourceParts, running_sessions: list[object]) -> set[str]:
-    """Return some tasks that a free slot would start. The next turn of a running session has to wait anyway."""
+    """Return some chats that a free slot would start. The next turn of a running session has to wait anyway."""
     assert parts.tasks is not None  # a worker that is offered tasks has them
     agent = parts.agent
     pools = None if parts.pools is None else parts.pools.get_pools_for_agent(agent.id)
     wanted = pools, agent.capabilities.names(), agent.topics or None
     pending = parts.tasks.list_pending_tasks_for_agent(agent.id, *wanted, _SAMPLE)
-    return {task.id for task in pending if task.constraints.get("session") not in running_sessions}
+    chats = [task for task in pending if task.required_capabilities]  # the others are a backlog for any worker
+    return {task.id for task in chats if task.constraints.get("session") not in running_sessions}
