@@ -1,6 +1,7 @@
 """What a support chat needs: approvals, handoffs in both directions, one spelling, and no silent waits."""
 
 import asyncio
+import functools
 import logging
 
 import pytest
@@ -85,6 +86,33 @@ async def test_the_approval_of_a_tool_follows_the_configured_number_of_people(tm
         assert await handle == 'told "paid"'
     app.tasks.store.close()
     assert warnings(caplog, f"`converge approvals approve {asked.id[:8]}`")
+
+
+@pytest.mark.parametrize("way", ["renamed", "decorated", "task", "agent"])
+def test_a_tool_that_is_wrapped_still_asks_for_approval(way):
+    app, paid = App("memory"), []
+
+    @tool(approval=True)
+    def refund() -> str:
+        paid.append(1)
+        return "paid"
+
+    @functools.wraps(refund)
+    def logged():
+        return refund()
+
+    wrap = {"renamed": tool(name="pay"), "decorated": lambda _: tool(logged), "task": app.task, "agent": app.agent}
+    wrapped = wrap[way](refund)
+    desk = app.add("desk", LLMAgent, delegating(wrapped.name), tools=[wrapped])
+
+    async def main():
+        handle = desk.submit("Refund.")
+        approvals, (asked,) = await requests(app)
+        approvals.deny(asked.id, by="carol", reason="not now")
+        return await handle
+
+    assert "not now" in run(app, main)
+    assert paid == []
 
 
 def test_a_tool_that_comes_too_late_to_ask_is_refused():

@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING
 from converge.app._added_agents import PluginAgent
 from converge.app._client import Client
 from converge.application._program_config import ProgramAgent
+from converge.application.config import AgentConfig
 from converge.core._store.memory import MemoryStore
 from converge.core.text import did_you_mean
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
-    from converge.application.config import AgentConfig, Config
+    from converge.application.config import Config
 
 
 def agent_named(name: str, asker: AgentConfig, config: Config, *, may_be_gone: bool) -> object:
@@ -29,12 +30,12 @@ def agent_named(name: str, asker: AgentConfig, config: Config, *, may_be_gone: b
     if name not in known:
         hint = did_you_mean(name, known) or f" The agents are {', '.join(known)}."
         raise ConfigError(asker.place, f"there is no agent named {name!r}.{hint}")
-    entry = next((entry for entry in entries if entry is known[name]), None)
-    if entry is None:
-        return known[name]
-    if name not in entry.capabilities:
-        raise ConfigError(entry.place, f'{asker.name} cannot send it tasks; add capabilities = ["{name}"]')
-    return _elsewhere(name, entry.pools, entry.options.get("hidden"))
+    found = known[name]
+    if not isinstance(found, AgentConfig):  # an app has it
+        return found
+    if name not in found.capabilities:
+        raise ConfigError(found.place, f'{asker.name} cannot send it tasks; add capabilities = ["{name}"]')
+    return _elsewhere(name, found.pools, found.options.get("hidden"))
 
 
 def _elsewhere(name: str, pools: list[str], hidden: object) -> PluginAgent:

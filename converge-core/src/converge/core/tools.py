@@ -160,7 +160,7 @@ class FunctionTool(Generic[P, R_co]):
         functools.update_wrapper(self, function)
         self.name = name
         self.isolation, self.timeout_sec = isolation, timeout_sec
-        self.approval = approval
+        self.approval = approval or _needs_approval(function)  # a tool that is renamed or wrapped still asks
         self._function = function
         self._description = description
 

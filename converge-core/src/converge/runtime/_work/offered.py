@@ -18,7 +18,6 @@ from converge.core.decisions import ClaimTask, ReportTask
 from converge.core.task import Task
 from converge.runtime._inbox import loop_time
 from converge.runtime._work.ahead import can_wait
-from converge.runtime._work.queue_watch import warn_of_queue
 from converge.runtime._work.source import TaskSource
 from converge.runtime.executor import _NOT_CLAIMABLE
 
@@ -289,6 +288,8 @@ class OfferedTasks(TaskSource):
     def _watch_queue(self) -> None:
         is_watched = self._queue_watch is not None and not self._queue_watch.done()
         if not is_watched and not self.slots.room and self.slots.running:
+            from converge.runtime._work.queue_watch import warn_of_queue  # the workers of functions never need it
+
             self._queue_watch = asyncio.create_task(warn_of_queue(self.parts, self.slots), name="converge-queue")
 
     def due_at(self) -> float:
