@@ -21,6 +21,7 @@ _COMMANDS = {
     "approvals": "List, approve and deny decisions that need approval.",
     "audit": "List who did what.",
     "cancel": "Cancel tasks.",
+    "check": "Name the open workflows that would not fit a program.",
     "completion": "Print the completion script for a shell.",
     "doctor": "Find what is wrong with this installation.",
     "event": "Send an event to a task.",
@@ -50,7 +51,7 @@ _MODULES = {
     **dict.fromkeys(("limit", "pause", "resume"), "controls"),
 }
 """The module of each command that has no module of its own."""
-_ADDED_LATER = ("audit", "keys", "limit", "pause", "resume", "topics")
+_ADDED_LATER = ("audit", "check", "keys", "limit", "pause", "resume", "topics")
 """Plugins could have these names before the commands existed, and keep them."""
 
 

@@ -599,6 +599,9 @@ class TaskManager:
 
         With `changed`, it resumes although it now makes other calls than before, as after a change of configuration.
         Raises `ValueError` if it is also `fresh`, and `InvalidTransition` while a cleanup is open.
+
+        A workflow that waits for code that fits it keeps its id, and is offered to all workers again. With `fresh`, it
+        is cancelled first.
         """
         return raised(self._retries.requeue([task_id], RetryOptions(by, fresh, changed, constraints))[task_id])
 

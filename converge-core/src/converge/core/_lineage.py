@@ -17,6 +17,11 @@ LINEAGE: Final = frozenset({"parent", "detached", "protected", "once_key", "resu
 _KINDS: Final = {"detached": bool, "protected": bool, "once_key": str, "resumes": str, "cleans_up": str, "session": str}
 CLEANUP_KIND: Final = "cleanup:"
 """Begins the journal kind of a cleanup. No worker of an earlier release has such a kind: it would resume the work."""
+WORKFLOW_KIND: Final = "workflow:"
+"""Begins the kind of a workflow, so that neither an earlier release nor `durable=True` replays it by other rules."""
+_OF_CODE: Final = " of code "  # in the kind of a worker, before the version of its code
+_NOT_FOR_CODE: Final = " not for code "  # in the kind of a task, before the versions that do not fit it
+_MAX_UNFIT: Final = 10
 
 
 class Parent(NamedTuple):
@@ -53,7 +58,29 @@ def can_resume(worker_kind: str | None, journal_kind: str | None) -> bool:
     """Return whether a worker of this kind may claim a task. Only a durable worker has a kind."""
     if journal_kind in (None, worker_kind):
         return True
-    return worker_kind is not None and journal_kind in (CLEANUP_KIND, CLEANUP_KIND + worker_kind)
+    if worker_kind is None or journal_kind is None:
+        return False
+    own, _, code = worker_kind.partition(_OF_CODE)
+    needed, _, unfit = journal_kind.removeprefix(CLEANUP_KIND).partition(_NOT_FOR_CODE)
+    also = (WORKFLOW_KIND, own.removeprefix(WORKFLOW_KIND)) if own.startswith(WORKFLOW_KIND) else ()
+    return needed in ("", own, *also) and code not in unfit.split()
+
+
+def workflow_kind(kind: str | None, code: str | None = None) -> str:
+    """Return the kind of a workflow's task, given that of its worker; with the version of the `code`, the worker's."""
+    own = (kind or "").removeprefix(WORKFLOW_KIND).partition(_OF_CODE)[0]
+    return WORKFLOW_KIND + own + ("" if code is None else _OF_CODE + code)
+
+
+def with_unfit_code(journal_kind: str | None, code: str) -> str:
+    """Return the kind of a task that this version of the code must not claim again."""
+    kind, _, unfit = (journal_kind or "").partition(_NOT_FOR_CODE)
+    return kind + _NOT_FOR_CODE + " ".join([*unfit.split(), code][-_MAX_UNFIT:])
+
+
+def for_any_code(journal_kind: str | None) -> str | None:
+    """Return the kind of a task without the versions of the code that do not fit it."""
+    return (journal_kind or "").partition(_NOT_FOR_CODE)[0] or None
 
 
 def once_key_of(task_id: str, constraints: Mapping[str, Plain]) -> str:

@@ -130,6 +130,7 @@ class ReleaseTask(Decision):
     task_id: str
     after_sec: float = field(default=0.0, kw_only=True)
     waits_for: str | None = field(default=None, kw_only=True, repr=False)
+    _unfit_code: str | None = field(default=None, kw_only=True, repr=False, alias="_unfit_code", metadata=_UNSTORED)
     _attempt: int | None = field(default=None, kw_only=True, repr=False, eq=False, alias="_attempt", metadata=_UNSTORED)
 
 

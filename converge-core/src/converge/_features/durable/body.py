@@ -95,6 +95,10 @@ class Body:
         readers = (each[task] for each in self.readers.values() if task in each)
         return task in self.suspended and not any(each.done() or each.cancelling() for each in readers)
 
+    def may_be_woken(self, name: str) -> bool:
+        """Return whether the branch `name` runs, and awaits something other than the journal."""
+        return any(branch.name == name and task not in self.suspended for task, branch in self.branches.items())
+
     def waits_or_sleeps(self) -> bool:
         """Return whether nothing but the journal and its timers can get the body further."""
         return not self.is_working and is_idle(self.owner, self.branches, self.suspended, self._is_own_file)

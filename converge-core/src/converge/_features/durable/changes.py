@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from converge._features.durable.facts import Facts
     from converge.coordination._journal import Entry
 
-_CHANGED = MARK + "changed:"
+CHANGED = MARK + "changed:"
 
 
 class Changes:
@@ -23,11 +23,11 @@ class Changes:
 
     def __init__(self, marks: Mapping[str, Entry], facts: Facts, body: Body) -> None:
         self._facts, self._body = facts, body
-        self._unasked = {slot: bool(mark["is"]) for slot, mark in marks.items() if slot.startswith(_CHANGED)}
+        self._unasked = {slot: bool(mark["is"]) for slot, mark in marks.items() if slot.startswith(CHANGED)}
 
     def answer(self, name: str, branch: Branch) -> tuple[str, bool]:
         """Return the slot of this occurrence, and whether no code from before the change has gone past it."""
-        prefix = f"{_CHANGED}{digest(name)[:12]}:"
+        prefix = f"{CHANGED}{digest(name)[:12]}:"
         slot = f"{prefix}{branch.name}:{branch.count(prefix)}"
         if slot in self._unasked:
             return slot, self._unasked.pop(slot)

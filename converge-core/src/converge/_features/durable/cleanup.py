@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections import Counter
 from typing import TYPE_CHECKING
 
 from converge._features.durable.failures import causes_of
@@ -28,8 +27,6 @@ class Cleanup:
         """The calls that the body awaited when it was cancelled."""
         self.gap: str | None = None
         """Why it may have left work for a person. It is the result of the cleanup, which `converge why` shows."""
-        self.blocks: Counter[str] = Counter()
-        """The blocks in which it has cancelled the body or made a call of the cleanup; see `Site.cleanups`."""
         self._owed: set[str] = set()
 
     def note_call(self, call: Call) -> None:
@@ -38,14 +35,6 @@ class Cleanup:
             self.reactions.add(call.slot)
         elif call.undoes or (call.site is not None and call.site.is_in_finally):  # a cancel must not cut these short
             self._owed.add(call.slot)
-        if self.is_owed(call.slot):
-            self._enter(call)
-
-    def note_cancel(self, awaited: list[Call]) -> None:
-        """Take note that the body is cancelled now, while it awaits these calls."""
-        self.interrupted = awaited
-        for call in awaited:
-            self._enter(call)
 
     def allows(self, call: Call) -> bool:
         """Return whether `call` may take effect, although its task is cancelled."""
@@ -58,10 +47,6 @@ class Cleanup:
     def is_reacting(self, branch: Branch) -> bool:
         """Return whether the calling code, in `branch`, runs because of the cancel, or is shielded from it."""
         return branch.is_cleanup or handles_cancel() or is_shielded()
-
-    def _enter(self, call: Call) -> None:
-        if call.site is not None:
-            self.blocks |= Counter(call.site.cleanups)
 
 
 def handles_cancel() -> bool:

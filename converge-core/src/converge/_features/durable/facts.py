@@ -9,7 +9,7 @@ from collections import defaultdict, deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from converge.coordination._journal import Entry
 
@@ -31,6 +31,12 @@ class Fact(NamedTuple):
     def age(self) -> float | None:
         """How many whole seconds its attempt had run. Version 0.2 stored neither that, nor any marks."""
         return self.entry.get("age" if self.what == MADE else "seen_age", 0) if "branch" in self.entry else None
+
+    @property
+    def binds(self) -> bool:
+        """Whether it is a call that a workflow has to make again. Rules outside the code decide on approvals."""
+        is_excused = self.entry.get("loose") or self.entry.get("omitted") or self.entry.get("kind") == "approval"
+        return self.what == MADE and not is_excused
 
     @property
     def is_left_over(self) -> bool:
@@ -61,6 +67,8 @@ class Facts:
         self._skipped: set[tuple[str, str]] = set()
         self.passed: dict[str, int] = {}
         """The calls that the replay has gone past although the body did not make them, numbered from 0."""
+        self.on_end: Callable[[], object] | None = None
+        """Called when the last fact has recurred."""
 
     @property
     def head(self) -> Fact | None:
@@ -98,6 +106,11 @@ class Facts:
     def is_recorded(self, slot: str, what: str) -> bool:
         """Return whether an earlier attempt has recorded this fact."""
         return (slot, what) in self._index
+
+    def is_reopened(self, slot: str) -> bool:
+        """Return whether a recorded call has failed, and is to run again."""
+        at = self._index.get((slot, MADE))
+        return at is not None and bool(self._facts[at].entry.get("again")) and not self.is_ahead(slot, SEEN)
 
     def has_moved(self, slot: str, what: str) -> bool:
         """Return, once, whether a fact that happens now was skipped, and so needs a new place."""
@@ -174,3 +187,5 @@ class Facts:
         self._is_over[at] = True
         while self._next < len(self._facts) and self._is_over[self._next]:
             self._next += 1
+        if self.on_end is not None and self._next == len(self._facts):
+            self.on_end()

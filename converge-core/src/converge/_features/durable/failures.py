@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Container, Mapping
 
     from converge._features.durable.branches import Branch
+    from converge._features.durable.identity import Call
     from converge._features.durable.source import Stack
     from converge.coordination._journal import Entry
 
@@ -34,8 +35,8 @@ class Failures:
     has acted on them. What the body has acted on replays, so that it takes the same path.
     """
 
-    def __init__(self, entries: Mapping[str, Entry]) -> None:
-        self._entries = entries
+    def __init__(self, entries: Mapping[str, Entry], *, is_strict: bool = True) -> None:
+        self._entries, self._is_strict = entries, is_strict
         self._begun: list[Begun] = []
         self._raised: list[_Raised] = []
 
@@ -47,6 +48,15 @@ class Failures:
     def stacks(self) -> list[Stack]:
         """Return where the body has begun its calls."""
         return [*{each.call.site.id: each.call.site.stack for each in self._begun if each.call.site}.values()]
+
+    def begun(self, call: Call) -> Begun:
+        """Return how the body has begun `call`."""
+        return next(each for each in reversed(self._begun) if each.call is call)
+
+    def latest_call(self, branch: str) -> Begun | None:
+        """Return the latest call of the branch with this name, or else of any."""
+        own = (each for each in reversed(self._begun) if each.call.branch.name == branch)
+        return next(own, self._begun[-1] if self._begun else None)
 
     def note_call(self, begun: Begun) -> None:
         """Record that the body begins a call."""
@@ -92,7 +102,8 @@ class Failures:
         closed |= {slot for slot, entry in entries.items() if entry.get("seen") and slot not in raised}  # left out
         for slot, entry in entries.items():
             if "error" in entry and slot not in closed and entry["name"] in names and not entry.get("undone"):
-                changes[slot] = {"again": True, "until": None, **_LOOSE}
+                # A failed call may have had its effect, so a workflow has to make that very call again.
+                changes[slot] = {"again": True, "until": None, **({} if self._is_strict else _LOOSE)}
             elif "error" in entry and slot in hidden:
                 changes[slot] = {"hidden": True}
             elif "ended_at" not in entry and slot not in closed:
@@ -110,6 +121,9 @@ class Failures:
             for branch in each.branch.line():
                 since[branch] = min(since.get(branch, each.calls), each.calls)
         later = {at for at, each in enumerate(self._begun) if at >= since.get(each.call.branch, at + 1)}
+        if self._is_strict and forgotten:  # so are the calls of the branches that were started after the failure
+            number = min(each.number for each in forgotten)
+            later |= {at for at, each in enumerate(self._begun) if each.call.branch.born > number}
         for call, *_ in self._begun[min((each.calls for each in forgotten), default=len(self._begun)) :]:
             if call.slot in entries:
                 changes.setdefault(call.slot, {}).update(guarded=False, after_failure=True)

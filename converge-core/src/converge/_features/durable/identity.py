@@ -1,12 +1,10 @@
-"""Which recorded call a call is: by name and arguments; among equal calls by statement, then by occurrence. No I/O."""
+"""Which recorded call a call is: by name and arguments, and among equal calls by occurrence. No I/O."""
 
 from __future__ import annotations
 
-import asyncio
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
-from converge._features.durable.sites import Edit
 from converge.app._endings import GiveUp
 from converge.core._lineage import digest
 
@@ -15,7 +13,7 @@ if TYPE_CHECKING:
 
     from converge._features.durable.branches import Branch
     from converge._features.durable.facts import Facts
-    from converge._features.durable.sites import Site, Sites
+    from converge._features.durable.source import Site
     from converge.coordination._journal import Entry
     from converge.core.plain import Plain
 
@@ -25,8 +23,6 @@ _HOW_TO_TELL_APART = {
     "task": 'give each a key that no other task uses: {name}.options(key=f"{{current_call().once_key}}:…")',
     "approval": "give each a key",
 }
-_OWN_TEXT = (Edit.SAME, Edit.EDITED)
-_SAME_TEXT = (Edit.SAME, Edit.TWIN_ADDED, Edit.TWIN_REMOVED)
 
 
 class Request(NamedTuple):
@@ -41,6 +37,10 @@ class Request(NamedTuple):
     """The names of the functions whose effects it takes back; None if nobody has said."""
     named: Mapping[str, Plain] | None = None
     """The arguments by name, if an undo may have to find this call by them."""
+    compensation: tuple[str, dict[str, Plain]] | None = None
+    """The name of the step that compensates this call, and the arguments to offer it."""
+    undo: str | None = None
+    """The name of a step that `undoes` this call."""
 
     def parts(self) -> dict[str, str]:
         """Return a digest of each of the `named` arguments."""
@@ -60,6 +60,8 @@ class Call(NamedTuple):
     undoes: tuple[str, ...] | None = None
     earlier_arguments: Plain = None
     """The arguments with which it was recorded, if a deploy has added to them."""
+    compensation: tuple[str, dict[str, Plain]] | None = None
+    undo: str | None = None
 
     @property
     def has_effect(self) -> bool:
@@ -67,41 +69,23 @@ class Call(NamedTuple):
         return self.kind in ("step", "task", "restart")
 
 
-_BySite = dict[object, dict[str, None]]  # slots by the id of their site; an OrderedDict finds its first one quickly
-
-
 class Calls:
-    """Identifies the calls of one attempt, and knows which of the `recorded` ones it has not reached yet."""
+    """Identifies the calls of one attempt, given the `recorded` ones."""
 
-    def __init__(self, recorded: Mapping[str, Entry], sites: Sites, facts: Facts) -> None:
-        self._recorded, self._sites, self._facts = {**recorded}, sites, facts
+    def __init__(self, recorded: Mapping[str, Entry], facts: Facts) -> None:
+        self._recorded, self._facts = {**recorded}, facts
         self._counts: Counter[str] = Counter()  # the highest occurrence of each digest
         self._total = 0
         self._branches: dict[str, object] = {}
-        self._equal: defaultdict[str, _BySite] = defaultdict(dict)  # the unreached calls, by digest
-        self._guarded: defaultdict[str, _BySite] = defaultdict(dict)  # and by name
-        self._gaps: defaultdict[str, deque[int]] = defaultdict(deque)  # occurrences that were made, but never began
-        for slot in sorted(recorded, key=_occurrence):
-            entry, what = recorded[slot], slot.rpartition(":")[0]
-            if _occurrence(slot) > self._counts[what] + 1:
-                self._gaps[what].extend(range(self._counts[what] + 1, _occurrence(slot)))
-            self._counts[what] = _occurrence(slot)
-            if not entry.get("undone"):
-                self._equal[what].setdefault(entry.get("site"), OrderedDict())[slot] = None
-            if entry.get("guarded"):
-                self._guarded[entry["name"]].setdefault(entry.get("site"), OrderedDict())[slot] = None
-        self._unreached = Counter(entry["name"] for entry in recorded.values() if not entry.get("undone"))
-        self._passed_before: dict[str, int] = {}  # for a new call: how many recorded ones were passed when it was made
-        self._lent: defaultdict[str, list[Entry]] = defaultdict(list)  # records that went to another statement
-        self.is_cleanup = False
-        """Whether a call may have other arguments than before, as only its cleanup will run."""
-        self.reached = asyncio.Event()
-        """Set and cleared when a guarded call is reached or passed."""
+        self._loose: defaultdict[str, set[str]] = defaultdict(set)  # by name: digests that may recur anywhere, or never
+        for slot, entry in recorded.items():
+            if entry.get("loose") and not entry.get("undone"):
+                self._loose[entry["name"]].add(digest_in(slot))
 
     def identify(self, request: Request, branch: Branch, site: Site | None) -> Call:
         """Return the call that `branch` makes now. Raises `GiveUp` if a replay could mistake it for another."""
-        kind, name, arguments, key, _, undoes, _ = request
-        what, earlier = digest(kind, name, key, arguments if key is None else None), None
+        kind, name, key = request.kind, request.name, request.key
+        what = digest(kind, name, key, request.arguments if key is None else None)
         is_one_task = kind == "task" and key is not None
         if self._branches.setdefault(what, branch) is not branch and not is_one_task:
             how = _HOW_TO_TELL_APART.get(kind, "give each a name of its own").format(name=name)
@@ -116,128 +100,33 @@ class Calls:
                 f"a durable task can make {MAX_CALLS:,} calls; use `await restart(…)`, or split its work among durable "
                 "subtasks"
             )
-        slot = self._match(what, name, site)
-        if key is None and self._unreached[name] and (slot is None or not self._facts.is_next_in_branch(slot)):
-            found = self._match_earlier(request, site)
-            if found is not None and (slot is None or self._facts.is_next_in_branch(found[0])):
-                slot, earlier = found
-        if slot is None and key is None and (slot := self._match_statement(name, branch, site)) is not None:
-            earlier = arguments
-        if slot is None:
-            slot = self.next_slot(what)
-        if slot in self._recorded:
-            self._take(slot, site)
-        elif self._guarded.get(name):
-            self._passed_before[slot] = len(self._facts.passed)
-        return Call(slot, kind, name, key is None and kind in ("step", "task"), branch, site, undoes, earlier)
-
-    def next_slot(self, what: str) -> str:
-        """Return the slot for the next occurrence of a digest."""
-        self._counts[what] += 1
-        return f"{what}:{self._counts[what]}"
-
-    def is_barred(self, call: Call) -> bool:
-        """Return whether a new call may be a recorded one whose arguments have changed."""
-        groups = self._guarded.get(call.name, {}).values() if call.is_guarded else ()
-        return not all(self._are_others(slots, call) for slots in groups)
-
-    def notify(self) -> None:
-        """Wake the calls that are barred."""
-        self.reached.set()
-        self.reached.clear()
-
-    def _are_others(self, slots: Mapping[str, None], call: Call) -> bool:
-        entry, site = self._recorded[next(iter(slots))], call.site
-        edit, passed = self._sites.edit(site, entry), self._facts.passed
-        if edit in (Edit.OTHER, Edit.EDITED) and "site" in entry and site is not None:
-            if self._sites.has_overtaken(site.stack, entry):
-                return True
-            # An edited call would have come in the place of the recorded one, before that was passed.
-            is_elsewhere = edit is Edit.OTHER or not call.branch.is_in_line_with(entry["branch"])
-            count = len(passed) if is_elsewhere else self._passed_before[call.slot]
-            return not self._sites.is_same_code(site, entry) and all(passed.get(each, count) < count for each in slots)
-        has_recorded_arguments = call.slot.rpartition(":")[0] in self._equal
-        return edit in (Edit.ADDED, Edit.REMOVED) or (edit is Edit.TWIN_ADDED and has_recorded_arguments)
-
-    def _match(self, what: str, name: str, site: Site | None) -> str | None:
-        """Return the slot of the recorded call that a call with this digest is, or None if it is new."""
-        passed, own, others = self._facts.passed, list[str](), list[tuple[str, Edit]]()
-        for slots in self._equal.get(what, {}).values():
-            first = next(iter(slots))
-            edit = self._sites.edit(site, self._recorded[first])
-            if edit is Edit.TWIN_REMOVED:
-                own += next(([each] for each in slots if each not in passed), [])
-            elif edit is Edit.SAME or (edit is Edit.TWIN_ADDED and self._is_due(first)):
-                own.append(first)
-            elif edit in (Edit.EDITED, Edit.OTHER):
-                others.append((first, edit))
-        if (gaps := self._gaps.get(what)) and all(gaps[0] < _occurrence(each) for each in (*own, *dict(others))):
-            return f"{what}:{gaps.popleft()}"
-        if own:
-            return min(own, key=_occurrence)
-        lent = (each for each in self._lent.get(what, ()) if self._sites.edit(site, each) in _SAME_TEXT)
-        if self._facts.head is not None and any(lent):
-            raise _ambiguous(name)
-        if not others:
-            return None
-        slot, edit = min(others, key=lambda each: (each[0] in passed, _occurrence(each[0])))
-        if edit is Edit.OTHER and slot in passed:  # it has moved here, or it is left out and this is another call
-            raise _ambiguous(name)
-        return slot
-
-    def _is_due(self, slot: str) -> bool:
-        return slot in self._facts.passed or self._facts.is_next_in_branch(slot)
-
-    def _match_earlier(self, request: Request, site: Site | None) -> tuple[str, Plain] | None:
-        recorded = [self._recorded[next(iter(slots))] for slots in self._guarded[request.name].values()]
-        is_all_known = self._unreached[request.name] == sum(map(len, self._guarded[request.name].values()))
-        if not is_all_known or not all(self._sites.is_same_code(site, entry) for entry in recorded):
-            for arguments in request.earlier():
-                what = digest(request.kind, request.name, None, arguments)
-                if what in self._equal and (slot := self._match(what, request.name, site)) is not None:
-                    return slot, arguments
-        return None
-
-    def _match_statement(self, name: str, branch: Branch, site: Site | None) -> str | None:
-        """Return the call that this statement, outside loops, has made with other arguments, if that is allowed."""
-        slot = self._facts.next_in_branch(branch.name)
-        entry = self._recorded.get(slot or "", {})
-        if site is None or entry.get("name") != name or not (entry.get("accepted") or self.is_cleanup):
-            return None
-        return (
-            slot
-            if self._sites.edit(site, entry) in _OWN_TEXT and not site.is_repeated and entry["kind"] in ("step", "task")
-            else None
+        slot, earlier = self._find(what, request, branch, site)
+        is_guarded = key is None and kind in ("step", "task")
+        return Call(
+            slot, kind, name, is_guarded, branch, site, request.undoes, earlier, request.compensation, request.undo
         )
 
-    def _take(self, slot: str, site: Site | None) -> None:
-        entry, what = self._recorded[slot], slot.rpartition(":")[0]
-        self._unreached[entry["name"]] -= 1
-        for by_site in (self._equal[what], self._guarded[entry["name"]]):
-            if slot in (slots := by_site.get(entry.get("site"), {})):
-                del slots[slot]
-                if not slots:
-                    del by_site[entry.get("site")]
-        if site is not None and "site" in entry and self._sites.edit(site, entry) not in _SAME_TEXT:
-            self._lent[what].append(entry)
-        self.notify()
+    def next_slot(self, what: str) -> str:
+        """Return the slot for the next occurrence of a digest. A call that was undone is made anew, in another slot."""
+        while True:
+            self._counts[what] += 1
+            slot = f"{what}:{self._counts[what]}"
+            if not self._recorded.get(slot, {}).get("undone"):
+                return slot
+
+    def _find(self, what: str, request: Request, branch: Branch, site: Site | None) -> tuple[str, Plain]:
+        """Return the slot of a call, and its recorded arguments if a deploy has since added fields with defaults."""
+        expected = self._loose.get(request.name, set())
+        next_slot = self._facts.next_in_branch(branch.name)
+        if next_slot is not None and self._recorded[next_slot]["name"] == request.name:
+            expected = {digest_in(next_slot)}
+        if expected and what not in expected and request.key is None:
+            for arguments in request.earlier():
+                if (earlier := digest(request.kind, request.name, None, arguments)) in expected:
+                    return self.next_slot(earlier), arguments
+        return self.next_slot(what), None
 
 
-def _occurrence(slot: str) -> int:
-    return int(slot.rpartition(":")[2])
-
-
-def _ambiguous(name: str) -> GiveUp:
-    return GiveUp(
-        f"{name} is called with the same arguments in another place than before, so the results of two calls could be "
-        f"swapped. Restore the call, or give the new one a key: {name}.options(key=…). Then use `converge retry`"
-    )
-
-
-def divergence(name: str) -> GiveUp:
-    """Return the error for a replay that makes a new call of `name` instead of a recorded one."""
-    return GiveUp(  # short, because a log line keeps only the first 300 characters of a reason
-        f"{name} was called with other arguments before the restart, so its effect could repeat. If a deploy has "
-        "changed them, use `converge retry --changed` or `--fresh`. Compute what varies (time, random ids) in a step, "
-        f"or give a new call a key: {name}.options(key=…). Then use `converge retry`"
-    )
+def digest_in(slot: str) -> str:
+    """Return the part of a slot that equal calls share."""
+    return slot.rpartition(":")[0]

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from converge.app._replaying import current_replay
 
@@ -32,6 +32,25 @@ def branches_of(replay: object) -> set[asyncio.Task[Any]]:
         for callback, context in getattr(getattr(task, "_fut_waiter", None), "_callbacks", None) or ()
         if context.get(current_replay) is replay and getattr(callback, "__self__", None) is task
     }
+
+
+class Gather(NamedTuple):
+    """One call of `asyncio.gather`, known by its callback."""
+
+    callback: object
+    raises_at_once: bool
+
+
+def gather_of(task: asyncio.Task[Any]) -> Gather | None:
+    """Return the `gather` that alone waits for a branch, if that branch does nothing but await a subtask."""
+    name = getattr(task.get_coro(), "__qualname__", "")
+    callbacks = [callback for callback, _ in getattr(task, "_callbacks", None) or ()]
+    if not name.endswith(("Subtask._wait", "_wrap_awaitable")) or len(callbacks) != 2:  # the first is ours
+        return None
+    if getattr(callbacks[1], "__qualname__", "") != "gather.<locals>._done_callback":
+        return None
+    cells = dict(zip(callbacks[1].__code__.co_freevars, callbacks[1].__closure__, strict=True))
+    return Gather(callbacks[1], not cells["return_exceptions"].cell_contents)
 
 
 def error_of(task: asyncio.Task[Any]) -> BaseException | None:

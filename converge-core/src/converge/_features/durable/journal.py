@@ -16,6 +16,7 @@ from converge._features.durable.identity import Request
 from converge._features.durable.tries import Tries
 from converge.app._endings import GiveUp, Restart, Retry, details_of, reason_of, types_of
 from converge.app._handle import StepFailed
+from converge.app._limits import defaults_of
 from converge.app._options import seconds_of
 from converge.app._replaying import called_directly, current_replay
 from converge.core._typed_values import ValueType
@@ -33,8 +34,9 @@ if TYPE_CHECKING:
 
     from converge._features.durable.identity import Call
     from converge._features.durable.replay import Replay
-    from converge._features.durable.sites import Site
+    from converge._features.durable.source import Site
     from converge._features.durable.waits import Events
+    from converge.app._typed_function import TypedFunction
     from converge.app._worker import Worker
     from converge.coordination._journal import Entry
     from converge.core.decisions import Decision
@@ -137,7 +139,7 @@ class Journal:
         from converge.coordination._sessions import save_state  # as above
 
         writer, task = self._replay.writer, self._replay.attempt.task
-        if "session" in task.constraints:
+        if "session" in task.constraints and not self._replay.is_dry:
             await writer.on_store(save_state, writer.tasks, task, _storable(state, "the state of its session"))
 
     async def _execute(
@@ -213,6 +215,9 @@ class Journal:
         with replay.working(), calling(own):
             if call.slot not in replay.entries:  # first, so that a replay with other arguments is noticed
                 replay.record(call)
+            replay.record_undo(call)
+            if call.undoes:
+                await replay.running.wait_for_threads(replay.writer)
             if not _may_overlap(replay, call):
                 replay.writer.push()
                 await replay.writer.flush()
@@ -323,12 +328,24 @@ async def _restart(replay: Replay, call: Call, inputs: dict[str, Plain]) -> NoRe
     raise Restart(inputs)
 
 
+def compensation_of(
+    function: TypedFunction, inputs: dict[str, Plain], replay: Replay
+) -> tuple[str, dict[str, Plain]] | None:
+    """Return the name of the step that compensates a call, and the arguments to offer it; None if it has none."""
+    if (step := function.compensation) is None:
+        return None
+    if step.name not in replay.attempt.agent._steps:  # its cleanup could not find it
+        raise GiveUp(f"the compensation {step.name} is no step of the app that runs this task; use one App for both")
+    return step.name, _storable(defaults_of(function) | inputs, f"what the compensation {step.name} gets")
+
+
 def _may_overlap(replay: Replay, call: Call) -> bool:
     """Return whether a step may run while its beginning is stored, which halves its cost (benchmarks/durable.py).
 
-    Not after a race or a condition: if the record were lost, the replay could take the other path as well.
+    Not after a race or a condition: if the record were lost, the replay could take the other path as well. Nor if the
+    step may have to be taken back.
     """
-    if replay.may_race or not replay.writer.has_just_written:
+    if replay.may_race or not replay.writer.has_just_written or call.compensation or call.undo:
         return False
     site = call.site
     return site is None or not site.is_chosen or (site is replay.last_site and not site.is_chosen_again)

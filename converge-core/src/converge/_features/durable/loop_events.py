@@ -57,7 +57,7 @@ class LoopEvents:
             if not is_sleep or (has_rivals and number <= _MAX_ORDERED_SLEEPS):
                 can_fire_early = not is_sleep and not setter.startswith("anyio.")  # anyio checks the time
                 slot = f"{MARK}timer:{branch.name}:{statement:x}:{number}"
-                timeout = Timeout(slot, branch, statement, is_sleep, can_fire_early, self._replay.sites.is_new(stack))
+                timeout = Timeout(slot, branch, statement, is_sleep, can_fire_early, self._replay.is_new_code(stack))
         return Timer(body.timers, seconds, run, timeout)
 
     def fire(self, timer: Timer) -> None:
@@ -81,7 +81,7 @@ class LoopEvents:
         if any(map(cleanup.allows, replay.body.awaiting.values())) and not replay.facts.is_ahead(CANCEL, SEEN):
             return False
         replay.note_seen(CANCEL, replay.marks, kind="cancel", branch="")
-        cleanup.note_cancel([*replay.body.awaiting.values()])
+        cleanup.interrupted = [*replay.body.awaiting.values()]
         replay.main.cancel()
         cleanup.has_cancelled.set()
         return True
@@ -108,8 +108,6 @@ class LoopEvents:
         else:
             task.get_loop().call_soon(setattr, self, "_last_end", None)
         self._last_end = branch.parent, fact[SEEN]
-        if replay.cleanup is not None:
-            fact["in_cleanup"] = True
         replay.writer.note(slot, fact | {"kind": "end", "branch": branch.name})
 
 

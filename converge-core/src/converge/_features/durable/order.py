@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 
     from converge._features.durable.body import Body
     from converge._features.durable.branches import Branch
-    from converge._features.durable.detours import Detours
     from converge._features.durable.facts import Fact, Facts
     from converge._features.durable.held import Fresh
     from converge._features.durable.identity import Call
@@ -29,15 +28,16 @@ CANCEL = "#cancel"
 _TICKS, _TICKS_PER_LEVEL = 4, 3  # of the event loop, in which a result passes through gather, wait or a queue
 _POLL_SEC, _MAX_POLL_SEC = 0.005, 0.5
 _PATIENCE_SEC, _SAME_CODE_PATIENCE_SEC = 10.0, 60.0  # with a busy body, beyond the time that a fact once took
-_OMISSION_SEC, _REFUSAL_SEC = 1.0, 3.0  # a thread may be about to wake a body that looks idle
 _LOOK_SEC = 5.0  # for reading whether other waits have ended earlier
+REFUSAL_SEC = 3.0
+"""How long to wait for a body that looks idle: a thread may be about to wake it."""
 
 
 class Order:
     """Holds back results, timeouts and effects until the facts before them have recurred.
 
-    `is_same_code` says whether this version of the project has made a call. `fire` records and fires a timeout, and
-    `fail` ends the attempt.
+    `fire` records and fires a timeout, `fail` ends the attempt, and `misfit` returns the error for a recorded call that
+    the body does not make.
     """
 
     def __init__(
@@ -45,13 +45,16 @@ class Order:
         facts: Facts,
         body: Body,
         held: Held,
-        detours: Detours,
-        is_same_code: Callable[[Entry], bool],
         fire: Callable[[Timer], None],
         fail: Callable[[Exception], object],
+        misfit: Callable[[Fact], Exception],
     ) -> None:
-        self._facts, self._body, self._held, self._detours = facts, body, held, detours
-        self._is_same_code, self._fire, self._fail = is_same_code, fire, fail
+        self._facts, self._body, self._held = facts, body, held
+        self._fire, self._fail = fire, fail
+        self._misfit: Callable[[Fact], Exception] | None = misfit
+        self.is_dry = False
+        """Whether this replay only finds out if the code fits: no call takes effect, and no sleep takes time."""
+        self._retried: set[str] = set()  # the failed calls that run again before the recorded facts have ended
         self._loop = asyncio.get_running_loop()
         self._began_at = self._loop.time()
         self._opened_at = time.time()
@@ -59,7 +62,7 @@ class Order:
         self._late: list[Timer] = []  # timeouts that became due while the replay held the body back
         self._woken: dict[Branch, Fact] = {}  # the head for which a sleep was last ended
         self._overdue = 0.0
-        self._has_omitted = self._is_resting = self._is_closed = False
+        self._is_resting = self._is_closed = False
         self._cancel: Callable[[], bool] | None = None
         self._wake = asyncio.Event()
         self._job: asyncio.Task[None] | None = None
@@ -142,6 +145,7 @@ class Order:
         if self._job is not None:
             self._job.cancel()
         self._fire = self._fail = _ignore
+        self._misfit = None
 
     def _started(self, turn: Turn) -> Turn:
         self.wake()
@@ -237,12 +241,11 @@ class Order:
                 self._fire(timer)
                 return True
             return self._skip_sleep(head)
-        elif self._detours.skip_overtaken(head):
+        elif self._skip_overtaken(head):
             return True
         if self._skip_sleep(head):
             return True
-        recorded = head.entry if head.what == MADE else facts.next_call() or head.entry
-        is_same = self._is_same_code(recorded)
+        is_same = self._is_same_code(head)
         is_late = self.age >= (head.age or 0) and not body.is_working
         is_late &= waited > _SAME_CODE_PATIENCE_SEC if is_same else self._overdue > _PATIENCE_SEC
         if not (is_stuck := self._is_stuck()) and not is_late:
@@ -267,7 +270,8 @@ class Order:
 
     def _skip_sleep(self, head: Fact) -> bool:
         """Move the timers of the body, or its replay would take as long as the task has."""
-        if head.age is None or self.age < _PATIENCE_SEC or not self._body.waits_or_sleeps():
+        may_skip = self.is_dry or self.age >= _PATIENCE_SEC
+        if head.age is None or not may_skip or not self._body.waits_or_sleeps():
             return False
         skipped = self._body.timers.skip(head.age + 1 - self._loop.time() + self._began_at)
         self._began_at -= skipped
@@ -277,34 +281,57 @@ class Order:
         timeouts = self._body.timers.timeouts() if head.entry.get("kind") in ("timeout", "pause") else {}
         return next((timer for timer, timeout in timeouts.items() if timeout.slot == head.slot), None)
 
+    def _is_same_code(self, head: Fact) -> bool:
+        """Return whether the code that runs has made the next recorded call before, so that it deserves patience."""
+        return not self.is_dry
+
+    def _skip_overtaken(self, head: Fact) -> bool:
+        """Go past a head that need not recur, if the body has shown that it will not."""
+        if head.what == SEEN:
+            return head.slot in self._facts.passed and self._skip()
+        return not head.binds and self._facts.is_overtaken() and self._skip()
+
+    def _skip(self) -> bool:
+        self._facts.skip()
+        return True
+
     def _go_round(self, head: Fact, waited: float, is_same: bool) -> bool:
-        detours, facts = self._detours, self._facts
-        if (refusal := detours.refusal(head)) is not None:
-            if waited > _REFUSAL_SEC:
-                self._fail(refusal)
-                self._is_resting = True
-            return False
-        if detours.take_added(head):
-            return True
+        """Help a body that gets no further, without any new effect. If it does not make a recorded call, stop it."""
         if self._end_sleep(head, is_in_the_way=True):
             return True
-        if detours.awaits_added(head):
-            self._is_resting = True
-            return False
         if head.entry.get("kind") == "timeout" and self._rename_timeout(head):
             return True
         if head.what == MADE and self._end_sleep(head, is_in_the_way=False):
             return True
-        if head.what == MADE and not facts.is_overtaken(by_any_branch=True):
-            if detours.resume(head) or self._fire_late():
-                return True
-            if not self._held.calls() and self._cancel is None:
-                self._is_resting = True
-                return False
-        if is_same and head.what == MADE and not self._has_omitted and waited < _OMISSION_SEC:
-            return False
-        self._has_omitted |= is_same and head.what == MADE
-        return detours.skip()
+        if not head.binds:
+            return self._skip()
+        if self._held.end(bool, 1):  # a deploy may have moved calls into another branch
+            return True
+        if head.entry.get("after_failure") and (has_moved := self._retry_failed(head)) is not None:
+            return has_moved
+        if waited > REFUSAL_SEC or not self._body.may_be_woken(head.entry.get("branch", "")):
+            assert self._misfit is not None  # it is not closed
+            self._fail(self._misfit(head))
+            self._is_resting = True
+        return False
+
+    def _retry_failed(self, head: Fact) -> bool | None:
+        """Let failed calls run again before the head, which may need a lock that their failure had freed.
+
+        Returns whether anything has gone on, or None if no failed call is in the way.
+        """
+        held, facts = self._held, self._facts
+        failed = {call.slot for call in held.calls() if facts.is_reopened(call.slot)}
+        new_in = {call.branch.name for call in held.calls() if not facts.is_recorded(call.slot, MADE)}
+        if head.entry.get("branch") in new_in:
+            return None
+        if self.is_dry:
+            return self._skip() if failed else None
+        self._retried |= failed
+        if held.open(lambda call: call.slot in failed) or held.give(lambda fresh: fresh.slot in self._retried):
+            return True
+        self._is_resting = any(call.slot in self._retried for call in self._body.awaiting.values())
+        return False if self._is_resting else None
 
     def _rename_timeout(self, head: Fact) -> bool:
         """Take the innermost timeout of its branch for the recorded one, whose statement a deploy may have edited."""

@@ -6,20 +6,20 @@ import asyncio
 import sys
 import time
 from contextlib import contextmanager, nullcontext, suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
 from converge._features.durable.body import Body, Wait, this_task
 from converge._features.durable.changes import Changes
 from converge._features.durable.cleanup import Cleanup, handles_cancel
-from converge._features.durable.detours import Detours
-from converge._features.durable.facts import MADE, SEEN, Facts
+from converge._features.durable.facts import MADE, SEEN, Fact, Facts
 from converge._features.durable.failures import Failures
 from converge._features.durable.held import Held
 from converge._features.durable.identity import Call, Calls, Request
 from converge._features.durable.loop_events import LoopEvents
+from converge._features.durable.misfit import Misfit
 from converge._features.durable.order import Order
-from converge._features.durable.sites import Site, Sites, site_of
+from converge._features.durable.running_steps import RunningSteps
+from converge._features.durable.source import site_of
 from converge._features.durable.timers import Timers
 from converge._features.durable.undos import Begun
 from converge.app._background import running_loop
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterator
 
     from converge._features.durable.branches import Branch
-    from converge._features.durable.source import Project, Stack
+    from converge._features.durable.source import Project, Site, Stack
     from converge._features.durable.writer import JournalWriter
     from converge.coordination._journal import Entry
     from converge.runtime._work.job import Attempt
@@ -44,33 +44,27 @@ _T = TypeVar("_T")
 class Replay:
     """Answers the calls of a body from the journal that `writer` has opened, and records the new ones.
 
-    Once its worker `is_draining`, it begins no more calls.
+    The body has to make the recorded calls before any other. Once its worker drains, it begins no more calls.
     """
 
+    is_strict = True
     main: asyncio.Future[object]
     """The body itself, once it has been started."""
 
-    def __init__(
-        self, attempt: Attempt, writer: JournalWriter, project: Project, is_draining: Callable[[], bool]
-    ) -> None:
-        self.attempt, self.writer, self.project, self.is_draining = attempt, writer, project, is_draining
+    def __init__(self, attempt: Attempt, writer: JournalWriter, project: Project) -> None:
+        self.attempt, self.writer, self.project = attempt, writer, project
         self.entries, self.marks = writer.log.calls, writer.log.marks
         self.journal: object = None
         """The public face of this replay, once it is asked for."""
         cancelled = attempt.task.constraints.get("cleans_up")
         self.cleanup = None if cancelled is None else Cleanup(str(cancelled))
-        self.facts, self.sites, held = Facts({**self.entries, **self.marks}), Sites(self.marks), Held()
-        if self.cleanup is not None:
-            self.facts.drop_left_overs()
-        self._calls = Calls(self.entries, self.sites, self.facts)
-        self.failures = Failures(self.entries)
+        self.facts = self._recorded_facts()
+        self.failures = Failures(self.entries, is_strict=self.is_strict)
         self.body = Body(self, Timers(lambda timer: self.order.time_out(timer)), project.owns)
-        self._detours = Detours(self.entries, self.facts, self._calls, self.sites, self.body, held)
-        self._detours.only_new = self._calls.is_cleanup = self.cleanup is not None
         self._changes = Changes(self.marks, self.facts, self.body)
         self.loop_events = LoopEvents(self)
-        is_same_code = partial(self.sites.is_of, project.version)
-        self.order = Order(self.facts, self.body, held, self._detours, is_same_code, self.loop_events.fire, self.fail)
+        self._calls, self.order = self._calls_and_order(Held())
+        self.running = RunningSteps(self.body.working)
         self._loop, self._owner = asyncio.get_running_loop(), this_task()
         self._places: dict[str, Entry] = {}  # of the calls that are not recorded yet
         self.abandoned: list[asyncio.Event] = []
@@ -87,6 +81,21 @@ class Replay:
         """That of the latest step to begin."""
         self.is_closing = False
 
+    def _recorded_facts(self) -> Facts:
+        facts = Facts({**self.entries, **self.marks})
+        if self.cleanup is not None:
+            facts.drop_left_overs()
+        return facts
+
+    def _calls_and_order(self, held: Held) -> tuple[Calls, Order]:
+        order = Order(self.facts, self.body, held, self.loop_events.fire, self.fail, self.misfit)
+        return Calls(self.entries, self.facts), order
+
+    @property
+    def is_dry(self) -> bool:
+        """Whether the body runs only to find out if it fits the journal, and must have no effect."""
+        return self.order.is_dry
+
     @property
     def is_ending(self) -> bool:
         """Whether the attempt is being wound up, so that a cancellation is no decision of the body."""
@@ -97,6 +106,13 @@ class Replay:
         self.error, self.is_closing = self.error or error, True
         self.body.changed.set()
         return error
+
+    def misfit(self, missed: Fact) -> Misfit:
+        """Return the error for a body that gets no further, and has not made the recorded call `missed`."""
+        latest = self.failures.latest_call(missed.entry.get("branch", ""))
+        place = None if latest is None else self.entries.get(latest.call.slot, {}).get(MADE)
+        is_past = place is not None and place < missed.place
+        return Misfit.of_call(missed.entry, None if is_past else latest)
 
     def close(self) -> None:
         """Break the cycles, so that a parked task is freed at once, instead of by the next full garbage collection."""
@@ -121,8 +137,6 @@ class Replay:
         self.failures.note_call(Begun(call, sys.exception(), request.parts()))
         if self.cleanup is not None:
             self.cleanup.note_call(call)
-            if self.cleanup.allows(call) and self._handles_added_failure():
-                self._detours.owed.add(call.slot)
         entry = self.entries.get(call.slot)
         if self.facts.is_ahead(call.slot, MADE):
             assert entry is not None  # it has a fact
@@ -133,12 +147,12 @@ class Replay:
             self.order.wake()
         elif entry is None:
             self._places[call.slot] = self._made_in(branch)
-            if call.has_effect and self._is_deployed(call) and self._changes.has_passed(branch):
-                self._places[call.slot]["inserted"] = True
         elif not entry.get(MADE) or self.facts.has_moved(call.slot, MADE):
             self.writer.note(call.slot, self._made_in(branch))
         if entry is not None and entry.get("loose") and "ended_at" in entry and call.earlier_arguments is None:
             self._tighten(call)
+        if entry is not None and ("ended_at" in entry or not entry.get("asks")):  # older code may have declared none
+            self.record_undo(call)
         branch.has_made_calls, self.active_at = True, self._loop.time()
         return call
 
@@ -165,44 +179,43 @@ class Replay:
 
     async def admit(self, call: Call) -> None:
         """Wait until a call without an outcome may take effect."""
-        body, added = self.body, self._detours.added
-        if self.facts.head is not None and call.slot not in self.new_calls and call.slot not in added:
+        body = self.body
+        if self.facts.head is not None and call.slot not in self.new_calls and not self._is_added(call):
             await self.suspend(self.order.gate(call))
-        if (cleanup := self.cleanup) is not None and not cleanup.allows(call) and call.slot not in added:
+        if (cleanup := self.cleanup) is not None and not cleanup.allows(call) and not self._is_added(call):
             await self.suspend(cleanup.has_cancelled.wait())
             if call.kind == "restart" or not cleanup.is_reacting(body.branch()):
                 raise asyncio.CancelledError
-        entry = self.entries.get(call.slot)
-        while entry is None and self._calls.is_barred(call):
-            await self.suspend(self._calls.reached.wait(), call)
-        if entry is None and (refusal := self._detours.refusal_after_undo(call)) is not None:
-            self.fail(refusal)
-        if entry is not None and entry.get("cancelled"):
+        if (entry := self.entries.get(call.slot)) is None:
+            await self._admit_new(call)
+        elif entry.get("cancelled"):
             if "branch" not in entry or not entry.get(SEEN):  # probably it will be again, as by a timeout
                 self.abandoned.append(is_wanted := asyncio.Event())
                 body.changed.set()
                 await self.suspend(is_wanted.wait())
             self.record(call, again=True)
-        if self.is_draining() or self.put_back is not None:
+        if self.attempt.context.is_draining or self.put_back is not None:
             await self.suspend(self._loop.create_future())  # until the end of the attempt cancels it
         self._check_caller()
 
     def is_in_way_of_cleanup(self, call: Call) -> bool:
         """Return whether this is a cleanup that has to finish `call`, which a deploy has added, to get any further."""
-        return self.cleanup is not None and call.slot in self._detours.added
+        return self.cleanup is not None and self._is_added(call)
 
-    def give_up_added_waits(self, until: float) -> bool:
-        """In a cleanup, stop waiting for what a deploy has added and may outlast `until`. Return whether any did."""
-        slots = {
-            call.slot
-            for task, call in self.body.awaiting.items()
-            if self.cleanup is not None and self.is_in_way_of_cleanup(call) and not self.cleanup.allows(call)
-            if not call.has_effect and isinstance(wait := self.body.suspended.get(task), Wait) and wait.until >= until
-        }
-        if slots:
-            self._detours.added -= slots
-            self.order.wake()
-        return bool(slots)
+    def is_new_code(self, stack: Stack) -> bool:
+        """Return whether a deploy is known to have added one of these statements. A workflow compares no source."""
+        return False
+
+    def _is_added(self, call: Call) -> bool:
+        """Return whether a new call may take effect before the recorded ones. In a workflow, none may."""
+        return False
+
+    async def _admit_new(self, call: Call) -> None:
+        """Hold back a call that is not recorded, although its turn has come. A workflow has no reason to."""
+
+    def _site_fields(self, call: Call) -> Entry:
+        """Return the fields that say where `call` stands in the code. A workflow stores none."""
+        return {}
 
     def record(self, call: Call, **fields: Plain) -> None:
         """Add to the entry of `call`, in the background."""
@@ -212,7 +225,7 @@ class Replay:
             fields |= self._site_fields(call)
             if call.undoes:
                 fields["undoes"] = True
-            if call.slot in self._detours.added:
+            if self._is_added(call):
                 fields["added"] = True
             self.new_calls.add(call.slot)
         elif "ended_at" in fields and self.entries[call.slot].get("loose") and call.earlier_arguments is None:
@@ -220,6 +233,18 @@ class Replay:
         if "ended_at" in fields or "cancelled" in fields:
             self.new_calls.discard(call.slot)
         self.writer.add(call.slot, fields)
+
+    def record_undo(self, call: Call) -> None:
+        """Record what takes back `call`, if anything does. Call this before its effect, and flush."""
+        entry = self.entries[call.slot]
+        if call.compensation is not None and "compensation" not in entry:
+            name, arguments = call.compensation
+            self.writer.expect_compensation()
+            self.writer.note(call.slot, {"compensation": [name, arguments, self.once_key(call)]})
+        if call.undo is not None:
+            self.writer.expect_undo()
+            if "undo" not in entry:
+                self.writer.note(call.slot, {"undo": call.undo})
 
     def has_ended(self, call: Call) -> bool:
         """Return whether the outcome of `call` is recorded."""
@@ -317,7 +342,7 @@ class Replay:
             with suppress(ValueError):  # the event loop has ended
                 current_replay.reset(token)
 
-    def start(self, job: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+    def start(self, job: Coroutine[Any, Any, _T]) -> asyncio.Future[_T]:
         """Run the beginning of a call beside the body. The attempt does not end before it."""
         task = asyncio.Task(job, context=outside_replay())
         self.body.working.add(task)
@@ -368,16 +393,6 @@ class Replay:
         age = self.order.age
         return {what: self.facts.new_place(), **({"age" if what == MADE else "seen_age": age} if age else {})}
 
-    def _handles_added_failure(self) -> bool:
-        """Return whether the caller handles the error of a call that a deploy has added."""
-        error = sys.exception()
-        causes = () if error is None else self.failures.escaped(error)
-        return any(self.entries[slot].get("added") and self.has_failed(slot) for slot in causes)
-
-    def _is_deployed(self, call: Call) -> bool:
-        """Return whether a deploy has edited the code of `call`, and recorded facts are still to come."""
-        return self.facts.head is not None and call.site is not None and self.sites.was_edited(call.site.stack)
-
     def _made_in(self, branch: Branch) -> Entry:
         """Return the fields for a call that is made now. Like a failure, a call in a handler names its task."""
         fields = self.new_fact(MADE) | {"branch": branch.name}
@@ -387,14 +402,6 @@ class Replay:
         """Hold later replays to a call that a retry was free to replace, and has not. It is this code's call now."""
         fields: Entry = {"loose": False, "accepted": False, "guarded": call.is_guarded}
         self.writer.note(call.slot, fields | self._site_fields(call))
-
-    def _site_fields(self, call: Call) -> Entry:
-        """Note where `call` stands in the code, and return the fields by which its entry refers to that."""
-        if call.site is None:
-            return {}
-        for slot, mark in self.sites.describe(call.site):
-            self.writer.note(slot, mark)
-        return {"site": call.site.id}
 
     def _round(self) -> list[Plain]:
         return [self.writer.log.restarted["round"]] if self.writer.log.restarted else []

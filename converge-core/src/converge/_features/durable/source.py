@@ -12,9 +12,11 @@ from contextlib import suppress
 from functools import lru_cache
 from itertools import islice
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, NamedTuple
 
-from converge._features.durable.syntax import Function, function_at, parse
+from converge._features.durable.syntax import LOOP, Function, checksum, function_at, parse
+from converge.coordination._tasks.terms import host_and_build
 from converge.core._user_code import _libraries
 
 if TYPE_CHECKING:
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
 
 _PASSED_THROUGH = ("converge.app.", "converge._features.", "asyncio.", "anyio.", "async_timeout", "contextlib")
 _MAX_FILES = 2_000
+_MAX_DEPTH = 16
 
 
 class Frame(NamedTuple):
@@ -36,6 +39,51 @@ class Frame(NamedTuple):
 
 Stack = tuple[Frame, ...]
 """The outermost frame comes first."""
+
+
+class Site(NamedTuple):
+    """Where the project makes a call."""
+
+    id: str
+    project: str
+    stack: Stack
+    is_chosen: bool
+    """Whether a condition leads to it."""
+    is_chosen_again: bool
+    """Whether such a condition is inside a loop."""
+    is_in_finally: bool
+    is_repeated: bool
+    """Whether it is in a loop or a comprehension."""
+
+    @property
+    def has_cleanup(self) -> bool:
+        """Whether a block around it may make calls after a cancel."""
+        return any(each.function.has_cleanup_at(each.position) for each in self.stack)
+
+
+@lru_cache(4_096)
+def site_of(project: str, stack: Stack) -> Site:
+    """Return the site with this stack."""
+    arms = [arm for each in stack for arm in each.function.choices_at(each.position).values()]  # the outermost first
+    is_chosen = any(arm >= 0 for arm in arms)
+    is_in_finally = any(each.function.is_in_finally(each.position) for each in stack)
+    is_repeated = LOOP in arms
+    is_chosen_again = is_repeated and any(arm >= 0 for arm in arms[arms.index(LOOP) :])
+    stack = stack if len(stack) <= _MAX_DEPTH else (*stack[: _MAX_DEPTH - 1], stack[-1])
+    return Site(
+        f"{checksum(repr([project, *map(stored_frame, stack)])):x}",
+        project,
+        stack,
+        is_chosen,
+        is_chosen_again,
+        is_in_finally,
+        is_repeated,
+    )
+
+
+def stored_frame(frame: Frame) -> list[int]:
+    """Return a frame as the journal has it."""
+    return [frame.function.version, frame.statement, frame.position]
 
 
 class Project:
@@ -99,8 +147,12 @@ class Project:
         return self._trees[file]
 
 
-def project_of(function: Callable[..., object]) -> Project:
-    """Read the package of `function`, or else the modules and packages beside its file."""
+def project_of(function: Callable[..., object], *, with_imports: bool = False) -> Project:
+    """Read the package of `function`, or else the modules and packages beside its file.
+
+    A workflow that does not fit the code which has run it fails, and so is compensated. To miss no deploy, its project
+    is `with_imports`: it has all imported modules that are not installed, and the name of the build.
+    """
     function = inspect.unwrap(getattr(function, "__func__", function))
     code, module = getattr(function, "__code__", None), str(getattr(function, "__module__", ""))
     if code is None or module.startswith("converge."):
@@ -113,14 +165,22 @@ def project_of(function: Callable[..., object]) -> Project:
     else:
         names = [*islice(_modules_in(str(file.parent)), _MAX_FILES)]
     files = []
+    names += _own_imports() if with_imports else []
     for name in sorted({*names, code.co_filename}):
         with suppress(OSError):
             files.append((name, (stat := Path(name).stat()).st_mtime_ns, stat.st_size))
     installed = sorted(each.name for each in Path(sysconfig.get_path("purelib")).glob("*.dist-info"))
-    return _project(tuple(files), tuple(installed))
+    build = host_and_build()[1] if with_imports else None
+    return _project(tuple(files), (*installed, *([build] if build else [])))
 
 
 _project = lru_cache(4)(Project)  # the workers of a process share one
+
+
+def _own_imports() -> list[str]:
+    others = (module for name, module in sys.modules.copy().items() if not name.startswith(("converge.", "__")))
+    files = (vars(module).get("__file__") for module in others if type(module) is ModuleType)
+    return [file for file in files if isinstance(file, str) and not file.startswith(_libraries())]
 
 
 def _modules_in(folder: str) -> Iterator[str]:

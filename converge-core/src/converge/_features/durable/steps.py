@@ -12,13 +12,13 @@ from attrs import evolve
 
 from converge._features.durable.defaults import earlier_forms
 from converge._features.durable.identity import Request
-from converge._features.durable.journal import current_journal
+from converge._features.durable.journal import compensation_of, current_journal
 from converge._features.durable.tries import Tries
 from converge.app._endings import GiveUp, reason_of
 from converge.app._functions import TaskFunction
 from converge.app._replaying import current_replay
 from converge.app._typed_function import TypedFunction
-from converge.core._exact_form import plain_inputs
+from converge.core._exact_form import POSITIONAL, UNNAMED, plain_inputs
 from converge.core._user_code import call_in_thread
 from converge.core.decisions import InvokeTool
 from converge.core.plain import check_text
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
     from datetime import timedelta
 
+    from converge._features.durable.replay import Replay
     from converge.app._hooks import TaskHooks
     from converge.core.plain import Plain
 
@@ -53,10 +54,15 @@ class Step(Generic[P, R_co]):
         backoff: float | timedelta = 1.0,
         timeout: float | timedelta | None = None,
         undoes: object = None,
+        compensate: object = None,
+        name: str | None = None,
     ) -> None:
         typed = TypedFunction(function)
         functools.update_wrapper(self, typed.function)
-        self.name = typed.function.__name__
+        if name is not None:
+            check_text(name, f"{typed.function.__name__}: the name")
+        self.name = name or typed.function.__name__
+        typed.compensate_with(compensate)
         self._typed, self._approval = typed, approval
         self._hooks = hooks
         self._tries = Tries.of(self.name, retries, backoff, timeout)
@@ -69,8 +75,37 @@ class Step(Generic[P, R_co]):
         if len(functions) < len(undone):
             raise TypeError(f"{self.name}: undoes takes a step, a task function or a tuple of them, not {undone!r}")
         for each in functions:
-            (each._typed if isinstance(each, Step) else each.typed).has_undo = True
+            typed = each._typed if isinstance(each, Step) else each.typed
+            if typed.compensation is not None:
+                raise TypeError(f"{self.name}: {each.name} has a compensation, and would be undone twice; drop undoes=")
+            typed.undo = self.name
         return tuple(each.name for each in functions)
+
+    def _check_as_compensation(self, of: TypedFunction) -> None:
+        """Raise `TypeError` unless this step can compensate the calls of a function. Later, it would be too late."""
+        own, where = self._typed, f"{of.function.__name__}: its compensation {self.name}"
+        if self._undoes:
+            raise TypeError(f"{where} has undoes=, so a call would be undone twice; drop undoes=")
+        if own.compensation is not None:
+            raise TypeError(f"{where} has a compensation itself, which would never run; use another step")
+        if "result" in own._parameters and "result" in of._parameters:
+            raise TypeError(f"{where} gets the result as `result`, so rename the parameter of that name")
+        if (missing := own._required - {*of._parameters, "result"}) and of._keywords is None:
+            offered = ", ".join([*of._parameters, "result"])
+            raise TypeError(f"{where} needs {min(missing)!r}, but gets only these, by name: {offered}")
+        if own.refuses_none("result"):
+            raise TypeError(f"{where} must accept None as its result, as the call may not have ended; add `| None`")
+
+    def _compensate(self, key: str, offered: dict[str, Plain]) -> Coroutine[Any, Any, Plain]:
+        """Call this step as the compensation of the call `key`, with those of the `offered` arguments that it takes."""
+        typed, replay = self._typed, current_journal()._replay
+        names = offered.keys() - {POSITIONAL, UNNAMED} if typed._keywords is not None else typed._parameters
+        inputs = {name: offered[name] for name in names if name in offered}
+        request, run = (
+            Request("step", self.name, plain_inputs(inputs), key),
+            functools.partial(self._run, inputs, replay),
+        )
+        return current_journal()._identified(request, run, self._approval, self._tries)()
 
     def options(self, *, key: str) -> Self:
         """Return this step with a key, which identifies its calls within the task in place of their arguments."""
@@ -86,10 +121,12 @@ class Step(Generic[P, R_co]):
             return self._restored(functools.partial(self._run_unrecorded, inputs))
         plain = plain_inputs(inputs)
         earlier = functools.partial(earlier_forms, self._typed, inputs)
-        named = plain if self._undoes or self._typed.has_undo else None
-        request = Request("step", self.name, plain, self._key, earlier, self._undoes, named)
-        run = functools.partial(self._run, inputs)
-        return self._restored(current_journal()._identified(request, run, self._approval, self._tries))
+        journal, undo = current_journal(), self._typed.undo
+        named = plain if self._undoes or undo else None
+        compensation = compensation_of(self._typed, inputs, journal._replay)
+        request = Request("step", self.name, plain, self._key, earlier, self._undoes, named, compensation, undo)
+        run = functools.partial(self._run, inputs, journal._replay)
+        return self._restored(journal._identified(request, run, self._approval, self._tries))
 
     async def _restored(self, stored: Callable[[], Awaitable[Plain]]) -> R_co:
         result = await stored()
@@ -101,20 +138,25 @@ class Step(Generic[P, R_co]):
                 "rename the step to run it again"
             ) from None
 
-    async def _run(self, inputs: dict[str, Plain]) -> Plain:
+    async def _run(self, inputs: dict[str, Plain], replay: Replay | None = None) -> Plain:
         typed = self._typed
         if typed.is_async:
             return typed.to_result(await typed.call(inputs))
         call = typed.call
         if self._hooks is not None and Attempt.current() is not None:
             call = functools.partial(self._hooks.call, call)
-        return typed.to_result(await call_in_thread(f"converge-{self.name}", call, inputs))
+        name = f"converge-{self.name}"
+        if replay is None:
+            return typed.to_result(await call_in_thread(name, call, inputs))
+        return await replay.running.in_thread(name, lambda: typed.to_result(call(inputs)), self._tries.timeout)
 
     async def _run_unrecorded(self, inputs: dict[str, Plain]) -> Plain:
         attempt = Attempt.current()
         gate = None if attempt is None else attempt.context._gate
         if self._approval or (gate is not None and gate.needs(InvokeTool.__name__, InvokeTool(self.name, inputs))):
             raise GiveUp(f"{self.name} needs approval; call it from the body of a task with durable=True")
+        if attempt is not None and self._typed.compensation is not None:
+            raise GiveUp(f"{self.name} has a compensation; call it from the body of an @app.workflow, not in a step")
         try:
             outer = current_call()
         except RuntimeError:

@@ -14,7 +14,7 @@ from attrs import evolve
 from converge._features.durable.body import Wait
 from converge._features.durable.defaults import earlier_forms
 from converge._features.durable.identity import Request
-from converge._features.durable.journal import DEPTH_IN_PAGE
+from converge._features.durable.journal import DEPTH_IN_PAGE, compensation_of
 from converge.app._endings import GiveUp
 from converge.app._handle import Handle, TaskFailed
 from converge.app._options import request_of
@@ -47,8 +47,13 @@ class Subtask(Handle[R_co]):
         super().__init__(client, task, convert)
         self._replay = replay
         name, key = task.required_capabilities[0], task.idempotency_key
-        named = plain_inputs(task.inputs) if typed is not None and typed.has_undo else None
-        request = Request("task", name, request_of(task), key, partial(_earlier, task, typed), named=named)
+        undo = None if typed is None else typed.undo
+        named = plain_inputs(task.inputs) if undo else None
+        compensation = None if typed is None else compensation_of(typed, task.inputs, replay)
+        if compensation is not None and key is not None:
+            raise GiveUp(f"{name} has a compensation, so it cannot have a key: other tasks could share its work")
+        earlier = partial(_earlier, task, typed)
+        request = Request("task", name, request_of(task), key, earlier, None, named, compensation, undo)
         call = self._call = replay.identify(request)
         self._has_undo = named is not None and key is None
         self._is_resumed = call.slot in replay.entries
@@ -100,6 +105,8 @@ class Subtask(Handle[R_co]):
         if entry is None:
             await replay.admit(self._call)
             replay.record(self._call, task=self._task.id, **({"has_undo": True} if self._has_undo else {}))
+            replay.record_undo(self._call)
+            replay.writer.push()
             if self._is_unwanted:
                 replay.note_cancelled(self._call)
             await writer.flush()
@@ -186,7 +193,7 @@ class Subtask(Handle[R_co]):
             check(result, depth=DEPTH_IN_PAGE)
         except TypeError:
             return {}
-        is_copied = self._is_shared or len(repack(result)) <= _MAX_COPIED_BYTES
+        is_copied = self._is_shared or self._call.compensation is not None or len(repack(result)) <= _MAX_COPIED_BYTES
         return {"result": result} if is_copied else {}
 
     def _error_of(self, entry: Entry) -> Exception:

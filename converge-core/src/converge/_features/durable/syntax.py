@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import re
 import warnings
 import zlib
 from functools import cached_property
@@ -17,7 +16,6 @@ _TRIED: Final = -2
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 _EXITS = (ast.Return, ast.Raise, ast.Continue, ast.Break)
 _WITHOUT_CLEANUP = ("timeout", "TaskGroup", "task_group", "Semaphore", "semaphore")
-_CALLEES = re.compile(r"[\w.]+(?=\(|$)")
 
 
 class Function:
@@ -49,13 +47,13 @@ class Function:
         """Whether it may make a call because it is cancelled."""
         return bool(self._with_cleanup)
 
-    def cleanups_at(self, position: int | None) -> list[str]:
-        """Return the blocks around `position`, or all, that may make calls after a cancel. See `blocks.py`."""
-        return [block for span, block in self._with_cleanup if position is None or position in span]
+    def has_cleanup_at(self, position: int) -> bool:
+        """Return whether a block around `position` may make calls after a cancel."""
+        return any(position in span for span in self._with_cleanup)
 
     @cached_property
-    def _with_cleanup(self) -> list[tuple[range, str]]:
-        return [(self._spans[each], _block(calls)) for each in self._nodes for calls in _cleanups_of(each) if calls]
+    def _with_cleanup(self) -> list[range]:
+        return [self._spans[each] for each in self._nodes if any(_cleanups_of(each))]
 
     def position_of(self, start: tuple[int, int], end: tuple[int, int]) -> int:
         """Return the position of the innermost node around the text between two lines and columns."""
@@ -158,11 +156,6 @@ def _calls_in(block: list[ast.stmt]) -> list[str]:
     parts = (part for statement in block for part in ast.walk(statement))
     calls = (part for part in parts if isinstance(part, ast.Await) or getattr(part, "attr", "").startswith("submit"))
     return [*map(ast.unparse, calls)]
-
-
-def _block(calls: list[str]) -> str:
-    names = dict.fromkeys(name for each in calls for name in _CALLEES.findall(each))
-    return " ".join([f"{checksum(repr(calls)):x}", *names])
 
 
 def _heads(node: ast.AST) -> list[list[ast.AST]]:

@@ -9,7 +9,7 @@ import os
 import time
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, Self, TypeVar, cast
 
 from converge.app._replaying import outside_replay
 from converge.app._writes import outlast_outage
@@ -28,7 +28,9 @@ if TYPE_CHECKING:
 _JUST_SEC = 0.02
 _MAX_NOTES = 1_000
 _READ_AT_ONCE = 200
-_CLEANUP = MARK + "cleanup:"
+_CLEANUP = MARK + "cleanup:"  # this mark and the next two end with the id of a task
+_COMPENSATE = MARK + "compensate:"
+_UNDOS = MARK + "undos:"
 _T = TypeVar("_T")
 _log = logging.getLogger("converge.app._durable.writer")
 
@@ -38,7 +40,7 @@ class JournalWriter:
 
     def __init__(self, attempt: Attempt, kind: str | None) -> None:
         assert attempt.context.tasks is not None  # it has given the task
-        self.tasks, self._task = attempt.context.tasks, attempt.task
+        self.attempt, self.tasks, self._task = attempt, attempt.context.tasks, attempt.task
         self.id = journal_id(self._task.id, self._task.constraints)
         self.log = JournalLog(self.tasks.store, self.id)
         self.on_error: Callable[[Exception], object] = _log.debug
@@ -59,12 +61,33 @@ class JournalWriter:
         """Whether a write has just shown that the store is up and that this attempt is not replaced."""
         return asyncio.get_running_loop().time() - self._written_at < _JUST_SEC
 
-    async def open(self) -> None:
-        """Read what earlier attempts have recorded, and shut them out."""
-        if self._task.attempt > 1 or self.id != self._task.id:
-            known = self.tasks._tasks.last_known(self._task.id)
-            was_parked = known is not None and [each.event for each in known[0].events()[-2:]] == ["waiting", "claimed"]
-            await self.on_store(partial(self.log.fence, self._task.id, self._task.attempt, is_alone=was_parked))
+    @property
+    def expects_cleanup(self) -> bool:
+        """Whether the store submits a cleanup if the task is cancelled."""
+        has_mark = _CLEANUP + self._task.id in self.log.marks or _COMPENSATE + self._task.id in self.log.marks
+        return has_mark or bool(self.log.restarted.get("compensations"))
+
+    async def open(self, unless: Callable[[], bool] = bool) -> bool:
+        """Read what earlier attempts have recorded, and shut them out, `unless` that is too early. Return if it did."""
+        task = self._task
+        if task.attempt <= 1 and self.id == task.id:
+            return True
+        known = self.tasks._tasks.last_known(task.id)
+        was_parked = known is not None and [each.event for each in known[0].events()[-2:]] == ["waiting", "claimed"]
+        return await self.on_store(partial(self.log.fence, task.id, task.attempt, is_alone=was_parked, unless=unless))
+
+    def reopened(self) -> Self:
+        """Return this writer for a second run in the same attempt. Raises the error that has stopped it, if any."""
+        if self._error is not None:
+            raise self._error
+        self._is_closed = False
+        return self
+
+    async def keep_for_kind(self) -> None:
+        """Keep the task for the kind of this worker."""
+        if self._unstored_kind is not None:
+            await self.on_store(self._store_kind, self._unstored_kind)
+            self._unstored_kind = None
 
     async def on_store(self, call: Callable[..., _T], *args: object) -> _T:
         """Make a repeatable call of the store, waiting out an outage: the body must not take that for a result."""
@@ -72,7 +95,10 @@ class JournalWriter:
 
     async def holds_task(self) -> bool:
         """Read whether this attempt still holds its task."""
-        found = await self.on_store(self.tasks._tasks.read_many, [self._task.id])
+        return await self.on_store(self._holds_task)
+
+    def _holds_task(self) -> bool:
+        found = self.tasks._tasks.read_many([self._task.id])
         return any(record.is_assigned and record.attempt == self._task.attempt for record, _ in found.values())
 
     async def ended_task(self, task_id: str) -> tuple[Task, float] | None:
@@ -115,16 +141,29 @@ class JournalWriter:
 
     def expect_cleanup(self) -> None:
         """Have the store submit a cleanup if the task is cancelled. That is stored before the next page."""
-        if (slot := f"{_CLEANUP}{self._task.id}") not in self.log.marks:
+        self._tell_store(_CLEANUP)
+
+    def expect_compensation(self) -> None:
+        """Like `expect_cleanup`, for a task that fails for good too."""
+        self._tell_store(_COMPENSATE)
+
+    def expect_undo(self) -> None:
+        """Note in the task's record that a step `undoes` one of its calls, so that `why` looks whether that has run."""
+        self._tell_store(_UNDOS)
+
+    def _tell_store(self, mark: str) -> None:
+        if (slot := mark + self._task.id) not in self.log.marks and "cleans_up" not in self._task.constraints:
             self._written_at = -math.inf  # so that the next step waits for it
             self.add(slot, {})
 
-    async def restart(self, inputs: dict[str, Plain]) -> None:
-        """After `close`, replace the journal by one that is empty, and has these inputs."""
+    async def restart(self, inputs: dict[str, Plain], compensations: list[Plain]) -> None:
+        """After `close`, replace the journal by one that has only these inputs and compensations."""
         task, log = self._task, self.log
         await self._prepare([])
         restarted = {"round": log.restarted.get("round", 0) + 1, "inputs": inputs, "at": time.time()}
         restarted["events"] = log.received(only_seen=True)
+        if compensations:
+            restarted["compensations"] = compensations
         if self._error or not await self.on_store(log.restart, task.id, task.attempt, restarted, os.urandom(8).hex()):
             raise self._error or self._replaced()
         await self.on_store(log.drop_old_pages)
@@ -150,6 +189,11 @@ class JournalWriter:
                 write.cancel()
             self.on_error, self._is_closed = _log.debug, True  # nobody is left to tell
 
+    async def append_late(self, page: list[tuple[str, Entry]]) -> None:
+        """After `close`, store one more page. Raises `ClaimLost` if a later attempt has begun."""
+        await self._append(page)
+        self.log.merge(page)
+
     async def _write(self, flushing: list[asyncio.Future[None]]) -> None:
         try:
             if self._writes[0] is not asyncio.current_task():
@@ -170,20 +214,30 @@ class JournalWriter:
                 each.set_result(None)
 
     async def _prepare(self, page: list[tuple[str, Entry]]) -> None:
-        if any(slot.startswith(_CLEANUP) for slot, _ in page):
-            await self.on_store(self.tasks._dependents.add, "clean", [(self._task.id, self._task.id)])
-        if self._unstored_kind is not None:  # first, so that no crash leaves a journal to another kind of worker
-            await self.on_store(self._store_kind, self._unstored_kind)
-            self._unstored_kind = None
+        """Store what has to precede `page`, so that no crash leaves a journal without its cleanup or its kind."""
+        task = self._task
+        for mark in (slot for slot, _ in page if slot.startswith((_CLEANUP, _COMPENSATE, _UNDOS))):
+            if mark.startswith(_UNDOS):
+                await self.on_store(self.tasks._change, task.id, TaskRecord.note_undos, task.assigned_to, task.attempt)
+            else:
+                action = "clean" if mark.startswith(_CLEANUP) else "compensate"
+                await self.on_store(self.tasks._dependents.add, action, [(task.id, task.id)])
+        if self._unstored_kind is not None:
+            await self.keep_for_kind()
 
     def _replaced(self) -> ClaimLost:
         return ClaimLost(f"attempt {self._task.attempt} of task {self._task.id} has been replaced", self._task.id)
 
     async def _append(self, page: list[tuple[str, Entry]]) -> None:
+        is_over = self.attempt.is_lost or self._is_closed
+        if is_over and await self.on_store(self.log.is_forgotten, self._task.id):
+            raise self._replaced()
         await self._prepare(page)
         task, began_at = self._task, asyncio.get_running_loop().time()
-        if not await self.on_store(self.log.append, task.id, task.attempt, page):
-            raise self._replaced()
+        while not await self.on_store(self.log.append, task.id, task.attempt, page):
+            # If no later attempt has written that page, it is left over from before a failover.
+            if not await self.on_store(self.log.drop_stale_pages, self._holds_task):
+                raise self._replaced()
         self._written_at = began_at
         if self._may_have_crashed and any("ended_at" in fields for _, fields in page):
             self._may_have_crashed = False
@@ -201,3 +255,11 @@ class JournalWriter:
         if known is None or known[0].lost_attempts > 0:
             with suppress(ClaimLost):
                 self.tasks._change(task.id, TaskRecord.resume, task.assigned_to, task.attempt)
+
+
+def needs_replay(log: JournalLog, ended_id: str, ended: TaskRecord | None) -> bool:
+    """Return whether the cleanup of a task calls its function. A task that has failed has run its `finally` itself."""
+    if ended is not None and not ended.was_interrupted:
+        return False
+    only_compensates = _COMPENSATE + ended_id in log.marks or bool(log.restarted.get("compensations"))
+    return _CLEANUP + ended_id in log.marks or not only_compensates

@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any
 
 from converge.app._background import has_green_threads, running_loop
-from converge.app._replaying import replay_id
+from converge.app._replaying import is_dry_run, replay_id
 from converge.core._typed_values import ValueType, as_plain
 from converge.core._user_code import call_in_thread
 from converge.core.task import Task, TaskState
@@ -50,6 +50,8 @@ def emit(item: object) -> Awaitable[None]:
     256 KiB. Beyond 1,000,000 items or 64 MiB, later calls raise `ValueError` and the attempt fails.
     """
     value = as_plain(item, "the item")
+    if is_dry_run():
+        return _Done()
     job = current_job.get()
     if isinstance(job, RemoteJob):
         from converge._features.streams.pages import checked_size  # most worker processes never need it
@@ -90,6 +92,8 @@ def send(
 
     plain = as_plain(value, f"the event {name!r}")
     check_event(name, plain, key)
+    if is_dry_run():
+        return _Done()
     key = key or replay_id("send", [task_id, name, plain])
     with suppress(TypeError):  # only the receiver's hint can restore what is not data, such as a lock
         plain = ValueType(object, any_class=True).to_plain(value)

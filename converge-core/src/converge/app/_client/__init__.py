@@ -48,8 +48,8 @@ class Client:
     def __init__(self, open_store: Callable[[], Store], names_store: Callable[[], bool] = bool) -> None:
         self.keeps_tasks = False
         """Whether the program was interrupted, so that what it waited for stays in the store."""
-        self.steps: dict[str, bool] = {}
-        """The steps of the app by name, and whether each needs approval."""
+        self.steps: dict[str, Any] = {}
+        """Each `Step` of the app, by name."""
         self.runs = OpenRuns()
         self.app_store = AppStore(open_store, self.runs)
         self.caller = Caller(self.app_store, self.runs, names_store)
@@ -96,9 +96,10 @@ class Client:
             self.submitter.cancel(task, write, "cancelled, as nobody waits for it any more")
 
     def declare_steps(self, agent: Agent) -> None:
-        """Tell the runtime of a durable worker about the app's steps, so that `[approvals]` applies to them."""
+        """Tell the runtime of a durable worker about the app's steps, for `[approvals]` and compensations."""
+        agent._steps = self.steps
         agent._step_names = (*agent._step_names, *self.steps)
-        rules = [f"InvokeTool:{name}" for name, needs_approval in self.steps.items() if needs_approval]
+        rules = [f"InvokeTool:{name}" for name, step in self.steps.items() if step._approval]
         agent.needs_approval = (*agent.needs_approval, *rules)
 
     @contextmanager

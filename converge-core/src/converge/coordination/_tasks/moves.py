@@ -51,6 +51,13 @@ class FailMove(NamedTuple):
     details: Mapping[str, str] | None = None
 
 
+class WaitsForCode(NamedTuple):
+    """What a workflow waits for whose journal this version of the `code` does not fit. `misfit` says why."""
+
+    misfit: str
+    code: str
+
+
 class ReleaseMove(NamedTuple):
     """`TaskManager.release_task(agent_id, task_id, after_sec=after_sec)`."""
 
@@ -58,7 +65,7 @@ class ReleaseMove(NamedTuple):
     task_id: str
     after_sec: float = 0.0
     claim: Claim | None = None
-    waits_for: str | None = None
+    waits_for: str | WaitsForCode | None = None
 
 
 class CancelMove(NamedTuple):

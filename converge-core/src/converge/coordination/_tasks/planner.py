@@ -16,6 +16,7 @@ from converge.coordination._tasks.moves import (
     MoveResult,
     ReportMove,
     SubmitMove,
+    WaitsForCode,
 )
 from converge.coordination._tasks.ready import ANYTHING, Filter
 from converge.coordination._tasks.record import ASSIGNED, PENDING, Claim, TaskRecord
@@ -70,6 +71,8 @@ class MovePlanner:
             return Change(task_id, fail, (agent_id, attempt, move.reason))
         if not 0 <= move.after_sec < math.inf:
             raise ValueError(f"after_sec must be a finite number of seconds from 0 up, not {move.after_sec!r}")
+        if isinstance(wait := move.waits_for, WaitsForCode):
+            return Change(task_id, TaskRecord.wait_for_code, (agent_id, attempt, wait.code, wait.misfit))
         if move.waits_for:
             return Change(task_id, TaskRecord.park, (agent_id, attempt, move.after_sec, move.waits_for))
         return Change(task_id, TaskRecord.release, (agent_id, attempt, move.after_sec))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, cast
 
 from attrs import field, fields, frozen
 
@@ -127,7 +127,7 @@ class LLMAgent(Host):
     """
 
     converge_options: ClassVar[type] = LLMAgentOptions
-    durable = True
+    durable: bool | Literal["strict"] = True
     answers_by_task: Collection[type[Decision]] = (Vote, SubmitBid)
 
     def __init__(

@@ -9,43 +9,21 @@ The journal describes each site and each version of a function once, as marks:
 from __future__ import annotations
 
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from enum import Enum, auto
-from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
-from converge._features.durable.blocks import has_lost_block
-from converge._features.durable.syntax import LOOP, checksum
+from converge._features.durable.source import stored_frame
+from converge._features.durable.syntax import LOOP
 from converge.coordination._journal import MARK
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from converge._features.durable.source import Frame, Stack
+    from converge._features.durable.source import Site, Stack
     from converge.coordination._journal import Entry
 
 _SITE, _FUNCTION = MARK + "site:", MARK + "function:"
-_MAX_DEPTH = 16
-
-
-class Site(NamedTuple):
-    """Where the project makes a call."""
-
-    id: str
-    project: str
-    stack: Stack
-    is_chosen: bool
-    """Whether a condition leads to it."""
-    is_chosen_again: bool
-    """Whether such a condition is inside a loop."""
-    is_in_finally: bool
-    is_repeated: bool
-    """Whether it is in a loop or a comprehension."""
-
-    @property
-    def cleanups(self) -> list[str]:
-        """The blocks around it that may make calls after a cancel."""
-        return [block for each in self.stack for block in each.function.cleanups_at(each.position)]
 
 
 class Edit(Enum):
@@ -70,26 +48,6 @@ class _Then(NamedTuple):
     position: int
 
 
-@lru_cache(4_096)
-def site_of(project: str, stack: Stack) -> Site:
-    """Return the site with this stack."""
-    arms = [arm for each in stack for arm in each.function.choices_at(each.position).values()]  # the outermost first
-    is_chosen = any(arm >= 0 for arm in arms)
-    is_in_finally = any(each.function.is_in_finally(each.position) for each in stack)
-    is_repeated = LOOP in arms
-    is_chosen_again = is_repeated and any(arm >= 0 for arm in arms[arms.index(LOOP) :])
-    stack = stack if len(stack) <= _MAX_DEPTH else (*stack[: _MAX_DEPTH - 1], stack[-1])
-    return Site(
-        f"{checksum(repr([project, *map(_stored, stack)])):x}",
-        project,
-        stack,
-        is_chosen,
-        is_chosen_again,
-        is_in_finally,
-        is_repeated,
-    )
-
-
 class Sites:
     """The sites in the `marks` of a journal, as far as earlier attempts have recorded them."""
 
@@ -107,21 +65,12 @@ class Sites:
             for function, _, _ in site.stack:
                 if (slot := f"{_FUNCTION}{function.version}") not in self._marks:
                     yield slot, {"name": function.name, "version": function.version, "statements": function.statements}
-            mark = {"project": site.project, "stack": [*map(_stored, site.stack)]}
-            yield _SITE + site.id, mark | {"cleanups": site.cleanups}
+            mark = {"project": site.project, "stack": [*map(stored_frame, site.stack)]}
+            yield _SITE + site.id, mark | {"cleanups": ["0"] if site.has_cleanup else []}  # as releases read it
 
     def may_have_cleanup(self, recorded: Entry) -> bool:
         """Return whether a cancel at a recorded call may lead to other calls. Earlier releases did not store that."""
         return bool(self._marks.get(f"{_SITE}{recorded.get('site')}", {}).get("cleanups", True))
-
-    def cleanups_of(self, recorded: Entry) -> Counter[str]:
-        """Return the `cleanups` of the site of a recorded call, as far as they are stored."""
-        return Counter(map(str, self._marks.get(f"{_SITE}{recorded.get('site')}", {}).get("cleanups", ())))
-
-    def has_lost_block(self, site: Site, recorded: Entry, ran: set[str]) -> bool:
-        """Return whether a deploy has taken a recorded call, which is now at `site`, out of one of its `cleanups`."""
-        in_source = {block for each in site.stack for block in each.function.cleanups_at(None)}
-        return has_lost_block([*self.cleanups_of(recorded).elements()], site.cleanups, in_source, ran)
 
     def is_same_code(self, site: Site | None, recorded: Entry) -> bool:
         """Return whether no deploy lies between a recorded call and one at `site`."""
@@ -141,20 +90,6 @@ class Sites:
             for frame in stack
             for version in self._versions.get(frame.function.name, ())[-1:]
         )
-
-    def was_edited(self, stack: Stack) -> bool:
-        """Return whether the journal knows another version of a function in `stack`."""
-        versions = ((frame, each) for frame in stack for each in self._versions.get(frame.function.name, ()))
-        return any(each["version"] != frame.function.version for frame, each in versions)
-
-    def has_replaced(self, new: Entry, old: Entry) -> bool:
-        """Return whether a deploy has put the statement of one recorded call where it has removed that of another."""
-        for now, then in zip(self._stack_of(new), self._stack_of(old), strict=False):
-            if now.name != then.name:
-                break
-            if now.statement != then.statement:
-                return bool(_gaps(now, then) & _gaps(then, now))
-        return False
 
     def edit(self, site: Site | None, recorded: Entry) -> Edit:
         """Compare the statements of two calls, in the outermost function in which they differ."""
@@ -190,7 +125,7 @@ class Sites:
         """Return whether a call of `name` and a recorded one are two sides of a choice that no deploy has changed."""
         if (parting := self._parting(site, recorded)) is None:
             then = [[each.version, each.statement, each.position] for each in self._stack_of(recorded)]
-            if site is None or then != [*map(_stored, site.stack)] or name == recorded["name"]:
+            if site is None or then != [*map(stored_frame, site.stack)] or name == recorded["name"]:
                 return False
             words = {word for each in site.stack for word in re.findall(r"\w+", each.function.text)}
             return {name, recorded["name"]} <= words  # as in `await (ship if paid else remind)(order)`
@@ -253,21 +188,3 @@ class Sites:
             for version, statement, position in frames
             for function in [self._marks[f"{_FUNCTION}{version}"]]
         ]
-
-
-def _gaps(frame: _Then, other: _Then) -> set[int | None]:
-    """If `other` lacks the statement of `frame`, return the last shared statement before each occurrence of it."""
-    if frame.statements.count(frame.statement) <= other.statements.count(frame.statement):
-        return set()
-    found: set[int | None] = set()
-    last = None
-    for each in frame.statements:
-        if each == frame.statement:
-            found.add(last)
-        elif each in other.statements:
-            last = each
-    return found
-
-
-def _stored(frame: Frame) -> list[int]:
-    return [frame.function.version, frame.statement, frame.position]

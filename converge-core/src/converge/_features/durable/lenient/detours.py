@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from converge._features.durable.facts import MADE, SEEN
-from converge._features.durable.identity import divergence
+from converge._features.durable.lenient.calls import divergence
 from converge.app._endings import GiveUp
 
 if TYPE_CHECKING:
@@ -17,8 +17,9 @@ if TYPE_CHECKING:
     from converge._features.durable.body import Body
     from converge._features.durable.facts import Fact, Facts
     from converge._features.durable.held import Held
-    from converge._features.durable.identity import Call, Calls
-    from converge._features.durable.sites import Sites
+    from converge._features.durable.identity import Call
+    from converge._features.durable.lenient.calls import LenientCalls
+    from converge._features.durable.lenient.sites import Sites
     from converge.coordination._journal import Entry
 
 _WHAT_TO_DO = (
@@ -31,7 +32,7 @@ class Detours:
     """Chooses the most harmless way on. With `only_new`, a call is let in only if a deploy has put it in the way."""
 
     def __init__(
-        self, entries: Mapping[str, Entry], facts: Facts, calls: Calls, sites: Sites, body: Body, held: Held
+        self, entries: Mapping[str, Entry], facts: Facts, calls: LenientCalls, sites: Sites, body: Body, held: Held
     ) -> None:
         self._entries, self._facts, self._calls, self._sites = entries, facts, calls, sites
         self._body, self._held = body, held

@@ -1,0 +1,73 @@
+"""`converge check`."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextlib import redirect_stdout
+from typing import TYPE_CHECKING, Any
+
+import click
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
+
+from converge.app import check_workflows
+from converge.application import find_config
+from converge.cli._options import json_option, store_option
+from converge.cli._output import console, counted, print_json, printable
+from converge.core.text import shorten_ids
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+
+@click.command()
+@click.argument("program", type=click.Path(), required=False)
+@click.option("--only", multiple=True, metavar="NAME", help="Check only this workflow; may be repeated.")
+@click.option("--progress/--no-progress", default=None, help="Show a progress bar.  [default: on a terminal]")
+@json_option
+@store_option
+def check(program: str | None, only: tuple[str, ...], progress: bool | None, as_json: bool, store: str | None) -> None:
+    """Name the open workflows that would not fit PROGRAM, and so would wait after its deploy.
+
+    PROGRAM is as for `converge run`. The code of its workflows runs, but no step does, and the store is only read.
+
+    Exit codes: 0 all fit, 1 some do not, 2 wrong program or usage.
+    """
+    if (target := program or find_config()) is None:
+        raise click.UsageError("Which program? Name the one that you will deploy, as in `converge check jobs.py`.")
+    is_given = click.get_current_context().get_parameter_source("store") is click.core.ParameterSource.COMMANDLINE
+    columns = TextColumn("open tasks"), BarColumn(), MofNCompleteColumn()
+    is_shown = sys.stderr.isatty() if progress is None else progress
+    with Progress(*columns, console=console(stderr=True), disable=not is_shown, redirect_stdout=False) as bar:
+        row = bar.add_task("", total=None)
+        verdicts = check_workflows(
+            str(target),
+            store=store if is_given else None,  # a program reads CONVERGE_STORE itself, unless it names a store
+            only=only,
+            on_progress=lambda done, total: bar.update(row, completed=done, total=total),
+        )
+        with redirect_stdout(sys.stderr):  # what workflows print is no part of the report
+            count, misfits = asyncio.run(_misfits(verdicts))
+    if as_json:
+        print_json({"checked": count, "misfits": misfits})
+    else:
+        _print_report(count, misfits)
+    if misfits:
+        raise SystemExit(1)
+
+
+async def _misfits(verdicts: AsyncIterator[dict[str, Any]]) -> tuple[int, list[dict[str, Any]]]:
+    """Return how many workflows were checked, and those that do not fit."""
+    count, misfits = 0, []
+    async for verdict in verdicts:
+        count += 1
+        if verdict["misfit"] is not None:
+            misfits.append(verdict)
+    return count, misfits
+
+
+def _print_report(count: int, misfits: list[dict[str, Any]]) -> None:
+    for misfit in misfits:
+        click.echo(printable(f"{shorten_ids(misfit['id'])} {misfit['title']}: {misfit['misfit']}"))
+    verb = "does" if len(misfits) == 1 else "do"
+    click.echo(f"{len(misfits):,} of {counted(count, 'open workflow')} {verb} not fit this code")

@@ -1,0 +1,128 @@
+"""Before a deploy: which open workflows would wait for other code? It is the worker's dry run, without a worker."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import ExitStack
+from itertools import islice
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, cast
+
+from converge._features.durable.fit import find_misfit
+from converge._features.durable.source import project_of
+from converge._features.durable.writer import needs_replay
+from converge.app._worker import Worker, _kind_of
+from converge.application._program import load_target
+from converge.application._store_names import NamedStore, named_store
+from converge.coordination._journal import JournalLog, read_together
+from converge.coordination._tasks.ready import Filter
+from converge.coordination.task_manager import TaskManager
+from converge.core._lineage import CLEANUP_KIND, WORKFLOW_KIND, can_resume, for_any_code, journal_id, workflow_kind
+from converge.core.identity import Identity
+from converge.core.text import did_you_mean
+from converge.core.tools import calling
+from converge.inspection import Selector, StoreView, TaskSummary
+from converge.runtime._work.job import Attempt, call_for
+from converge.runtime.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Collection
+
+    from converge.application._program_config import ProgramConfig
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.core.agent import Agent
+    from converge.core.store import Store
+
+_AT_ONCE = 50  # their journals are read together, and their bodies run side by side
+_OPEN = Selector(statuses=["running", "waiting"])
+
+
+async def check_workflows(
+    program: str,
+    *,
+    store: str | None = None,
+    only: Collection[str] = (),
+    on_progress: Callable[[int, int], object] | None = None,
+) -> AsyncIterator[dict[str, Any]]:
+    """Replay each open workflow against `program`, and yield its `id`, `name`, `title` and `misfit`.
+
+    `misfit` says why the task would wait for other code, and is None if it fits. The code of a workflow outside its
+    steps runs; no step does, and the store is only read.
+
+    `program` is a file, a module or a configuration, as for `converge run`, and `store` replaces its store. `only`
+    names the workflows to check. `on_progress` gets how many open tasks were looked at, and their total. Raises
+    `ConfigError` for a name that is no workflow, and for a store that no other process can see.
+    """
+    config = load_target(program, [named_store(store).setting] if store else [])
+    with ExitStack() as stack:
+        opened = config.given_store or stack.enter_context(NamedStore.of(config).open(create=False, read_only=True))
+        if not getattr(opened, "shared", False):
+            raise ConfigError(
+                program, "its store is in memory, and has no tasks; name that of your workers with --store"
+            )
+        checker, view = _Checker(config, opened, only), StoreView(opened)
+        total, done, open_tasks = view.count(_OPEN).total(), 0, view.select(_OPEN)
+        while batch := [*islice(open_tasks, _AT_ONCE)]:
+            for verdict in await checker.check(batch):
+                yield verdict
+            done += len(batch)
+            if on_progress is not None:
+                on_progress(done, max(done, total))
+
+
+class _Checker:
+    """Has a worker that never starts for each workflow of a program."""
+
+    def __init__(self, config: ProgramConfig, store: Store, only: Collection[str]) -> None:
+        self._store, self._only = store, only
+        sources = {name: each for program in config.changes_seen for name, each in program._registered.items()}
+        workflows = {name: source for name, source in sources.items() if source._is_workflow}
+        for name in sorted({*only} - workflows.keys()):
+            raise ConfigError("--only", f"the program has no workflow {name!r}.{did_you_mean(name, workflows)}")
+        self._workers = [cast("Worker", workflows[name].agent(Identity.generate())) for name in only or workflows]
+        self._projects = {worker.id: project_of(worker._own_code()) for worker in self._workers}
+        for source in workflows.values():
+            source._client.app_store._store = store  # so that code outside steps cannot write either
+        # All that a dry run asks of the context of a worker.
+        node = SimpleNamespace(caller=lambda _tasks: asyncio.to_thread)
+        self._context: Any = SimpleNamespace(tasks=TaskManager(store), node=node, _gate=None, _decisions=None)
+
+    async def check(self, tasks: list[TaskSummary]) -> list[dict[str, Any]]:
+        """Return a verdict on each of `tasks` that is a workflow."""
+        found = [(task, self._worker_for(task._record)) for task in tasks]
+        found = [(task, worker) for task, worker in found if worker or (not self._only and _is_workflow(task._record))]
+        logs = [JournalLog(self._store, journal_id(task.id, task._record.constraints)) for task, _ in found]
+        read_together(logs)
+        return await asyncio.gather(*(self._verdict(*pair, log) for pair, log in zip(found, logs, strict=True)))
+
+    def _worker_for(self, task: TaskRecord) -> Worker | None:
+        kind = for_any_code(task.journal_kind)
+        for worker in self._workers:
+            names = cast("Agent", worker).capabilities.names()
+            is_meant = kind is not None or not {*names}.isdisjoint(task.required_capabilities)
+            if (
+                is_meant
+                and Filter(capabilities=names).takes(task)
+                and can_resume(workflow_kind(_kind_of(worker)), kind)
+            ):
+                return worker
+        return None
+
+    async def _verdict(self, task: TaskSummary, worker: Worker | None, log: JournalLog) -> dict[str, Any]:
+        name = ",".join(task._record.required_capabilities)
+        misfit = f"this program has no workflow {name}" if worker is None else await self._misfit(task, worker, log)
+        return {"id": task.id, "name": name, "title": task.title, "misfit": misfit}
+
+    async def _misfit(self, task: TaskSummary, worker: Worker, log: JournalLog) -> str | None:
+        record, is_replayed = task._request(), True
+        if (ended_id := record.constraints.get("cleans_up")) is not None:
+            ended = self._context.tasks._tasks.read(ended_id)
+            is_replayed = needs_replay(log, str(ended_id), ended and ended[0])
+        attempt = Attempt(worker, self._context, record, cast("Any", None))
+        with calling(call_for(worker, record, None)):
+            misfit = await find_misfit(attempt, log, self._projects[worker.id], worker.work if is_replayed else None)
+        return None if misfit is None else str(misfit)
+
+
+def _is_workflow(task: TaskRecord) -> bool:
+    return (task.journal_kind or "").removeprefix(CLEANUP_KIND).startswith(WORKFLOW_KIND)

@@ -1,0 +1,104 @@
+"""Running the compensations of a task that has not completed, newest first. The function of the task is not called.
+
+Each is a step of the cleanup, so it has its own retries, approval and `once_key`, and runs until it has ended once.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from typing import TYPE_CHECKING
+
+from converge._features.durable.compensations import owed
+from converge._features.durable.facts import Facts
+from converge._features.durable.recording import Recording
+from converge._features.durable.run import Run
+from converge._features.durable.running_steps import lease_end
+from converge.app._endings import Parked, reason_of
+from converge.app._handle import StepFailed
+from converge.core.task import TaskState
+
+if TYPE_CHECKING:
+    from converge._features.durable.compensations import Compensation
+    from converge._features.durable.source import Project
+    from converge._features.durable.writer import JournalWriter
+    from converge.coordination._journal import Entry
+    from converge.coordination._tasks.record import TaskRecord
+    from converge.coordination.task_manager import TaskManager
+    from converge.core.plain import Plain
+    from converge.core.task import Task
+    from converge.runtime._work.job import Attempt
+
+
+class _Unordered(Recording):
+    """Records steps without a place in the order of facts: a retry of the task must not expect them."""
+
+    def __init__(self, attempt: Attempt, writer: JournalWriter, project: Project) -> None:
+        super().__init__(attempt, writer, project)
+        self.cleanup = None  # there is no body to cancel
+
+    def _recorded_facts(self) -> Facts:
+        return Facts({})
+
+    def new_fact(self, what: str) -> Entry:
+        return {what: None}
+
+
+class Compensating(Run):
+    """Runs the compensations that a journal owes."""
+
+    replay_class = _Unordered
+
+    async def compensate(self) -> None:
+        """Run them all. One that fails holds up no other, and fails the cleanup in the end."""
+        replay = self._new_replay()
+        self._start(self._compensate_all)
+        try:
+            await self._watch()
+            replay.main.result()
+        finally:
+            await self._close()
+
+    async def _compensate_all(self, task: Task) -> None:
+        reasons = []
+        for compensation in reversed(owed(self._writer.log)):
+            result = await self._result_of(compensation)
+            try:
+                await self._compensate(compensation, result)
+            except Exception as error:  # noqa: BLE001  # raised below
+                self._record({slot: {"again": True} for slot in self._replay.failures.escaped(error)})
+                reasons.append(reason_of(error))
+            else:
+                self._record({compensation.slot: {"compensated": True}})
+        if reasons:
+            raise StepFailed(task.id, TaskState.FAILED, "; ".join(dict.fromkeys(reasons)))
+
+    async def _compensate(self, compensation: Compensation, result: Plain) -> None:
+        if (step := self._attempt.agent._steps.get(compensation.name)) is None:
+            raise LookupError(f"no step is named {compensation.name}; give the compensation that name with name=")
+        await step._compensate(compensation.key, compensation.arguments | {"result": result})
+
+    async def _result_of(self, compensation: Compensation) -> Plain:
+        """Return the result of the call to compensate. Raises `Parked` while a subtask may still have its effect."""
+        writer = self._writer
+        if compensation.subtask is None or compensation.result is not None:
+            return compensation.result
+        with self._replay.working():
+            subtask, cleanup = await writer.on_store(_read_subtask, writer.tasks, compensation.subtask)
+            if subtask is None:
+                return None
+            if (last := cleanup or subtask).is_open:
+                await writer.on_store(writer.tasks._dependents.add, "wake", [(last.id, self._attempt.task.id)])
+                raise Parked(math.inf, f"the end of task {last.id}")
+        if cleanup is None and (left := lease_end(subtask) - time.time()) > 0:
+            raise Parked(left, f"the lease of task {subtask.id}, which was stopped while it ran")
+        return subtask.to_task()._stored_result()
+
+
+def _read_subtask(tasks: TaskManager, task_id: str) -> tuple[TaskRecord | None, TaskRecord | None]:
+    """Return the latest copy of a subtask, and its cleanup."""
+    subtask = tasks._tasks.latest_copy(task_id)
+    if subtask is None or not subtask.has_failed:
+        return subtask, None
+    tasks._dependents.settle([subtask.id])  # which submits its cleanup, if it needs one
+    return subtask, tasks._tasks.latest_cleanup(subtask.id)

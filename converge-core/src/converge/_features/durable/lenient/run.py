@@ -1,0 +1,110 @@
+"""One run of a body that goes on although it does not fit its journal, and says what it has left out."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from converge._features.durable.body import Wait
+from converge._features.durable.facts import SEEN
+from converge._features.durable.identity import Call
+from converge._features.durable.lenient.calls import divergence
+from converge._features.durable.lenient.reach import added_obstacles, missed_place
+from converge._features.durable.lenient.replay import LenientReplay
+from converge._features.durable.order import CANCEL
+from converge._features.durable.run import SHORT_SLEEP_SEC, Run
+from converge._features.durable.undos import is_done
+from converge.app._endings import GiveUp, Retry
+
+if TYPE_CHECKING:
+    from converge._features.durable.cleanup import Cleanup
+    from converge._features.durable.facts import Fact
+
+_IDLE_DIVERGED_SEC, _BUSY_DIVERGED_SEC = 3.0, 60.0
+_NOT_RUN = "so no later `finally` or `except` has run"
+_log = logging.getLogger("converge.app._durable.running")
+
+
+class LenientRun(Run):
+    """Runs a body with `durable=True`."""
+
+    replay_class = LenientReplay
+    _replay: LenientReplay
+
+    async def _look(self, quiet_sec: float) -> None:
+        replay, body = self._replay, self._replay.body
+        if self._attempt.context.is_draining:
+            return
+        if replay.cleanup is not None and replay.give_up_added_waits(time.time() + SHORT_SLEEP_SEC):
+            return
+        blocked = [each for each in body.suspended.values() if isinstance(each, Call)]
+        if replay.abandoned or not blocked:
+            await super()._look(quiet_sec)
+            return
+        waits = [each for each in body.suspended.values() if isinstance(each, Wait)]
+        may_get_further = waits and replay.new_calls and not replay.main.done()  # a deploy may have added a wait
+        if not may_get_further and quiet_sec > (_IDLE_DIVERGED_SEC if body.is_idle() else _BUSY_DIVERGED_SEC):
+            raise divergence(blocked[0].name)
+
+    def _check_end(self) -> None:
+        """Warn now: what the end of a failed body records would free a retry from some of its calls."""
+        main, facts = self._replay.main, self._replay.facts
+        will_go_on = not main.cancelled() and isinstance(main.exception(), Retry)
+        self._warn_of_left_out([*facts.left_out(), *(() if will_go_on else facts.unreached())])
+
+    async def _close(self) -> None:
+        self._warn_of_left_out(self._replay.facts.left_out())
+        await super()._close()
+
+    def _warn_of_left_out(self, calls: list[Fact]) -> None:
+        """Say, once, which recorded steps and subtasks this replay has not called. It does not guess why."""
+        names = []
+        for _, slot, _, entry in calls:
+            is_excused = "error" in entry or (entry.get("loose") and not entry.get("accepted"))
+            if entry["kind"] in ("step", "task") and not is_excused and not entry.get("omitted"):
+                self._writer.note(slot, {"omitted": True})
+                names.append(entry["name"])
+        if names:
+            _log.warning(
+                "task %s has left out %s in a replay; its effect stays. With @app.workflow, the task would have "
+                "stopped before any new effect",
+                self._attempt.task.id,
+                " and ".join(dict.fromkeys(names)),
+            )
+
+    def _fail_cleanup(self, cleanup: Cleanup, error: BaseException, failed: list[str]) -> None:
+        replay = self._replay
+        added = [slot for slot in replay.failures.escaped(error) if replay.entries[slot].get("added")]
+        undone = [slot for slot in added if replay.has_failed(slot) and replay.failures.was_undone(slot)]
+        if failed or replay.marks.get(CANCEL, {}).get(SEEN) or not undone:
+            super()._fail_cleanup(cleanup, error, [*failed, *added])
+        name = replay.entries[undone[0]]["name"]  # a retry would call it again, but not the undo that followed it
+        self._report_gap(cleanup, f"cannot get past {name}, which a deploy has added and which has failed")
+
+    def _report_gap(self, cleanup: Cleanup, obstacle: str) -> None:
+        cleanup.gap = f"{obstacle}, {_NOT_RUN}; if there is one, do its work by hand"
+        calls = (each for slot, each in self._replay.entries.items() if cleanup.is_owed(slot) and is_done(each))
+        if ran := Counter(each["name"] for each in calls if each["kind"] in ("step", "task")):
+            names = (name if count == 1 else f"{name} ({count} calls)" for name, count in ran.items())
+            cleanup.gap += f". It has run {' and '.join(names)}"
+        _log.warning("task %s: its cleanup %s", self._attempt.task.id, cleanup.gap)
+
+    def _check_reach(self, cleanup: Cleanup, *, has_raised: bool) -> None:
+        """Report a cleanup that has not come to a `try` that the task was in.
+
+        If it has run nothing, it fails, so that it can be retried. Otherwise a retry could undo a call twice.
+        """
+        retry = f"`converge retry {self._attempt.task.id}`; add `--changed` to skip those blocks instead"
+        for slot, obstacle in added_obstacles(self._replay, cleanup):
+            if not cleanup.reactions:
+                self._record({slot: {"again": True}, CANCEL: {"seen": None}})
+                raise GiveUp(f"its cleanup {obstacle}, {_NOT_RUN}. Put that call behind changed(…) and use {retry}")
+            self._report_gap(cleanup, obstacle)
+        if not has_raised and (name := missed_place(self._replay, cleanup)) is not None:
+            self._record({CANCEL: {"seen": None}})
+            raise GiveUp(
+                f"its cleanup takes a path that does not come to {name!r}, where the task was, {_NOT_RUN}. "
+                f"Restore that code, or put the new code behind changed(…), and use {retry}"
+            )

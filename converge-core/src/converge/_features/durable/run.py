@@ -1,0 +1,359 @@
+"""One run of a durable body against its journal, until its end: a result, an error, parking or a restart."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import defaultdict
+from contextlib import nullcontext, suppress
+from contextvars import copy_context
+from typing import TYPE_CHECKING
+
+from attrs import evolve
+
+from converge._features.durable.body import Body, Wait, this_task
+from converge._features.durable.compensations import to_carry
+from converge._features.durable.facts import MADE, SEEN
+from converge._features.durable.idleness import branches_of, gather_of
+from converge._features.durable.loop_events import follow_branches
+from converge._features.durable.misfit import Misfit
+from converge._features.durable.order import CANCEL
+from converge._features.durable.recording import Recording
+from converge._features.durable.timers import follow_timers
+from converge.app._endings import GiveUp, Parked, Restart, Retry, reason_of, types_of, with_types
+from converge.app._handle import StepFailed
+from converge.app._replaying import current_replay
+from converge.coordination._journal import MARK, WARNING
+from converge.core._digits import DIGITS
+from converge.core._user_code import call_user_code
+from converge.core.errors import CallFailed
+from converge.core.task import TaskState
+from converge.core.tools import calling, current_call
+from converge.runtime._work.origins import origin_of, with_origin
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from converge._features.durable.cleanup import Cleanup
+    from converge._features.durable.source import Project
+    from converge._features.durable.writer import JournalWriter
+    from converge.coordination._journal import Entry
+    from converge.core.task import Task
+    from converge.runtime._work.job import Attempt
+
+_CHECK_SEC, _MAX_CHECK_SEC = 0.02, 1.0  # between looks at a body that waits
+SHORT_SLEEP_SEC = 1.0
+_SUBTASK_LINGER_SEC = 2.0
+_LINGER_PER_CALL_SEC = 0.001  # about ten times what replaying it costs
+_DRAIN_SEC = 30.0  # for the steps that still run when the body has ended
+_CLEANUP_SEC = 5.0
+_UNDONE = MARK + "undone"  # an attempt has undone its calls; `is_latest` until the next one begins
+_log = logging.getLogger("converge.app._durable.running")
+
+
+class Run:
+    """Runs a body against the journal that `writer` has opened. Use it once, on the event loop of the worker."""
+
+    replay_class = Recording
+    _replay: Recording
+
+    def __init__(self, attempt: Attempt, writer: JournalWriter, project: Project) -> None:
+        self._attempt, self._writer, self._project = attempt, writer, project
+        self._loop = asyncio.get_running_loop()
+        self._has_begun = False
+
+    async def run(self, work: Callable[[Task], object]) -> object:
+        """Return the result of `work`. Raises `Parked` if it has to wait, and `Misfit` if it cannot be replayed."""
+        writer = self._writer
+        if (undone := writer.log.marks.get(_UNDONE)) is not None and undone["is_latest"]:
+            if "cleans_up" not in self._attempt.task.constraints:
+                await self._begin_after(undone)
+            elif undone["is_complete"]:  # a cleanup would undo it all again, under new keys
+                return None
+        replay = self._new_replay()
+        if replay.cleanup is not None and (done := writer.log.marks.get(replay.cleanup.done_mark)) is not None:
+            return done.get("gap")
+        self._start(work)
+        try:
+            await self._watch()
+            self._check_end()
+            if replay.cleanup is not None:
+                self._end_cleanup(replay.cleanup)
+                return replay.cleanup.gap
+            if (restart := restart_in(replay.main.exception())) is None:
+                return await self._end()
+        finally:
+            await self._close()
+        await writer.restart(restart.inputs, to_carry(writer.log))
+        raise Parked(0.0, "its restart")
+
+    def only_waits(self) -> bool:
+        """Return whether all branches of the body wait for the journal."""
+        if not self._has_begun or (replay := self._replay).is_closing or not replay.body.suspended:
+            return False
+        return not replay.main.done() and not replay.order.is_busy and replay.body.is_idle()
+
+    def _new_replay(self) -> Recording:
+        replay = self._replay = self.replay_class(self._attempt, self._writer, self._project)
+        self._writer.on_error, self._has_begun = replay.fail, True
+        return replay
+
+    def _start(self, work: Callable[[Task], object]) -> None:
+        replay, task, log = self._replay, self._attempt.task, self._writer.log
+        if (warning := log.marks.get(WARNING, {}).get("text")) and replay.cleanup is None and not replay.is_dry:
+            _log.warning("task %s: %s", task.id, warning)
+            self._writer.note(WARNING, {"text": None})
+        if log.restarted:
+            rules = {name: value for name, value in task.constraints.items() if name != DIGITS}
+            task = evolve(task, inputs=log.restarted["inputs"], constraints=rules)
+        follow_branches(self._loop)
+        follow_timers(self._loop)
+        with calling(evolve(current_call(), once_key=replay.once_key())) if log.restarted else nullcontext():
+            context = copy_context()
+        context.run(current_replay.set, replay)
+        body = call_user_code(work, task) if replay.cleanup is None else self._clean_up(work, task)
+        replay.main = main = asyncio.Task(body, context=context)
+        replay.body.branches[main] = replay.body.root
+        self._attempt.body = main
+        main.add_done_callback(lambda _, changed=replay.body.changed: changed.set())  # type: ignore[misc]  # its type is unknown
+        if replay.cleanup is not None:
+            replay.order.cancel_at_end(replay.loop_events.cancel_body)
+
+    async def _clean_up(self, work: Callable[[Task], object], task: Task) -> None:
+        """Run the body, and then cancel the branches that it has left, as they may have their own cleanup."""
+        replay = self._replay
+        assert replay.cleanup is not None  # it is a cleanup
+        try:
+            with suppress(asyncio.CancelledError):
+                await call_user_code(work, task)
+        finally:
+            if not replay.is_ending and (left := replay.body.branches.keys() - {this_task()}):
+                replay.cleanup.has_cancelled.set()
+                await asyncio.sleep(0)  # those that are shielded go on
+                for each in left - replay.body.awaiting.keys():
+                    if not each.cancelling():
+                        each.cancel()
+                await asyncio.wait(left)
+
+    # -- while the body runs
+
+    async def _watch(self) -> None:
+        """Return when the body has ended. Raises what ends the attempt before."""
+        replay, body = self._replay, self._replay.body
+        while replay.error is None:
+            quiet_sec = self._loop.time() - replay.active_at
+            if replay.put_back is not None and (not body.is_working or quiet_sec > _DRAIN_SEC):
+                raise replay.put_back
+            if replay.main.done() and (not body.working or (quiet_sec > _DRAIN_SEC and not _has_result(replay.main))):
+                return
+            body.changed.clear()
+            if not body.suspended and not replay.main.done():
+                await body.changed.wait()
+                continue
+            pause = min(max(quiet_sec / 4, _CHECK_SEC), _MAX_CHECK_SEC)
+            timer = self._loop.call_later(pause, body.changed.set)  # asyncio.timeout would look like a stop
+            await body.changed.wait()
+            timer.cancel()
+            quiet_sec = self._loop.time() - replay.active_at
+            is_settled = not replay.order.is_busy and not body.is_working and replay.put_back is None
+            if not replay.is_closing and is_settled and quiet_sec >= _CHECK_SEC:
+                await self._look(quiet_sec)
+        raise replay.error
+
+    async def _look(self, quiet_sec: float) -> None:
+        """Decide about a body in which no step runs."""
+        replay, body = self._replay, self._replay.body
+        if self._attempt.context.is_draining:  # a call that was held back must not be parked with the waits beside it
+            return
+        waits = [each for each in body.suspended.values() if isinstance(each, Wait)]
+        if replay.abandoned:
+            if body.is_idle() or replay.main.done():
+                while replay.abandoned:
+                    replay.abandoned.pop().set()
+        elif waits and not replay.main.done():
+            await self._park(waits, quiet_sec)
+
+    async def _park(self, waits: list[Wait], quiet_sec: float) -> None:
+        """Raise `Parked`, unless the body is busy or may go on so soon that a replay would cost more."""
+        replay, writer = self._replay, self._writer
+        has_subtasks = any(each.subtask is not None for each in waits)
+        linger = _LINGER_PER_CALL_SEC * len(replay.entries) + (_SUBTASK_LINGER_SEC if has_subtasks else 0.0)
+        left = min(each.until for each in waits) - time.time()
+        if quiet_sec < linger or left < SHORT_SLEEP_SEC + linger or not replay.body.is_idle():
+            return
+        replay.is_closing = True
+        for action, subtasks in _wake_ups(replay.body).items():
+            pairs = [(subtask, self._attempt.task.id) for subtask in subtasks]
+            await writer.on_store(writer.tasks._dependents.add, action, pairs)
+        more = f" and {len(waits) - 1} more" if len(waits) > 1 else ""
+        raise Parked(left, waits[0].text + more)
+
+    # -- when it has ended
+
+    def _check_end(self) -> None:
+        """Raise `Misfit` if the body has ended before its journal. If it has failed, its own error says more."""
+        main = self._replay.main
+        error = None if main.cancelled() else main.exception()
+        has_failed = error is not None and restart_in(error) is None
+        if not has_failed and (misfit := self._missed_call("returns" if error is None else "restarts")):
+            raise misfit
+
+    def _missed_call(self, ending: str, error: Exception | None = None) -> Misfit | None:
+        """Return the error for a body that has ended before a call that it has to make, if it has."""
+        missed = next((each for each in self._replay.facts.unreached() if each.binds), None)
+        return None if missed is None else Misfit.of_end(missed.entry, ending, error)
+
+    async def _end(self) -> object:
+        """Return the result of the body, or prepare the journal for a retry, and raise its error."""
+        replay, failures = self._replay, self._replay.failures
+        if not isinstance(error := replay.main.exception(), Exception):
+            return replay.main.result()
+        escaped = [replay.entries[slot] for slot in failures.escaped(error)]
+        is_final = any(each.get("final") for each in escaped)
+        was_hidden = bool(escaped) and all(each.get("hidden") for each in escaped)
+        try:
+            changes = failures.after_retry(error) if isinstance(error, Retry) else failures.after_error(error)
+        except GiveUp as doubt:
+            raise _give_up(f"{reason_of(error)}; {doubt}", error) from None
+        if not isinstance(error, Retry) and failures.is_inherited(error, self._attempt.task.id):
+            error = Retry()  # the error is from before this retry, which has not tried the work yet
+        elif is_final and not isinstance(error, GiveUp | Retry):
+            error = _give_up(reason_of(error), error)
+        elif was_hidden and not isinstance(error, GiveUp | Retry):  # this retry has only finished its handler
+            error = Retry()
+        if any(each.get("undone") for each in changes.values()):
+            has_failed_handler = any(each.get("undoes") or each.get("hidden") for each in (*escaped, *changes.values()))
+            changes[_UNDONE] = {
+                "is_latest": True,
+                "is_complete": was_hidden or not has_failed_handler,
+                "try": None if isinstance(error, Retry) else await self._try(),
+                "reason": str(error) if isinstance(error, GiveUp) else reason_of(error),
+                "types": types_of(error),
+                "final": isinstance(error, GiveUp),
+            }
+        self._record(changes)
+        raise error
+
+    async def _begin_after(self, undone: Entry) -> None:
+        """Follow an attempt that undid its calls. If it died before the store had its failure, raise that again.
+
+        Its journal is ready for a retry, which nobody has granted then: the body would make those calls again.
+        """
+        if undone["try"] == await self._try():
+            reason = undone["reason"]
+            error = GiveUp(reason) if undone["final"] else StepFailed(self._attempt.task.id, TaskState.FAILED, reason)
+            raise with_types(error, undone["types"])
+        self._writer.note(_UNDONE, {"is_latest": False})
+
+    async def _try(self) -> list[object]:
+        """Return the id of the task and the number of its failures so far."""
+        record, _ = await self._writer.on_store(self._writer.tasks._tasks.read_existing, self._attempt.task.id)
+        return [record.id, record.failures]
+
+    def _end_cleanup(self, cleanup: Cleanup) -> None:
+        replay, failures = self._replay, self._replay.failures
+        error = None if replay.main.cancelled() else replay.main.exception()
+        failed = [] if error is None else [slot for slot in replay.failures.escaped(error) if cleanup.is_owed(slot)]
+        is_cut_short = replay.facts.next_call() is not None  # the replay has failed before the place of the cancel
+        was_cancelled = self._writer.log.marks.get(CANCEL, {}).get(SEEN)  # an earlier cleanup leaves the mark empty
+        if error is not None and restart_in(error) is None and (failed or is_cut_short or was_cancelled):
+            self._fail_cleanup(cleanup, error, failed)
+        self._check_reach(cleanup, has_raised=error is not None)
+        if error is None and not was_cancelled and not cleanup.has_cancelled.is_set():
+            self._cancel_at_last_result()
+        changes: dict[str, Entry] = {}
+        with suppress(GiveUp):  # a retry is refused when it leaves out the undo
+            if error is not None and any(map(failures.was_undone, failures.escaped(error))):
+                changes = failures.after_error(error)  # a retry in other code may not meet that failure again
+            else:
+                changes = failures.after_cleanup(cleanup.reactions)
+        self._record(changes | {CANCEL: {"seen": None}, cleanup.done_mark: {"gap": cleanup.gap} if cleanup.gap else {}})
+
+    def _fail_cleanup(self, cleanup: Cleanup, error: BaseException, failed: list[str]) -> None:
+        """Raise the error of a cleanup, whose retry makes the `failed` calls again."""
+        self._record({slot: {"again": True} for slot in failed if self._replay.has_failed(slot)})
+        raise error
+
+    def _check_reach(self, cleanup: Cleanup, *, has_raised: bool) -> None:
+        """Report a cleanup that has not come to the place of its task. That of a workflow has, as it fits."""
+
+    def _cancel_at_last_result(self) -> None:
+        """Have a body that has returned replayed once more, with the cancel in the place of the last result it saw.
+
+        The task was cancelled between that result and its own, so its `except CancelledError` is still to run.
+        """
+        log = self._writer.log
+        last = max((each[SEEN] for each in log.calls.values() if each.get(SEEN) and "ended_at" in each), default=None)
+        if last is not None:
+            for slot, entry in [*log.calls.items(), *log.marks.items()]:
+                if later := [what for what in (MADE, SEEN) if entry.get(what) and entry[what] >= last]:
+                    self._writer.note(slot, dict.fromkeys(later))
+            self._writer.add(CANCEL, {SEEN: last, "kind": "cancel", "branch": ""})
+            raise Retry
+
+    def _record(self, changes: Mapping[str, Entry]) -> None:
+        for slot, fields in changes.items():
+            self._writer.add(slot, fields)
+
+    async def _close(self) -> None:
+        replay, body, main = self._replay, self._replay.body, self._replay.main
+        replay.is_closing, is_over = True, main.done() and _has_result(main) and replay.error is None
+        self._attempt.body = None  # it would form a cycle
+        try:
+            replay.order.close()
+            body.timers.close()
+            if main.cancel():  # first, so that it winds up its own branches
+                await asyncio.wait([main], timeout=_CLEANUP_SEC)
+            if main.done():  # or asyncio reports its error as lost, and keeps a cancellation in a cycle
+                with suppress(asyncio.CancelledError):
+                    main.exception()
+        finally:
+            if left := [*body.suspended, *body.working]:
+                for branch in (*left, *branches_of(replay)):
+                    if not branch.cancelling():
+                        branch.cancel()
+            has_failed = main.done() and not main.cancelled() and not is_over
+            has_noted = not is_over and replay.running.note_end(self._writer, may_be_last=has_failed)
+            if not is_over:
+                self._writer.push()
+            await self._writer.close(_CLEANUP_SEC if this_task().cancelling() else None)
+            if has_noted:
+                replay.running.report_in_background(self._writer)
+            replay.close()
+
+
+def _wake_ups(body: Body) -> dict[str, list[str]]:
+    """Return the subtasks whose ends have to wake a parked body, by the action of their edges.
+
+    A `gather` of subtasks goes on when the last has ended, or one has failed. So the end of any one of them is enough
+    to look again, and a slow batch does not cost a replay for each row.
+    """
+    found: defaultdict[str, list[str]] = defaultdict(list)
+    last_of: dict[object, str] = {}
+    for task in dict.fromkeys([*body.branches, *body.suspended]):  # in the order in which they began
+        if not isinstance(wait := body.suspended.get(task), Wait) or wait.subtask is None:
+            continue
+        gather = gather_of(task)
+        last_of[gather or task] = wait.subtask
+        if gather is not None and gather.raises_at_once:
+            found["wake on failure"].append(wait.subtask)
+    return found | ({"wake": [*last_of.values()]} if last_of else {})
+
+
+def _give_up(reason: str, error: Exception) -> GiveUp:
+    return with_origin(with_types(GiveUp(reason), types_of(error)), origin_of(error))
+
+
+def _has_result(main: asyncio.Future[object]) -> bool:
+    return not main.cancelled() and main.exception() is None
+
+
+def restart_in(error: BaseException | None) -> Restart | None:
+    """Return the restart that `error` stands for, if it is nothing else."""
+    if isinstance(error, CallFailed):
+        return restart_in(error.__cause__)
+    if isinstance(error, BaseExceptionGroup):
+        found = [*map(restart_in, error.exceptions)]
+        return found[0] if all(found) else None
+    return error if isinstance(error, Restart) else None
