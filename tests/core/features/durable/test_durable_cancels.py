@@ -11,6 +11,7 @@ shop = durable_programs.shop
 SAGA = "try:\n    await pay()\n    {}\nexcept {}:\n    await refund()\n    {}"
 ANY = "(Exception, asyncio.CancelledError)"
 TIMED = "async with asyncio.timeout(0.5): await ship()"
+NOT_UNDONE = "refund, which undoes pay, has not run"
 
 
 def why(shop, task_id):
@@ -216,7 +217,7 @@ async def test_a_cleanup_ends_at_an_added_wait_if_the_task_had_left_its_try(shop
     await shop.work(15)
     assert (shop.tasks.get_task(cleanup).state.value, shop.world.effects) == ("completed", "pay ship")
     assert "cannot get past" not in caplog.text
-    assert why(shop, shop.task_id).endswith("~cleanup is done.")
+    assert why(shop, shop.task_id).endswith(f"~cleanup is done; {NOT_UNDONE}.")
 
 
 @cases("wait", {"event": "await receive('ok')", "sleep": "await sleep('ok', 1000)"})
@@ -258,7 +259,7 @@ async def test_a_cleanup_that_runs_a_renamed_step_warns_of_that(shop, caplog):
     )
     await shop.work(15)
     assert shop.world.effects == "pay ship mail refund"
-    assert caplog.text.count("has left out pay, which it had called before a deploy, and has called mail") == 1
+    assert caplog.text.count("has left out pay in a replay") == 1
 
 
 REDONE = """
@@ -496,11 +497,12 @@ async def test_why_tells_of_an_undo_that_a_completed_cleanup_could_not_reach(sho
 
     cleanup = shop.tasks.get_task(f"{shop.task_id}~cleanup")
     assert (cleanup.state.value, world.effects) == ("completed", "pay mail ship recall recall")
-    for task_id in (shop.task_id, cleanup.id):
-        assert why(shop, task_id).endswith(
-            ", but it cannot get past ship, which a deploy has added and which has failed, so no later `finally` or "
-            "`except` has run; if there is one, do its work by hand. It has run recall."
-        )
+    gap = (
+        ", but it cannot get past ship, which a deploy has added and which has failed, so no later `finally` or "
+        "`except` has run; if there is one, do its work by hand. It has run recall"
+    )
+    assert why(shop, cleanup.id).endswith(f"{gap}.")
+    assert why(shop, shop.task_id).endswith(f"{gap}; {NOT_UNDONE}.")
 
 
 REMOVED = """

@@ -391,42 +391,45 @@ async def test_a_call_that_a_retry_has_repeated_may_not_be_replaced_later(shop):
     assert shop.world.effects == "pay pay"
 
 
-PAY2 = "  @app.step\n  async def pay2(): await world.do('pay2')\n  ---\n"
 LATER = "\n  await sleep('a', 10)\n  await sleep('b', 10)"
-
-
-@cases(
-    ("text", "new", "effects"),
-    {
-        "step": ("- await pay()\n+ await ship()", "ship", "pay ship"),
-        "longer name": (f"{PAY2}- await pay()\n+ await pay2()", "pay2", "pay pay2"),
-        "loop": ("  for n in 1, 2:\n-     await pay(n)\n+     await ship(n)", "ship", "pay:1 pay:2 ship:1 ship:2"),
-        "subtask that parks it": ("- await pay()\n+ await child.submit()", "child", "pay child"),
-        "branch": ("- await gather(pay(), mail())\n+ await gather(ship(), mail())", "ship", "pay mail ship"),
-    },
-)
-@virtual
-async def test_a_renamed_call_runs_again_with_one_warning(shop, caplog, text, new, effects):
-    shop.world.seconds["child"] = 20
-    await deployed(shop, text + LATER)
-    await shop.finish()
-    assert shop.world.effects == effects
-    [warning] = [each for each in caplog.messages if "left out" in each]
-    assert warning.startswith(f"task {shop.task_id} has left out pay, ")
-    assert f"has called {new} in its place" in warning
-    assert "keep the old name, or call the new one under `if changed(…)`" in warning
 
 
 @cases(
     ("text", "effects"),
     {
-        "removed": ("- await pay()\n  await ship()", "pay ship"),
-        "added": ("+ await ship()\n  await pay()", "pay ship"),
-        "removed, and added elsewhere": ("- await pay()\n  await mail()\n+ await ship()", "pay mail ship"),
-        "behind changed": (
+        "renamed": ("- await pay()\n+ await ship()", "pay ship"),
+        "renamed in a loop": (
+            "  for n in 1, 2:\n-     await pay(n)\n+     await ship(n)",
+            "pay:1 pay:2 ship:1 ship:2",
+        ),
+        "renamed in a branch": ("- await gather(pay(), mail())\n+ await gather(ship(), mail())", "pay mail ship"),
+        "replaced by a subtask that parks it": ("- await pay()\n+ await child.submit()", "pay child"),
+        "replaced behind changed": (
             "  for n in 1, 2:\n-     await pay(n)\n+     if changed('x'): await ship(n)\n      await sleep('n', 10)",
             "pay:1 ship:2",
         ),
+        "removed": ("- await pay()\n  await ship()", "pay ship"),
+        "removed, and added elsewhere": ("- await pay()\n  await mail()\n+ await ship()", "pay mail ship"),
+    },
+)
+@virtual
+async def test_a_call_that_a_deploy_has_left_out_gives_one_warning(shop, caplog, text, effects):
+    shop.world.seconds["child"] = 20
+    await deployed(shop, text + LATER)
+    await shop.finish()
+    assert shop.world.effects == effects
+    assert [message for message in caplog.messages if "left out" in message] == [
+        f"task {shop.task_id} has left out pay in a replay; its effect stays. With @app.workflow, the task would have "
+        "stopped before any new effect"
+    ]
+
+
+@cases(
+    ("text", "effects"),
+    {
+        "added": ("+ await ship()\n  await pay()", "pay ship"),
+        "reordered": ("- await pay()\n  await ship()\n+ await pay()", "pay ship"),
+        "kept for old tasks": ("- await pay()\n+ await (ship() if changed('x') else pay())", "pay"),
     },
 )
 @virtual

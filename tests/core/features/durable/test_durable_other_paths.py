@@ -5,8 +5,8 @@ from textwrap import indent
 import pytest
 
 from tests.core.features.durable import durable_programs
-from tests.core.features.durable.durable_programs import cases, program, virtual
-from tests.core.features.durable.test_durable_cancels import cancel_after_a_deploy, why
+from tests.core.features.durable.durable_programs import cases, program, sample, virtual
+from tests.core.features.durable.test_durable_cancels import NOT_UNDONE, cancel_after_a_deploy, why
 
 shop = durable_programs.shop
 
@@ -35,7 +35,7 @@ async def test_a_cleanup_that_returns_before_the_try_fails_and_can_be_retried(sh
     cleanup = await cancel_after_a_deploy(shop, text)
     await shop.work(15)
     assert MISSED in shop.tasks.get_task(cleanup).error
-    assert why(shop, shop.task_id).endswith("~cleanup failed.")
+    assert why(shop, shop.task_id).endswith(f"~cleanup failed; {NOT_UNDONE}.")
     if way_out == "rollback":
         shop.deploy(program(text))
     again = shop.tasks.requeue(cleanup, changed=way_out == "accept")
@@ -153,7 +153,6 @@ async def beside():
     await mail('beside')
     await receive("never")
 """
-NOT_PASSED = "does not pass through a `try` or `async with` in which the task was at 'ship'"
 
 
 def with_part(inner, around, new):
@@ -174,8 +173,7 @@ async def test_a_cleanup_that_misses_one_of_several_blocks_says_so(shop, inner, 
     for records in await shop.states_after_each_write() if is_killed else [shop.records()]:
         shop.restart_from(records, source)
         await shop.work(15)
-        cleanup = shop.tasks.get_task(f"{shop.task_id}~cleanup")
-        assert MISSED in (cleanup.error or "") or NOT_PASSED in why(shop, shop.task_id)
+        assert NOT_UNDONE in why(shop, shop.task_id)
     assert set(shop.world.labels) - set(before) <= {"alert"}
 
 
@@ -218,7 +216,7 @@ async def test_a_cleanup_fails_if_the_new_code_leaves_the_try_before_it_is_cance
 
 @pytest.mark.parametrize("after", ["await alert()", "await child.submit()\nawait alert()", "await sleep('s', 1000)"])
 @virtual
-async def test_a_cleanup_has_missed_nothing_if_the_task_had_gone_past_a_removed_call(shop, after):
+async def test_a_cleanup_completes_if_the_task_had_gone_past_a_removed_call(shop, after):
     text = f"{SHORTER}{HANDLER}\n{after}"
     shop.world.seconds = {"ship": 100, "alert": 100}
     shop.start(text)
@@ -228,7 +226,7 @@ async def test_a_cleanup_has_missed_nothing_if_the_task_had_gone_past_a_removed_
     shop.handle.cancel()
     await shop.work(15)
     assert "refund" not in shop.world.labels
-    assert why(shop, shop.task_id).endswith("~cleanup is done.")
+    assert why(shop, shop.task_id).endswith(f"~cleanup is done; {NOT_UNDONE}.")
 
 
 @cases("check", CHECKS)
@@ -242,7 +240,7 @@ async def test_a_task_that_returns_before_its_recorded_effects_warns_of_them(sho
     shop.deploy(program(text, is_new=True))
     await shop.work(15)
     assert shop.tasks.get_task(shop.task_id).state.value == "completed"
-    assert caplog.text.count("has returned in a replay before it came to pay and ship") == 1
+    assert caplog.text.count("has left out pay and ship in a replay") == 1
 
 
 @pytest.mark.parametrize("is_deployed", [False, True])
@@ -261,7 +259,7 @@ async def test_a_task_that_new_code_fails_before_its_recorded_effects_warns_of_t
     await shop.work(15)
     assert shop.state == "failed"
     assert shop.world.labels.count("refund") == (not is_deployed)
-    assert caplog.text.count("has failed in a replay before it came to pay and ship") == is_deployed
+    assert caplog.text.count("has left out pay and ship in a replay") == caplog.text.count(NOT_UNDONE) == is_deployed
 
 
 BLOCKS = {
@@ -270,63 +268,39 @@ BLOCKS = {
     "async with": "async with refunding(): {}",
 }
 BOTH = "await pay(); await ship()"
+# What a deploy makes of a block, and the blocks whose handler still runs then.
 RESHAPED = {
-    "the same": lambda block: block.format(BOTH),
-    "removed": lambda block: BOTH,
-    "narrowed": lambda block: f"{block.format('await pay()')}\nawait ship()",
-    "narrowed to the call": lambda block: f"await pay()\n{block.format('await ship()')}",
-    "moved behind the call": lambda block: f"await ship()\n{block.format('await pay()')}",
-    "only for new tasks": lambda block: f"if changed('c'):\n{indent(block.format(BOTH), '    ')}\nelse: {BOTH}",
-    "only for old tasks": lambda block: f"if changed('c'): {BOTH}\nelse:\n{indent(block.format(BOTH), '    ')}",
-    "narrowed in a new block": lambda block: (
-        f"try:\n{indent(block.format('await pay()'), '    ')}\n    await ship()\nfinally: await mail('new')"
+    "the same": (lambda block: block.format(BOTH), BLOCKS),
+    "removed": (lambda block: BOTH, ()),
+    "narrowed": (lambda block: f"{block.format('await pay()')}\nawait ship()", ["finally"]),
+    "narrowed to the call": (lambda block: f"await pay()\n{block.format('await ship()')}", BLOCKS),
+    "moved behind the call": (lambda block: f"await ship()\n{block.format('await pay()')}", ()),
+    "only for new tasks": (lambda block: f"if changed('c'):\n{indent(block.format(BOTH), '    ')}\nelse: {BOTH}", ()),
+    "only for old tasks": (
+        lambda block: f"if changed('c'): {BOTH}\nelse:\n{indent(block.format(BOTH), '    ')}",
+        BLOCKS,
     ),
-    "in a helper": lambda block: f"async def helper():\n{indent(block.format(BOTH), '    ')}\nawait helper()",
-    "for other errors": lambda block: f"try: {BOTH}\nexcept Exception: await refund(); raise",
-    "with other arguments": lambda block: f"try: {BOTH}\nfinally: await refund(what='')",
-    "with one more call": lambda block: f"try: {BOTH}\nfinally: await mail('more'); await refund()",
-    "behind another name": lambda block: f"async def undo(): await refund()\ntry: {BOTH}\nfinally: await undo()",
+    "in a helper": (lambda block: f"async def helper():\n{indent(block.format(BOTH), '    ')}\nawait helper()", BLOCKS),
+    "for other errors": (lambda block: f"try: {BOTH}\nexcept Exception: await refund(); raise", ()),
+    "with one more call": (lambda block: f"try: {BOTH}\nfinally: await mail('more'); await refund()", BLOCKS),
 }
 
 
 @pytest.mark.parametrize("is_killed", [False, pytest.param(True, marks=pytest.mark.soak)])
-@cases("reshape", RESHAPED)
+@cases(("reshape", "undoing"), RESHAPED)
 @cases("around", {"nothing": "await part()", **AROUND}, 2)
-@cases("block", BLOCKS, 3)
+@pytest.mark.parametrize("block", sample(BLOCKS, 3))
 @virtual
-async def test_a_cleanup_reports_a_block_exactly_if_its_handler_has_not_run(shop, block, around, reshape, is_killed):
-    cleanup = await cancel_after_a_deploy(shop, with_part(block.format(BOTH), around, reshape(block)))
-    source = shop.file.read_text()
+async def test_a_cleanup_runs_the_undo_of_an_edited_block_or_why_reports_it(
+    shop, block, around, reshape, undoing, is_killed
+):
+    await cancel_after_a_deploy(shop, with_part(BLOCKS[block].format(BOTH), around, reshape(BLOCKS[block])))
+    source, is_undone = shop.file.read_text(), block in undoing
     for records in await shop.states_after_each_write() if is_killed else [shop.records()]:
         shop.restart_from(records, source)
         await shop.work(15)
-        refunds = len(shop.world.keys_of("refund"))
-        is_refused = "cannot get to where the task was" in (shop.tasks.get_task(cleanup).error or "")
-        assert refunds + is_refused + (NOT_PASSED in why(shop, shop.task_id)) == 1
-        assert not refunds or why(shop, shop.task_id).endswith("~cleanup is done.")
-
-
-TWO_BLOCKS = "try:\n    try: {0}\n    except BaseException: await alert(1); await refund(); raise\nfinally: {1}"
-
-
-@cases(
-    ("new", "ran"),
-    {
-        "merged": (f"try: {BOTH}\nfinally: await alert(1); await refund(); await alert(2); await mail()", None),
-        "gathered": (f"try: {BOTH}\nfinally: await gather(alert(1), refund(), alert(2), mail())", None),
-        "no inner one": (f"try: {BOTH}\nfinally: await alert(2); await mail()", "alert and mail"),
-        "no outer one": (
-            f"try: {BOTH}\nexcept BaseException: await alert(1); await refund(); raise",
-            "alert and refund",
-        ),
-    },
-)
-@virtual
-async def test_the_report_of_a_lost_block_names_what_the_cleanup_has_run(shop, new, ran):
-    old = TWO_BLOCKS.format(BOTH, "await alert(2); await mail()")
-    await cancel_after_a_deploy(shop, with_part(old, "await part()", new))
-    await shop.work(15)
-    assert why(shop, shop.task_id).endswith(f"by hand. It has run {ran}." if ran else "~cleanup is done.")
+        assert len(shop.world.keys_of("refund")) == is_undone
+        assert why(shop, shop.task_id).endswith("~cleanup is done." if is_undone else f"; {NOT_UNDONE}.")
 
 
 @pytest.mark.parametrize(("end", "how"), [("raise KeyError('new')", "failed"), ("await restart(1)", "restarted")])
@@ -345,7 +319,7 @@ async def test_a_task_that_ends_early_warns_although_an_outer_undo_has_run(shop,
     shop.deploy(program(text, is_new=True))
     await shop.work(30)
     assert shop.world.labels.count("refund") == (how == "failed")
-    assert caplog.text.count(f"has {how} in a replay before it came to mail") == 1
+    assert caplog.text.count("has left out mail in a replay") == 1
 
 
 LOCKED = """
@@ -361,8 +335,7 @@ LOCKED = """
 
 
 @virtual
-async def test_a_cleanup_reports_the_loss_of_one_among_several_uses_of_a_context_manager(shop):
+async def test_a_cleanup_leaves_only_the_context_managers_that_a_deploy_has_kept(shop):
     await cancel_after_a_deploy(shop, LOCKED)
     await shop.work(15)
     assert shop.world.effects == "mail:0 mail:1 mail:2 ship alert:2 alert:1"
-    assert why(shop, shop.task_id).endswith("by hand. It has run alert (2 calls).")

@@ -9,6 +9,7 @@ from converge.core.errors import StoreUnavailable
 from converge.extensions.storage.memory import MemoryStore
 from tests.core.features.durable import durable_programs
 from tests.core.features.durable.durable_programs import cases, program, virtual
+from tests.core.features.durable.test_durable_cancels import NOT_UNDONE, why
 
 shop = durable_programs.shop
 
@@ -442,3 +443,70 @@ async def test_other_handlers_keep_their_results_in_a_retry(shop, handler, effec
         shop.retry()
     await shop.finish()
     assert shop.world.effects == effects
+
+
+# -- an undo that has not run
+
+WAITS_IN_TRY = "await pay()\ntry: await receive('never')\nexcept TaskFailed: await refund()\n"
+
+
+@cases(
+    ("handler", "effects", "ending"),
+    {
+        "another cleanup": ("finally: await alert()", "pay alert", f"~cleanup is done; {NOT_UNDONE}."),
+        "the undo": ("finally: await refund()", "pay refund", "~cleanup is done."),
+    },
+)
+@virtual
+async def test_an_undo_is_reported_once_the_cleanup_has_ended_without_it(shop, caplog, handler, effects, ending):
+    shop.start(WAITS_IN_TRY + handler)
+    await shop.work()
+    shop.handle.cancel()
+    assert NOT_UNDONE not in why(shop, shop.task_id)
+    await shop.work(15)
+    assert shop.world.effects == effects
+    assert why(shop, shop.task_id).endswith(ending)
+    assert caplog.messages.count(f"task {shop.task_id} has ended, and {NOT_UNDONE}") == ("refund" not in effects)
+
+
+@virtual
+async def test_why_reports_the_undo_of_a_cancelled_task_that_has_no_cleanup(shop):
+    shop.start(WAITS_IN_TRY)
+    await shop.work()
+    shop.handle.cancel()
+    await shop.work(15)
+    assert (shop.world.effects, len(shop.tasks.list_tasks())) == ("pay", 1)
+    assert why(shop, shop.task_id).endswith(f"; {NOT_UNDONE}.")
+
+
+@cases(
+    ("failing", "caught", "effects", "is_reported"),
+    {
+        "the undo is not reached": ("ship", "KeyError", "pay ship", True),
+        "the undo has run": ("ship", "TaskFailed", "pay ship refund", False),
+        "the undone step has failed": ("pay", "KeyError", "pay", False),
+    },
+)
+@virtual
+async def test_a_final_failure_reports_an_undo_that_is_owed(shop, caplog, failing, caught, effects, is_reported):
+    shop.world.failures[failing] = 1
+    shop.start(SAGA.replace("TaskFailed", caught))
+    await shop.fail(failing)
+    assert shop.world.effects == effects
+    assert (NOT_UNDONE in why(shop, shop.task_id)) == is_reported
+    assert caplog.messages.count(f"task {shop.task_id} has ended, and {NOT_UNDONE}") == is_reported
+
+
+@virtual
+async def test_an_undo_is_reported_only_when_no_retry_is_left(shop, caplog):
+    shop.world.failures["ship"] = 2
+    shop.start(SAGA.replace("TaskFailed", "KeyError"), "retries=1, backoff=100")
+    await shop.work()
+    assert (shop.state, shop.world.effects) == ("pending", "pay ship")
+    assert NOT_UNDONE not in caplog.text + why(shop, shop.task_id)
+    await shop.fail("ship")
+    assert (shop.world.effects, caplog.text.count(NOT_UNDONE)) == ("pay ship ship", 1)
+    assert NOT_UNDONE in why(shop, shop.task_id)
+    shop.retry()
+    await shop.finish()
+    assert not [task.id for task in shop.tasks.list_tasks() if NOT_UNDONE in why(shop, task.id)]
