@@ -1,4 +1,4 @@
-"""What durable tasks cost under `converge run` on PostgreSQL, with every commit flushed to the disk.
+"""What workflows cost under `converge run` on PostgreSQL, with every commit flushed to the disk.
 
     python benchmarks/durable.py [--only step,resume] [--rounds 3] [--small]
 
@@ -6,6 +6,7 @@ step       1,000 steps in a row that take 200 bytes and do nothing, timed inside
 resume     from the claim of a task with 10,000 or 1,000 recorded steps to its last line; no step may run again
 restarted  from the claim of a parked task to its next step, after 1,000 restarts or none; 25 times in each round
 sleeping   memory (RSS) of the worker that put 100,000 tasks to sleep, and of one that starts afterwards
+check      `converge check` on 10,000 open workflows of ten steps, as a whole command; its peak memory beside 1,000
 
 Times are medians, after one round that is not counted. The last line is JSON. Exit code 1 when a bar is missed.
 """
@@ -14,7 +15,9 @@ from __future__ import annotations
 
 import argparse
 import os
+import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -82,12 +85,45 @@ def sleeping(ours: Entrant, size: int, _rounds: int) -> Iterator[Figure]:
         yield Figure(f"MB of {which} worker, {size:,} sleeping / none", full, empty, full / empty, 1.2, at_most=True)
 
 
+def check(ours: Entrant, size: int, _rounds: int) -> Iterator[Figure]:
+    def add_workflows(count: int, total: int) -> None:
+        start(ours)
+        before = ours.calls
+        ours.call("submit_waiting", count)
+        ours.wait(before + 10 * count, timeout=1800)
+        if (asleep := ours.call("asleep")) != total:
+            raise RuntimeError(f"{asleep} of {total} workflows wait")
+        ours.stop()
+
+    def cost(program: str, misfits: int, total: int) -> tuple[float, float]:
+        """Return the seconds and the peak MB of the command."""
+        command, began = [Path(sys.executable).with_name("converge"), "check", program], time.perf_counter()
+        with subprocess.Popen(command, env=ours.env, cwd=ours.folder, stdout=subprocess.PIPE, text=True) as process:
+            last_line = [*(process.stdout or ())][-1]
+            usage = os.wait4(process.pid, 0)[2]
+        if not last_line.startswith(f"{misfits:,} of {total:,} open workflows"):
+            raise RuntimeError(last_line)
+        return time.perf_counter() - began, usage.ru_maxrss / 1024
+
+    source = (ours.folder / "with_converge_steps.py").read_text()
+    (ours.folder / "renamed.py").write_text(source.replace('receive("go"', 'receive("proceed"'))
+    add_workflows(few := size // 10, few)
+    _, small_peak = cost("with_converge_steps.py", 0, few)
+    add_workflows(size - few, size)
+    seconds, peak = cost("with_converge_steps.py", 0, size)
+    yield Figure(f"s to check {size:,} workflows that fit", seconds, 1, seconds, 10, at_most=True)
+    seconds, _ = cost("renamed.py", size, size)
+    yield Figure(f"s to check {size:,} whose last call differs", seconds, 1, seconds, 10, at_most=True)
+    yield Figure(f"MB to check {size:,} / {few:,}", peak, small_peak, peak / small_peak, 1.2, at_most=True)
+
+
 def main() -> int:
     parts = {
         "step": (step, 1000, 200),
         "resume": (resume, 10_000, 1000),
         "restarted": (restarted, 1000, 100),
         "sleeping": (sleeping, 100_000, 2000),
+        "check": (check, 10_000, 500),
     }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--only", default=",".join(parts))

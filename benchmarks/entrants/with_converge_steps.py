@@ -1,4 +1,4 @@
-"""Durable tasks with all defaults, for durable.py."""
+"""Workflows with all defaults, for durable.py."""
 
 import statistics
 import time
@@ -19,7 +19,7 @@ async def step(number: int, text: str) -> int:
     return number
 
 
-@app.task(durable=True)
+@app.workflow
 async def chain(n: int, waits: bool) -> dict[str, float]:
     with Timed() as timed:
         for number in range(n):
@@ -34,7 +34,7 @@ async def tell_time() -> None:
     await emit(time.time())
 
 
-@app.task(durable=True)
+@app.workflow
 async def subscription(restarts: int, resumes: int) -> None:
     if restarts:
         await step(restarts, PAYLOAD)
@@ -45,7 +45,7 @@ async def subscription(restarts: int, resumes: int) -> None:
         await tell_time()
 
 
-@app.task(durable=True)
+@app.workflow
 async def sleeper(text: str) -> None:
     mark(text)
     await sleep("a day", timedelta(days=1))
@@ -88,6 +88,10 @@ def resume_restarted(restarts: int, resumes: int) -> float:
 
 def submit_sleepers(n: int) -> None:
     sleeper.submit_many([PAYLOAD] * n)
+
+
+def submit_waiting(n: int) -> None:
+    chain.submit_many([10] * n, waits=True)
 
 
 def asleep() -> int:

@@ -45,12 +45,12 @@ def gather_of(task: asyncio.Task[Any]) -> Gather | None:
     """Return the `gather` that alone waits for a branch, if that branch does nothing but await a subtask."""
     name = getattr(task.get_coro(), "__qualname__", "")
     callbacks = [callback for callback, _ in getattr(task, "_callbacks", None) or ()]
-    if not name.endswith(("Subtask._wait", "_wrap_awaitable")) or len(callbacks) != 2:  # the first is ours
+    gathers = [each for each in callbacks if getattr(each, "__qualname__", "") == "gather.<locals>._done_callback"]
+    has_other_waiter = len(callbacks) > 2  # one callback is that of the replay
+    if not name.endswith(("Subtask._wait", "_wrap_awaitable")) or has_other_waiter or not gathers:
         return None
-    if getattr(callbacks[1], "__qualname__", "") != "gather.<locals>._done_callback":
-        return None
-    cells = dict(zip(callbacks[1].__code__.co_freevars, callbacks[1].__closure__, strict=True))
-    return Gather(callbacks[1], not cells["return_exceptions"].cell_contents)
+    cells = dict(zip(gathers[0].__code__.co_freevars, gathers[0].__closure__, strict=True))
+    return Gather(gathers[0], not cells["return_exceptions"].cell_contents)
 
 
 def error_of(task: asyncio.Task[Any]) -> BaseException | None:

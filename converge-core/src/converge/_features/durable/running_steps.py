@@ -10,7 +10,6 @@ import asyncio
 import logging
 import math
 import time
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from attrs import define
@@ -35,7 +34,6 @@ if TYPE_CHECKING:
 
 _RUNNING = MARK + "running"
 _POLL_SEC = 0.05
-_POLLS_BEFORE_PARKING = 20  # a worker that is alive notices a cancel by then
 _log = logging.getLogger("converge.app._durable.running")
 
 
@@ -125,13 +123,9 @@ class RunningSteps:
 
 async def open_for_cleanup(writer: JournalWriter, ended: TaskRecord | None) -> None:
     """Open the journal of the task that has `ended`, or raise `Parked` while one of its steps may still run."""
-    busy_until = partial(_busy_until, ended, writer.log)
-    for _ in range(_POLLS_BEFORE_PARKING):
-        if await writer.open(unless=lambda: busy_until() > time.time()):
-            return
-        await asyncio.sleep(_POLL_SEC)
-    names = " and ".join(dict.fromkeys(_open_steps(writer.log))) or "a step"
-    raise Parked(max(0.0, busy_until() - time.time()), f"the end of {names}, which may still run")
+    if not await writer.open(unless=lambda: _busy_until(ended, writer.log) > time.time()):
+        names = " and ".join(dict.fromkeys(_open_steps(writer.log))) or "a step"
+        raise Parked(max(0.0, _busy_until(ended, writer.log) - time.time()), f"the end of {names}, which may still run")
 
 
 def lease_end(ended: TaskRecord) -> float:

@@ -165,13 +165,14 @@ def project_of(function: Callable[..., object], *, with_imports: bool = False) -
     else:
         names = [*islice(_modules_in(str(file.parent)), _MAX_FILES)]
     files = []
-    names += _own_imports() if with_imports else []
-    for name in sorted({*names, code.co_filename}):
+    imported = {*_own_imports(), code.co_filename} if with_imports else set()
+    for name in sorted({*names, *imported, code.co_filename}):
         with suppress(OSError):
             files.append((name, (stat := Path(name).stat()).st_mtime_ns, stat.st_size))
     installed = sorted(each.name for each in Path(sysconfig.get_path("purelib")).glob("*.dist-info"))
-    build = host_and_build()[1] if with_imports else None
-    return _project(tuple(files), (*installed, *([build] if build else [])))
+    if with_imports:  # the names count too, as an old and a new program may stand side by side
+        installed += [*sorted(Path(name).name for name in imported), host_and_build()[1] or ""]
+    return _project(tuple(files), tuple(installed))
 
 
 _project = lru_cache(4)(Project)  # the workers of a process share one

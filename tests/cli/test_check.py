@@ -1,0 +1,157 @@
+"""`converge check` names the workflows that would not fit, and the other commands show those that wait."""
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import psycopg
+import pytest
+from local_postgres import LocalPostgres
+
+from converge.extensions.storage.sqlite import SQLiteStore
+from tests.docs.reader import eventually
+
+JOBS = """
+from converge.app import App, Member, Worker, current_journal, emit, receive
+
+app = App()
+board, news = app.pool("board", governance="democratic"), app.topic("news", str)
+
+class Voter(Member):
+    def vote(self, question, options):
+        return options[0]
+
+board.add(app.add("ann", Voter))
+
+@app.agent
+async def advise(trip: str) -> str:
+    return "go"
+
+@app.task
+async def print_map(trip: str) -> str:
+    return trip * 10_000
+
+@app.step
+async def book_hotel(trip: str) -> None:
+    with open("effects", "a") as file:
+        print(trip, file=file)
+
+@app.workflow
+async def book(trip: str) -> None:
+    print("a line of the workflow")
+    await emit("begun")
+    await board.vote(trip, ["yes", "no"])
+    await advise.ask(trip)
+    await news.publish(trip)
+    await print_map.submit(trip)
+    if trip == "rome":
+        await book_hotel(trip)
+    await receive("confirm")
+
+class Cart(Worker):
+    durable = "strict"
+
+    async def work(self, task):
+        await current_journal().save_session([await current_journal().load_session()])
+        await receive("confirm")
+
+app.add("cart", Cart)
+"""
+
+
+class Project:
+    def __init__(self, folder, store):
+        self.folder, self.env = folder, os.environ | {"CONVERGE_STORE": store}
+        (folder / "jobs.py").write_text(JOBS)
+        (folder / "renamed.py").write_text(JOBS.replace("book_hotel", "reserve_hotel"))
+
+    def __call__(self, *arguments):
+        command = [Path(sys.executable).with_name("converge"), *arguments]
+        return subprocess.run(command, cwd=self.folder, env=self.env, capture_output=True, text=True, check=False)
+
+    @contextmanager
+    def running(self, program):
+        command = [Path(sys.executable).with_name("converge"), "run", program]
+        with subprocess.Popen(command, cwd=self.folder, env=self.env, stdout=subprocess.DEVNULL) as worker:
+            try:
+                yield
+            finally:
+                worker.terminate()
+
+    def leave_three_waiting(self):
+        submit = """
+import time, jobs
+tasks = [jobs.book.options(key=trip).submit(trip) for trip in ("rome", "oslo")]
+tasks.append(jobs.app.agents["cart"].options(session="ann").submit("tea"))
+while not all("confirm" in (jobs.app.tasks.history(task.id)[-1].reason or "") for task in tasks):
+    time.sleep(0.05)
+print(tasks[0].id)
+"""
+        with self.running("jobs.py"):
+            found = subprocess.check_output([sys.executable, "-c", submit], cwd=self.folder, env=self.env, timeout=60)
+        return found.decode().strip()
+
+
+@pytest.fixture(scope="module")
+def waiting(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("check")
+    project = Project(folder, f"sqlite:{folder}/jobs.db")
+    project.rome = project.leave_three_waiting()
+    return project
+
+
+def versions(project):
+    with SQLiteStore(project.folder / "jobs.db") as store:
+        return store.versions_of(store.list(""))
+
+
+def test_it_names_the_misfits_runs_no_step_and_writes_nothing(waiting):
+    before = versions(waiting)
+    same, renamed = waiting("check", "jobs.py"), waiting("check", "renamed.py", "--json", "--progress")
+    assert (same.returncode, same.stdout) == (0, "0 of 3 open workflows do not fit this code\n")
+    misfit = "this code calls reserve_hotel where the task had called book_hotel"
+    task = {"id": waiting.rome, "name": "book", "title": "book(trip='rome')", "misfit": misfit}
+    assert (renamed.returncode, json.loads(renamed.stdout)) == (1, {"checked": 3, "misfits": [task]})
+    assert "3/3" in renamed.stderr
+    assert (versions(waiting), (waiting.folder / "effects").read_text()) == (before, "rome\n")
+
+
+def test_a_workflow_without_its_function_does_not_fit_unless_only_others_are_checked(waiting):
+    (waiting.folder / "without.py").write_text(JOBS.replace("def book(", "def plan("))
+    assert waiting("check", "without.py").stdout.count("this program has no workflow book") == 2
+    assert waiting("check", "without.py", "--only", "cart").returncode == 0
+    wrong = waiting("check", "jobs.py", "--only", "boook")
+    assert (wrong.returncode, "Did you mean 'book'?" in wrong.stderr) == (2, True)
+
+
+def test_a_store_that_is_missing_or_in_memory_does_not_pass(waiting):
+    for store, problem in ("memory", "is in memory"), ("sqlite:typo.db", "typo.db"):
+        done = waiting("check", "jobs.py", "--store", store)
+        assert (done.returncode != 0, problem in done.stderr, done.stdout) == (True, True, "")
+
+
+def test_why_top_and_doctor_show_a_misfit_and_retry_accepts_it(tmp_path):
+    project = Project(tmp_path, f"sqlite:{tmp_path}/jobs.db")
+    rome = project.leave_three_waiting()
+    project("event", rome, "confirm")
+    with project.running("renamed.py"):
+        assert eventually(lambda: "Waits for code that fits it" in project("why", rome).stdout)
+        for command in ("top", "--once"), ("doctor",):
+            shown = " ".join(project(*command).stdout.split())
+            assert "calls reserve_hotel where the task had called book_hotel" in shown
+        assert project("retry", "--changed", rome, "--wait", "30").returncode == 0
+    assert (tmp_path / "effects").read_text() == "rome\nrome\n"
+
+
+def test_a_read_only_role_of_postgresql_is_enough(tmp_path):
+    with LocalPostgres() as server:
+        project = Project(tmp_path, server.url)
+        project.leave_three_waiting()
+        with psycopg.connect(server.url, autocommit=True) as admin:
+            admin.execute("CREATE ROLE reader LOGIN PASSWORD 'reader' IN ROLE pg_read_all_data")
+        url = "postgresql://reader:reader@" + server.url.rpartition("@")[2]
+        done = project("check", "renamed.py", "--store", url)
+    assert done.stdout.endswith("1 of 3 open workflows does not fit this code\n"), done.stderr

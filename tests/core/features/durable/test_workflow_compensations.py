@@ -1,0 +1,371 @@
+"""Each call that a workflow has begun is compensated, newest first, and only after it has ended."""
+
+import asyncio
+import threading
+
+import pytest
+
+from converge.app import App, TaskFailed
+from converge.coordination.approvals import Approvals
+from converge.coordination.errors import InvalidTransition
+from tests.core.features.durable import workflow_shop
+from tests.core.features.durable.durable_programs import program, virtual
+from tests.core.features.durable.workflow_shop import booking
+
+shop = workflow_shop.shop
+TWO = booking("await book('a')\nawait book('b')")
+SUBTASK = "@app.task(compensate=back)\nasync def send(what: str = 's') -> int: return await world.do('send', what)"
+
+
+@pytest.mark.parametrize("ending", ["cancel", "deadline", "failure"])
+@virtual
+async def test_each_ending_but_a_result_compensates_newest_first(shop, ending):
+    shop.start(TWO + "\nawait receive('x', timeout=50)", deadline=20 if ending == "deadline" else None)
+    await shop.work()
+    if ending == "cancel":
+        shop.cancel()
+    await shop.work(100)
+    assert shop.world.effects == "book:a book:b back:b=2 back:a=1"
+    assert "~cleanup is done" in shop.why()
+    assert [*map(list, shop.steps())][:2] == [["book", "undone"], ["book", "undone"]]
+
+
+@virtual
+async def test_a_workflow_that_completes_is_not_compensated(shop):
+    shop.start(TWO)
+    await shop.finish()
+    await shop.work()
+    assert shop.world.effects == "book:a book:b"
+    assert shop.tasks.get_task(shop.task_id + "~cleanup") is None
+
+
+@virtual
+async def test_a_step_that_a_crash_has_cut_short_is_compensated_with_none(shop):
+    shop.world.seconds["book:b"] = 100
+    shop.start(TWO)
+    await shop.crash()
+    shop.cancel()
+    await shop.work()
+    assert shop.world.effects == "book:a book:b back:b=None back:a=1"
+
+
+@virtual
+async def test_only_the_last_failure_compensates_and_a_retry_redoes_exactly_that(shop):
+    shop.world.failures["ship"] = 2
+    shop.start(booking("await book('a')\nawait pay()\nreturn await ship()"), "retries=1")
+    await shop.work(10)
+    assert shop.world.effects == "book:a pay ship ship back:a=1"
+    assert shop.steps() == [("book", "undone"), ("pay", "done"), ("ship", "failed"), ("back", "done")]
+    shop.retry()
+    await shop.finish()
+    assert shop.world.effects == "book:a pay ship ship back:a=1 book:a ship"
+    assert (len(shop.world.keys_of("book:a")), len(shop.world.keys_of("ship"))) == (2, 1)
+
+
+@virtual
+async def test_a_retry_after_a_deploy_still_has_to_fit_the_steps_that_stay(shop):
+    text = booking("await book('a')\nif FIRST: await pay()\nelse: await mail()\nawait receive('x')")
+    shop.start(text.replace("FIRST", "True"))
+    await shop.work()
+    shop.cancel()
+    await shop.work()
+    shop.edit(text.replace("FIRST", "False"))
+    shop.retry()
+    await shop.work()
+    assert "calls mail where the task had called pay" in shop.why()
+    shop.edit(text.replace("FIRST", "not changed('mail')"))
+    await shop.work()
+    assert shop.world.effects == "book:a pay back:a=1 book:a"
+
+
+@virtual
+async def test_a_failed_compensation_holds_up_no_other_and_is_retried_alone(shop):
+    shop.world.failures["back:b=2"] = 1
+    shop.start(TWO)
+    await shop.work()
+    shop.cancel()
+    await shop.work()
+    assert "Failed: back failed: ConnectionRefusedError" in shop.why("~cleanup")
+    with pytest.raises(InvalidTransition, match="~cleanup first"):
+        shop.retry()
+    shop.tasks.requeue(shop.task_id + "~cleanup")
+    await shop.work()
+    assert shop.world.effects == "book:a book:b back:b=2 back:a=1 back:b=2"
+    assert len(shop.world.keys_of("back:b=2")) == 1
+
+
+@virtual
+async def test_no_crash_of_a_cleanup_loses_a_compensation_or_changes_its_key(shop):
+    shop.start(TWO)
+    await shop.work()
+    shop.cancel()
+    for records in await shop.states_after_each_write():
+        shop.restart_from(records, shop.file.read_text())
+        await shop.work(60)
+        assert "~cleanup is done" in shop.why()
+    assert {*shop.world.labels} == {"book:a", "book:b", "back:a=1", "back:b=2"}
+    assert len({*shop.world.keys}) == 4
+
+
+@virtual
+async def test_a_compensation_may_need_approval(shop):
+    shop.start(TWO.replace("@app.step\n", "@app.step(approval=True)\n").replace("\nawait book('b')", ""))
+    await shop.work()
+    shop.cancel()
+    await shop.work()
+    assert "Waits for your approval of back(" in shop.why("~cleanup")
+    (request,) = Approvals(shop.store).waiting()
+    Approvals(shop.store).approve(request.id, by="ann")
+    await shop.work()
+    assert shop.world.effects == "book:a back:a=1"
+
+
+@virtual
+async def test_compensations_outlast_a_restart_and_then_only_a_fresh_retry_runs(shop):
+    shop.start(booking("await book(str(turn))\nif not turn: await restart(1)"))
+    await shop.work()
+    shop.cancel()
+    await shop.work()
+    assert shop.world.effects == "book:0 book:1 back:1=2 back:0=1"
+    shop.retry()
+    await shop.fail("only `converge retry --fresh`")
+
+
+@pytest.mark.parametrize("failures", [0, 1])
+@virtual
+async def test_a_finally_runs_first_and_its_failure_holds_up_no_compensation(shop, failures):
+    shop.world.failures["alert"] = failures
+    shop.start(booking("try:\n    await book('a')\n    await receive('x')\nfinally:\n    await alert()"))
+    await shop.work()
+    shop.cancel()
+    await shop.work(5)
+    assert shop.world.effects == "book:a alert back:a=1"
+    assert ("~cleanup failed" if failures else "~cleanup is done") in shop.why()
+
+
+@virtual
+async def test_a_misfit_is_compensated_without_its_function(shop):
+    shop.start(TWO)
+    await shop.work()
+    shop.edit(booking("await mail()"))
+    shop.cancel()
+    await shop.work()
+    assert shop.world.effects == "book:a book:b back:b=2 back:a=1"
+
+
+@pytest.mark.parametrize("way_out", ["rollback", "accept"])
+@virtual
+async def test_the_cleanup_of_a_misfit_with_a_finally_waits(shop, way_out):
+    text = booking("try:\n    await book('a')\n    pass\n    await receive('x')\nfinally:\n    await alert(); mail")
+    shop.start(text)
+    await shop.work()
+    shop.edit(text.replace("pass", "await mail()"))
+    shop.cancel()
+    await shop.work(5)
+    assert shop.world.effects == "book:a"
+    assert "calls mail where the task had called receive('x')" in shop.why("~cleanup")
+    if way_out == "rollback":
+        shop.edit(text)
+    else:
+        shop.tasks.requeue(shop.task_id + "~cleanup", changed=True)
+    await shop.work(5)
+    assert shop.world.effects == "book:a alert back:a=1"
+
+
+@virtual
+async def test_code_without_the_compensation_does_not_fit(shop):
+    shop.start(TWO)
+    await shop.work()
+    shop.edit(TWO.replace("def back", "def release").replace("=back", "=release"))
+    shop.cancel()
+    await shop.work()
+    assert "this code has no step back" in shop.why("~cleanup")
+
+
+@virtual
+async def test_a_waiting_task_moves_from_a_handler_to_a_compensation(shop):
+    old = booking("try:\n    await book('a')\n    await receive('x')\nexcept BaseException:\n    await back('a', 0)")
+    shop.deploy(program(old.replace("compensate=back", "")))
+    shop.task_id = shop.module.job.submit().id
+    await shop.work()
+    shop.edit(booking("await book('a')\nawait receive('x')"))
+    shop.cancel()
+    await shop.work(5)
+    assert shop.world.effects == "book:a back:a=1"
+
+
+@virtual
+async def test_a_subtask_is_compensated_and_redone_only_through_its_parent(shop):
+    shop.start(booking("await send.submit()\nawait book('a')", SUBTASK))
+    await shop.work(5)
+    shop.cancel()
+    await shop.work()
+    assert shop.world.effects == "send:s book:a back:a=2 back:s=1"
+    shop.retry()
+    await shop.finish()
+    assert len(shop.world.keys_of("send:s")) == 2
+
+
+@virtual
+async def test_a_subtask_that_was_running_is_compensated_after_its_lease(shop):
+    shop.world.seconds["send:s"] = 1000
+    shop.start(booking("await send.submit()", SUBTASK))
+    async with shop.module.app.workers():
+        await asyncio.sleep(5)
+        shop.cancel()
+        await asyncio.sleep(20)
+        assert shop.world.effects == "send:s"
+        await asyncio.sleep(10)
+    assert shop.world.effects == "send:s back:s=None"
+
+
+@virtual
+async def test_a_subtask_cleans_up_before_its_parent(shop):
+    inner = "@app.workflow(compensate=back)\nasync def inner(what: str) -> int:\n    await book('in')\n    await receive('x')"
+    shop.world.seconds["back:in=1"] = 10
+    shop.start(booking("await inner.submit('out')", inner))
+    await shop.work(5)
+    shop.cancel()
+    await shop.work(30)
+    assert shop.world.effects == "book:in back:in=1 back:out=None"
+    assert shop.world.times[2] - shop.world.times[1] >= 10
+
+
+@virtual
+async def test_a_step_that_ignores_the_cancel_keeps_its_lease_and_gives_its_result(shop):
+    slow = """
+@app.step(compensate=back)
+async def slow(what: str) -> int:
+    request = asyncio.ensure_future(world.do("slow"))
+    while not request.done():
+        with contextlib.suppress(asyncio.CancelledError): await asyncio.shield(request)
+    return request.result()
+"""
+    shop.world.seconds["slow"] = 100
+    shop.start(booking("await slow('s')", slow))
+    async with shop.module.app.workers():
+        await asyncio.sleep(1)
+        shop.cancel()
+        await asyncio.sleep(90)
+        assert "Waits for the end of slow, which may still run" in shop.why("~cleanup")
+        await asyncio.sleep(11)
+    assert shop.world.effects == "slow back:s=1"
+
+
+@virtual
+async def test_the_cleanup_waits_for_the_lease_of_a_worker_that_has_died(shop):
+    shop.world.seconds["book:a"] = 1000
+    shop.start(TWO)
+    async with shop.module.app.workers():
+        await asyncio.sleep(1)
+        records = shop.records()
+    shop.store = type(shop.store)()
+    shop.store.put_many(records)
+    shop.deploy(shop.file.read_text())
+    shop.cancel()
+    await shop.work(20)
+    assert shop.world.effects == "book:a"
+    await shop.work(10)
+    assert shop.world.effects == "book:a back:a=None"
+
+
+@pytest.mark.parametrize("ending", ["cancel", "timeout of the step", "timeout of the task", "undo in the body"])
+def test_no_undo_overtakes_the_thread_of_its_step(ending):
+    app, seen, has_begun, may_end = App(), [], threading.Event(), threading.Event()
+
+    @app.step
+    async def refund(result: str | None = None) -> None:
+        seen.append(f"refund {result}")
+
+    is_in_body = ending == "undo in the body"
+    has_timeout = is_in_body or ending == "timeout of the step"
+
+    @app.step(compensate=None if is_in_body else refund, timeout=0.05 if has_timeout else None)
+    def charge() -> str:
+        has_begun.set()
+        may_end.wait(30)
+        seen.append("charged")
+        return "payment"
+
+    @app.step(undoes=charge if is_in_body else ())
+    async def undo() -> None:
+        await refund("payment")
+
+    @app.workflow(timeout=0.1 if ending == "timeout of the task" else None)
+    async def order() -> None:
+        try:
+            await charge()
+        except TaskFailed:
+            if is_in_body:
+                await undo()
+            raise
+
+    async def main():
+        handle = order.submit()
+        await asyncio.to_thread(has_begun.wait, 30)
+        if ending == "cancel":
+            handle.cancel()
+        await asyncio.sleep(0.4)
+        may_end.set()
+        async with asyncio.timeout(20):
+            while len(seen) < 2:
+                await asyncio.sleep(0.02)
+
+    app.run(main())
+    assert seen == ["charged", "refund payment"]
+
+
+def test_a_compensation_that_could_not_work_is_refused_when_it_is_declared():
+    app = App()
+
+    @app.step
+    async def release(trip: str, result: int | None) -> None: ...
+
+    @app.step(compensate=release)
+    async def book(trip: str) -> int: ...
+
+    @app.step
+    async def other() -> None: ...
+
+    @app.step(undoes=other)
+    async def undo() -> None: ...
+
+    @app.step
+    async def strict(result: int) -> None: ...
+
+    async def hold(journey: str) -> int: ...
+
+    for options, problem in [
+        ({"compensate": release}, "needs 'trip', but gets only these, by name: journey, result"),
+        ({"compensate": strict}, "must accept None as its result"),
+        ({"compensate": undo}, "undone twice"),
+        ({"undoes": book}, "undone twice"),
+        ({"compensate": book}, "has a compensation itself"),
+        ({"compensate": hold}, "takes a function with @app.step"),
+    ]:
+        with pytest.raises(TypeError, match=problem):
+            app.step(**options)(hold)
+
+
+@pytest.mark.parametrize(
+    ("body", "problem"),
+    [
+        ("await outer()", "call it from the body of an @app.workflow"),
+        ("await send.options(key='k').submit()", "cannot have a key"),
+        ("await foreign()", "no step of the app that runs this task"),
+    ],
+)
+@virtual
+async def test_a_call_that_could_not_be_compensated_is_refused_before_its_effect(shop, body, problem):
+    definitions = """
+@app.step
+async def outer(): await book('a')
+library = App(store)
+@library.step
+async def take_back(): ...
+@library.step(compensate=take_back)
+async def foreign(): await world.do('foreign')
+"""
+    shop.start(booking(body, SUBTASK + definitions))
+    await shop.fail(problem)
+    assert shop.world.effects == ""

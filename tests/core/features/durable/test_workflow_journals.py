@@ -1,0 +1,93 @@
+"""The journal of a workflow or of `durable=True` outlasts a failover, a slow batch and a forgotten task."""
+
+import asyncio
+
+import pytest
+
+from converge.core._store.task_layout import JOURNAL
+from tests.core.features.durable import workflow_shop
+from tests.core.features.durable.durable_programs import program, virtual
+from tests.core.features.durable.workflow_shop import workflow
+
+shop = workflow_shop.shop
+both = pytest.mark.parametrize("make", [workflow, program])
+
+
+def start(shop, make, text):
+    shop.deploy(make(text))
+    shop.task_id = shop.module.job.submit().id
+
+
+def page_keys(shop):
+    return sorted(shop.store.list(JOURNAL), key=lambda key: int(key.rpartition(":")[2]))
+
+
+@both
+@pytest.mark.parametrize("lost", [slice(0, 2), slice(5, 6), slice(15, 16), slice(3, 90)])
+@virtual
+async def test_the_steps_behind_lost_pages_are_repeated_under_their_keys(shop, make, lost):
+    shop.world.seconds = {f"pay:{number}": 0.001 for number in range(60)}
+    start(shop, make, "for number in range(60): await pay(number)\nawait receive('go')\nawait sleep('s', 9)\nreturn 1")
+    await shop.work(2)
+    assert len(page_keys(shop)) > 91
+    shop.store.delete_many(page_keys(shop)[lost])
+    assert await shop.finish() == 1
+    assert len({*shop.world.keys}) == 60
+
+
+@both
+@pytest.mark.parametrize(
+    "wait", ["await child.submit_many(range(8))", "await gather(*(child.submit(row) for row in range(8)))"]
+)
+@virtual
+async def test_a_slow_batch_costs_one_replay(shop, make, wait):
+    shop.world.seconds = {f"child:{row}": 60 * (row + 1) for row in range(8)}
+    start(shop, make, f"await world.do('start', has_key=False)\nreturn len({wait})")
+    assert await shop.finish() == 8
+    assert shop.world.labels.count("start") == 2
+
+
+@virtual
+async def test_the_first_failure_in_a_gather_wakes_its_parent(shop):
+    shop.world.seconds, shop.world.failures["child:0"] = {"child:0": 60, "child:1": 900}, 1
+    shop.start("await gather(child.submit(0), child.submit(1))")
+    await shop.work(70)
+    assert shop.state == "failed"
+
+
+@both
+@pytest.mark.parametrize("seconds", [3, 20])
+@virtual
+async def test_nothing_is_stored_for_a_forgotten_task(shop, make, seconds):
+    text = f"""
+        @app.step
+        async def look_up() -> str:
+            with contextlib.suppress(asyncio.CancelledError): await asyncio.sleep(1000)
+            request = asyncio.ensure_future(asyncio.sleep({seconds}))
+            while not request.done():
+                with contextlib.suppress(asyncio.CancelledError): await asyncio.shield(request)
+            with contextlib.suppress(Exception): await emit("private")
+            return "private"
+        ---
+        await look_up()
+        """
+    start(shop, make, text)
+    async with shop.module.app.workers():
+        await asyncio.sleep(1)
+        shop.cancel()
+        await asyncio.sleep(2)
+        assert shop.tasks.forget_work([shop.task_id]) == (1, {})
+        await asyncio.sleep(60)
+    assert [key for key, value in shop.records().items() if "private" in repr(value) or JOURNAL in key] == []
+
+
+@both
+@virtual
+async def test_the_step_that_failed_is_shown_as_failed_until_a_retry_has_run_it(shop, make):
+    shop.world.failures["ship"] = 1
+    start(shop, make, "await pay()\nawait ship()")
+    await shop.fail("ship failed")
+    assert shop.steps() == [("pay", "done"), ("ship", "failed")]
+    shop.retry()
+    await shop.work()
+    assert shop.steps()[:2] == [("pay", "done"), ("ship", "done")]
