@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from converge.core.store import Store
 
 _AT_ONCE = 50  # their journals are read together, and their bodies run side by side
+_FIRST_PAGES = 32  # a step takes one or two
 _OPEN = Selector(statuses=["running", "waiting"])
 
 
@@ -92,7 +93,7 @@ class _Checker:
         found = [(task, self._worker_for(task._record)) for task in tasks]
         found = [(task, worker) for task, worker in found if worker or (not self._only and _is_workflow(task._record))]
         logs = [JournalLog(self._store, journal_id(task.id, task._record.constraints)) for task, _ in found]
-        read_together(logs)
+        read_together(logs, _FIRST_PAGES)
         return await asyncio.gather(*(self._verdict(*pair, log) for pair, log in zip(found, logs, strict=True)))
 
     def _worker_for(self, task: TaskRecord) -> Worker | None:

@@ -9,22 +9,27 @@ import asyncio
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from converge._features.durable.compensations import owed
+from converge._features.durable.facts import SEEN
 from converge._features.durable.misfit import Misfit
 from converge._features.durable.recording import Recording
 from converge._features.durable.run import Run, restart_in
+from converge._features.durable.undos import is_done
 from converge._features.durable.writer import JournalWriter
+from converge.core.plain import copied
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Awaitable, Callable, Coroutine
 
     from converge._features.durable.branches import Branch
     from converge._features.durable.facts import Fact
     from converge._features.durable.identity import Call, Request
     from converge._features.durable.source import Project, Site
-    from converge.coordination._journal import JournalLog
+    from converge.coordination._journal import Entry, JournalLog
+    from converge.core.plain import Plain
     from converge.core.task import Task
     from converge.runtime._work.job import Attempt
 
+_MAX_AT_ONCE = 100  # calls; a longer replay leaves room for other tasks
 _T = TypeVar("_T")
 
 
@@ -73,6 +78,19 @@ class _DryReplay(Recording):
                 self.fail(Misfit.of_call(missed.entry, self.failures.begun(call)))
         return call
 
+    async def result(
+        self,
+        call: Call,
+        perform: Callable[[], Awaitable[Entry]],
+        error_of: Callable[[Entry], Exception],
+        fetch: Callable[[Entry], Awaitable[None]] | None = None,
+    ) -> Plain:
+        """Return a result whose turn it is at once, which saves a third of a check (benchmarks/durable.py)."""
+        entry, is_alone = self.entries.get(call.slot, {}), not self.may_race and len(self.entries) <= _MAX_AT_ONCE
+        if is_alone and entry.get(SEEN) and "result" in entry and is_done(entry) and self.order.try_turn(call.slot):
+            return copied(entry["result"])
+        return await super().result(call, perform, error_of, fetch)
+
     async def admit(self, call: Call) -> None:
         """Never return: the dry run ends with the recorded facts, which is when the gate would open."""
         if (missed := self._overtaken.get(call.slot)) is not None:
@@ -94,12 +112,16 @@ class _DryReplay(Recording):
 class _DryRun(Run):
     replay_class = _DryReplay
 
+    def _end_as_fitting(self) -> None:
+        self._replay.fail(_Fits())
+        self._replay.main.cancel()  # else its end would count as an error, whose traceback forms a cycle
+
     async def misfit(self, work: Callable[[Task], object]) -> Misfit | None:
         replay = self._new_replay()
         if replay.facts.head is None:
             replay.close()
             return None
-        replay.facts.on_end = lambda: replay.fail(_Fits())
+        replay.facts.on_end = self._end_as_fitting
         self._start(work)
         try:
             while replay.error is None and not replay.main.done():
