@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from converge.app import App, TaskFailed
+from converge.app import App, GiveUp, TaskFailed, current_call
 from converge.coordination.approvals import Approvals
 from converge.coordination.errors import InvalidTransition
 from tests.core.features.durable import workflow_shop
@@ -369,3 +369,33 @@ async def foreign(): await world.do('foreign')
     shop.start(booking(body, SUBTASK + definitions))
     await shop.fail(problem)
     assert shop.world.effects == ""
+
+
+def test_the_sandbox_can_crash_a_workflow_and_its_cleanup_at_each_step(converge_sandbox):
+    app, keys = App(), {}
+
+    @app.step
+    async def release(what: str) -> None:
+        keys.setdefault(current_call().once_key, f"release {what}")
+
+    @app.step(compensate=release)
+    async def hold(what: str) -> None:
+        keys.setdefault(current_call().once_key, f"hold {what}")
+
+    @app.workflow
+    async def trip() -> None:
+        await hold("a")
+        await hold("b")
+        raise GiveUp("no seat")
+
+    async def main():
+        with pytest.raises(TaskFailed):
+            await trip.submit()
+        await asyncio.sleep(100)
+
+    def scenario():
+        keys.clear()
+        app.run(main())
+        assert [*keys.values()] == ["hold a", "hold b", "release b", "release a"]
+
+    converge_sandbox.crash_at_every_step(scenario)

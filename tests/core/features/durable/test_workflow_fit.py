@@ -165,6 +165,23 @@ async def test_code_that_did_not_fit_gets_the_task_once_an_old_worker_has_restar
 
 
 @virtual
+async def test_a_misfit_holds_no_slot_of_a_limit_and_needs_one_after_a_rollback(shop):
+    limit = "limits=[Limit(running=1)]"
+    await make_misfit(shop, RENAMED, limit)
+    misfit_id, shop.task_id = shop.task_id, shop.module.job.submit().id
+    await shop.finish()
+    assert shop.world.effects == "pay ship mail ship"
+    shop.world.seconds["pay"], shop.task_id = 50, misfit_id
+    shop.deploy(workflow_shop.workflow(RENAMED, options=limit))
+    shop.module.job.options(priority=1).submit()
+    async with shop.module.app.workers():
+        await asyncio.sleep(40)
+        assert "under the limits" in shop.why()
+        await asyncio.sleep(20)
+    assert shop.state == "completed"
+
+
+@virtual
 async def test_a_dry_run_emits_sends_and_cancels_nothing(shop):
     other = "  @app.workflow\n  async def other(): return await receive('x')\n  ---\n"
     effects = "+ await emit(1)\n+ await other.handle(world.id).send('x', 1)\n+ other.handle(world.id).cancel()\n"

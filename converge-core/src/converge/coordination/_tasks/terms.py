@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
 from converge.coordination._tasks.limits import LIMITS, Limits
-from converge.core._lineage import can_resume
+from converge.core._lineage import can_resume, for_any_code
 from converge.core._shapes import PARAMETERS
 from converge.core._store.task_layout import INDEX
 
@@ -79,6 +79,12 @@ class Terms:
     def is_of_other_kind(self, record: TaskRecord, agent_id: str) -> bool:
         """Return whether a worker of another kind than this agent has begun the task."""
         return record.journal_kind is not None and not can_resume(self.journal_kinds.get(agent_id), record.journal_kind)
+
+    def has_only_unfit_code(self, function: str, journal_kind: str | None) -> bool:
+        """Return whether workflows of this kind wait for other code than that of all its agents here."""
+        agents = (agent_id for agent_id, functions in self._functions.copy().items() if function in functions)
+        is_waiting = journal_kind != for_any_code(journal_kind)
+        return is_waiting and not any(can_resume(self.journal_kinds.get(each), journal_kind) for each in agents)
 
     def limits(self) -> dict[str, Limits]:
         """Return the limits, possibly none, of each capability that an agent here has."""
