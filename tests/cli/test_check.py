@@ -6,12 +6,15 @@ import subprocess
 import sys
 from contextlib import contextmanager
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import psycopg
 import pytest
 from local_postgres import LocalPostgres
 
 from converge.extensions.storage.sqlite import SQLiteStore
+from tests.dashboard.scene import serving
+from tests.dashboard.test_server import ask
 from tests.docs.reader import eventually
 
 JOBS = """
@@ -133,7 +136,7 @@ def test_a_store_that_is_missing_or_in_memory_does_not_pass(waiting):
         assert (done.returncode != 0, problem in done.stderr, done.stdout) == (True, True, "")
 
 
-def test_why_top_and_doctor_show_a_misfit_and_retry_accepts_it(tmp_path):
+def test_why_top_doctor_and_the_dashboard_show_a_misfit_and_retry_accepts_it(tmp_path):
     project = Project(tmp_path, f"sqlite:{tmp_path}/jobs.db")
     rome = project.leave_three_waiting()
     project("event", rome, "confirm")
@@ -142,6 +145,8 @@ def test_why_top_and_doctor_show_a_misfit_and_retry_accepts_it(tmp_path):
         for command in ("top", "--once"), ("doctor",):
             shown = " ".join(project(*command).stdout.split())
             assert "calls reserve_hotel where the task had called book_hotel" in shown
+        with SQLiteStore(tmp_path / "jobs.db") as store, serving(store) as url:
+            assert "calls reserve_hotel where the task had called" in ask(urlsplit(url).netloc, "/events/now")[1]
         assert project("retry", "--changed", rome, "--wait", "30").returncode == 0
     assert (tmp_path / "effects").read_text() == "rome\nrome\n"
 

@@ -8,6 +8,7 @@ from textwrap import indent
 import pytest
 
 from converge.app import App
+from converge.coordination.approvals import Approvals
 from converge.core._lineage import can_resume
 from converge.inspection import Selector
 from converge.ops import Operator
@@ -106,6 +107,20 @@ async def test_a_harmless_edit_fits(shop, text, effects):
     shop.edit(text)
     await shop.finish()
     assert shop.world.effects == effects
+
+
+@pytest.mark.parametrize(("old", "new"), [(True, False), (False, True)])
+@virtual
+async def test_an_approval_may_be_dropped_or_added(shop, old, new):
+    text = "@app.step(approval={})\nasync def bill(): await world.do('bill')\n---\nawait bill()"
+    shop.start(text.format(old))
+    await shop.work()
+    for request in Approvals(shop.store).waiting():
+        Approvals(shop.store).approve(request.id, by="ann")
+    await shop.work()
+    shop.edit(text.format(new))
+    await shop.finish()
+    assert shop.world.effects == "bill"
 
 
 async def make_misfit(shop, text=RENAMED, options=""):

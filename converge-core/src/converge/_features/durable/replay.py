@@ -237,10 +237,10 @@ class Replay:
     def record_undo(self, call: Call) -> None:
         """Record what takes back `call`, if anything does. Call this before its effect, and flush."""
         entry = self.entries[call.slot]
-        if call.compensation is not None and "compensation" not in entry:
-            name, arguments = call.compensation
+        if call.compensation is not None:
             self.writer.expect_compensation()
-            self.writer.note(call.slot, {"compensation": [name, arguments, self.once_key(call)]})
+            if "compensation" not in entry:
+                self.writer.note(call.slot, {"compensation": [*call.compensation, self.once_key(call)]})
         if call.undo is not None:
             self.writer.expect_undo()
             if "undo" not in entry:

@@ -97,6 +97,9 @@ class JournalWriter:
         """Read whether this attempt still holds its task."""
         return await self.on_store(self._holds_task)
 
+    def _is_only_writer(self) -> bool:
+        return self._holds_task() and not self.log.is_taken_over(self._task.id)
+
     def _holds_task(self) -> bool:
         found = self.tasks._tasks.read_many([self._task.id])
         return any(record.is_assigned and record.attempt == self._task.attempt for record, _ in found.values())
@@ -236,7 +239,7 @@ class JournalWriter:
         task, began_at = self._task, asyncio.get_running_loop().time()
         while not await self.on_store(self.log.append, task.id, task.attempt, page):
             # If no later attempt has written that page, it is left over from before a failover.
-            if not await self.on_store(self.log.drop_stale_pages, self._holds_task):
+            if not await self.on_store(self.log.drop_stale_pages, self._is_only_writer):
                 raise self._replaced()
         self._written_at = began_at
         if self._may_have_crashed and any("ended_at" in fields for _, fields in page):
