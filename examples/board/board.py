@@ -23,7 +23,7 @@ board.add(app.add("quality", LLMAgent, quality_model, "Approve a release only if
 board.add(app.add("security", Agent(security_model, instructions="Approve a release only if it has no advisory.")))
 
 
-@app.task(durable=True, budget={"requests": 10})
+@app.workflow(budget={"requests": 10})
 async def review(release: str, failing_tests: int = 0, advisories: int = 0, licensed: bool = True) -> str:
     facts = {"release": release, "failing_tests": failing_tests, "advisories": advisories, "licensed": licensed}
     ballot = await board.ballot(facts, ["yes", "no"], timeout=timedelta(days=2))

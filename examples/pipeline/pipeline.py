@@ -27,7 +27,7 @@ async def publish(tenant: str, summaries: list[str]) -> str:
     return await services.publish(tenant, summaries, idempotency_key=current_call().once_key)
 
 
-@app.task(durable=True)
+@app.workflow
 async def ingest(tenant: str, documents: list[str], embargo_sec: float = 1) -> str:
     async def process(document: str) -> str:
         text = await extract.submit(tenant, document)

@@ -1,6 +1,5 @@
 """A shop: managers vote on large orders, couriers bid for parcels, and a model answers complaints."""
 
-import asyncio
 import random
 from dataclasses import dataclass
 
@@ -60,13 +59,13 @@ async def file_decision(number: int, decision: str | None) -> None:
 
 
 @app.step(retries=3)
-async def charge(number: int, price: int) -> None:
-    await once("charge", number, price)
-
-
-@app.step(retries=3, undoes=charge)
 async def refund(number: int) -> None:
     await once("refund", number)  # the bank pays back what it has charged for the order, if anything
+
+
+@app.step(retries=3, compensate=refund)
+async def charge(number: int, price: int) -> None:
+    await once("charge", number, price)
 
 
 @app.task(retries=1, limits=[Limit(running=2, per="tenant")])
@@ -74,7 +73,12 @@ async def pack(tenant: str, number: int) -> None:
     await once("pack", number, tenant)
 
 
-@app.task(durable=True)
+@app.step(retries=3)
+async def recall(number: int) -> None:
+    await once("recall", number)  # the parcel comes back, if it has left
+
+
+@app.workflow(compensate=recall)
 async def deliver(number: int) -> str:
     sale = await couriers.auction(number, reverse=True, timeout=3600)  # a failover can outlast the default
     if sale is None:
@@ -83,27 +87,17 @@ async def deliver(number: int) -> str:
     return sale.winner
 
 
-@app.step(retries=3, undoes=deliver)
-async def recall(number: int) -> None:
-    await once("recall", number)  # the parcel comes back, if it has left
-
-
-@app.task(durable=True, index=["tenant"])
+@app.workflow(index=["tenant"])
 async def order(tenant: str, number: int, price: int) -> str:
     if price > 100:
         decision = await managers.vote({"number": number, "price": price}, ["accept", "reject"], timeout=3600)
         await file_decision(number, decision)
         if decision != "accept":
             raise GiveUp(f"the managers have not accepted order {number}")
-    try:
-        await charge(number, price)
-        await pack.submit(tenant, number)
-        courier = await deliver.submit(number)
-        await sales.publish(Sold(number, courier))
-    except (Exception, asyncio.CancelledError):
-        await recall(number)
-        await refund(number)
-        raise
+    await charge(number, price)
+    await pack.submit(tenant, number)
+    courier = await deliver.submit(number)
+    await sales.publish(Sold(number, courier))
     return courier
 
 
@@ -122,7 +116,7 @@ async def give_voucher(number: int) -> str:
 desk = app.add("desk", LLMAgent, model, "You answer the complaints of customers.", tools=[give_voucher], concurrency=10)
 
 
-@app.task(durable=True, budget={"requests": 10})
+@app.workflow(budget={"requests": 10})
 async def complain(number: int, text: str) -> str:
     return await desk.ask(f"Order {number}: {text}")
 

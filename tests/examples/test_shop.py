@@ -50,6 +50,7 @@ def test_orders_are_delivered_refused_or_refunded_and_a_voucher_waits_for_approv
             assert "voucher" not in effects(1)
             converge("approvals", "approve", json.loads(converge("approvals", "list", "--json").stdout)[0]["id"])
             wait_until(lambda: {"voucher", "receipt"} <= effects(1).keys())
+            wait_until(lambda: "refund" in effects(3))  # the compensations run after the order has failed
         finally:
             run.kill()
     sold = {"decision": "accept", "charge": 300, "pack": "acme", "ship": courier, "receipt": courier, "voucher": None}

@@ -8,9 +8,11 @@ import sys
 import time
 from contextlib import suppress
 from pathlib import Path
+from textwrap import indent
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "shop"
-ADDED_STEPS = """
+RECALL = "@app.step(retries=3)\nasync def recall("
+ADDED_STEPS = """\
 @app.step(retries=3)
 async def insure(number: int) -> None:
     await once("insure", number)
@@ -21,25 +23,28 @@ async def check_address(number: int) -> None:
     await once("address", number)
 
 
-@app.task(durable=True)
-async def deliver("""
-CHARGE = "        await charge(number, price)\n"
-PACK = "        await pack.submit(tenant, number)\n"
-INSURE = '        if changed("insurance"):\n            await insure(number)\n'
-BUILDS = [  # each lists its changes to the one before; all are of the kinds that docs/durable.md allows
+"""
+CHARGE = "    await charge(number, price)\n"
+PACK = "    await pack.submit(tenant, number)\n"
+INSURE = '    if changed("insurance"):\n        await insure(number)\n'
+PACK_FIRST = f'    if changed("pack first"):\n{indent(PACK + CHARGE, "    ")}    else:\n'
+IF_ADDRESS = '    if changed("address"):\n'
+BUILDS = [  # each lists its changes to the one before; all are of the kinds that docs/deploys.md allows
     [('"@hourly"', "3")],
     [
         ("Limit, Member", "Limit, Member, changed"),
-        ("\n@app.task(durable=True)\nasync def deliver(", ADDED_STEPS),
+        (RECALL, ADDED_STEPS + RECALL),
         (PACK, PACK + INSURE),
         ("def charge(number: int, price: int)", 'def charge(number: int, price: int, currency: str = "EUR")'),
         ("    courier: str\n", '    courier: str\n    channel: str = "web"\n'),
         ('"bob": 500', '"bob": 250'),
     ],
     [
-        (CHARGE + PACK + INSURE, PACK + CHARGE),
-        ("    if price > 100:\n", "    await check_address(number)\n    if price > 100:\n"),
-        ("    sale = await couriers", "    await check_address(-number)\n    sale = await couriers"),
+        (CHARGE + PACK + INSURE, PACK_FIRST + indent(CHARGE + PACK + INSURE, "    ")),
+        ("    if price > 100:\n", IF_ADDRESS + "        await check_address(number)\n    if price > 100:\n"),
+        ("    sale = await couriers", IF_ADDRESS + "        await check_address(-number)\n    sale = await couriers"),
+        (RECALL, '@app.step(retries=3, name="recall")\nasync def call_back('),
+        ("compensate=recall", "compensate=call_back"),
         ("def pack(tenant: str, number: int)", "def pack(tenant: str, number: int, wrapped: bool = False)"),
         ('governance="democratic"', 'governance={"use": "quorum", "quorum": 1.0}'),
         ("You answer the complaints", "You politely answer the complaints"),

@@ -44,7 +44,7 @@ def test_the_oracle_catches_planted_faults(tmp_path):
     planted = [
         ("key=current_call().once_key", "key=str(random.random())"),
         ("Limit(running=2,", "Limit(running=20,"),
-        ("retries=3, undoes=deliver", "retries=3"),
+        ("@app.workflow(compensate=recall)", "@app.workflow"),
         ("app.agents[sale.winner]", 'app.agents["van"]'),
     ]
     with Storm(tmp_path, 0, planted) as storm:
