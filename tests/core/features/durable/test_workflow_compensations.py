@@ -221,7 +221,7 @@ async def test_a_subtask_that_was_running_is_compensated_after_its_lease(shop):
 
 @virtual
 async def test_a_subtask_cleans_up_before_its_parent(shop):
-    inner = "@app.workflow(compensate=back)\nasync def inner(what: str) -> int:\n    await book('in')\n    await receive('x')"
+    inner = "@app.workflow(compensate=back)\nasync def inner(what: str): await book('in'); await receive('x')"
     shop.world.seconds["back:in=1"] = 10
     shop.start(booking("await inner.submit('out')", inner))
     await shop.work(5)
@@ -271,11 +271,13 @@ async def test_the_cleanup_waits_for_the_lease_of_a_worker_that_has_died(shop):
 
 @pytest.mark.parametrize("ending", ["cancel", "timeout of the step", "timeout of the task", "undo in the body"])
 def test_no_undo_overtakes_the_thread_of_its_step(ending):
-    app, seen, has_begun, may_end = App(), [], threading.Event(), threading.Event()
+    app, seen = App(), []
+    has_begun, may_end, has_refunded = threading.Event(), threading.Event(), threading.Event()
 
     @app.step
     async def refund(result: str | None = None) -> None:
         seen.append(f"refund {result}")
+        has_refunded.set()
 
     is_in_body = ending == "undo in the body"
     has_timeout = is_in_body or ending == "timeout of the step"
@@ -307,9 +309,7 @@ def test_no_undo_overtakes_the_thread_of_its_step(ending):
             handle.cancel()
         await asyncio.sleep(0.4)
         may_end.set()
-        async with asyncio.timeout(20):
-            while len(seen) < 2:
-                await asyncio.sleep(0.02)
+        await asyncio.to_thread(has_refunded.wait, 20)
 
     app.run(main())
     assert seen == ["charged", "refund payment"]
