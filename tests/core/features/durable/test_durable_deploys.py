@@ -419,8 +419,8 @@ async def test_a_call_that_a_deploy_has_left_out_gives_one_warning(shop, caplog,
     await shop.finish()
     assert shop.world.effects == effects
     assert [message for message in caplog.messages if "left out" in message] == [
-        f"task {shop.task_id} has left out pay in a replay; its effect stays. With @app.workflow, the task would have "
-        "stopped before any new effect"
+        f"task {shop.task_id} has left out pay in a replay; its effect stays, unless a step undoes it. "
+        "With @app.workflow, the task would have stopped before any new effect"
     ]
 
 

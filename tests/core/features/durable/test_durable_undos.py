@@ -510,3 +510,28 @@ async def test_an_undo_is_reported_only_when_no_retry_is_left(shop, caplog):
     shop.retry()
     await shop.finish()
     assert not [task.id for task in shop.tasks.list_tasks() if NOT_UNDONE in why(shop, task.id)]
+
+
+TWO_UNDOS = "@app.step(undoes=pay)\nasync def void(): ...\n---\n"
+
+
+@cases(
+    ("text", "report"),
+    {
+        "one of two": ("await pay('a'); await pay('b'); await refund('a')", f"; {NOT_UNDONE} for 1 of 2 calls."),
+        "both": ("await pay('a'); await pay('b'); await refund('a'); await refund('b')", None),
+        "either undo": (TWO_UNDOS + "await pay(); await void(); refund", None),
+        "neither undo": (TWO_UNDOS + "await pay(); refund", "; refund or void, which undoes pay, has not run."),
+        "an undo of two steps": (
+            "@app.step(undoes=(pay, mail))\nasync def void(): ...\n---\nawait pay(); await mail()",
+            "; void, which undoes pay, has not run; void, which undoes mail, has not run.",
+        ),
+    },
+)
+@virtual
+async def test_each_call_needs_an_undo_of_its_own(shop, text, report):
+    shop.start(text)
+    await shop.work()
+    shop.handle.cancel()
+    sentence = why(shop, shop.task_id)
+    assert sentence.endswith(report) if report else "has not run" not in sentence

@@ -39,8 +39,8 @@ class Request(NamedTuple):
     """The arguments by name, if an undo may have to find this call by them."""
     compensation: tuple[str, dict[str, Plain]] | None = None
     """The name of the step that compensates this call, and the arguments to offer it."""
-    undo: str | None = None
-    """The name of a step that `undoes` this call."""
+    undos: tuple[str, ...] = ()
+    """The names of the steps that are declared to undo this call."""
 
     def parts(self) -> dict[str, str]:
         """Return a digest of each of the `named` arguments."""
@@ -61,7 +61,7 @@ class Call(NamedTuple):
     earlier_arguments: Plain = None
     """The arguments with which it was recorded, if a deploy has added to them."""
     compensation: tuple[str, dict[str, Plain]] | None = None
-    undo: str | None = None
+    undos: tuple[str, ...] = ()
 
     @property
     def has_effect(self) -> bool:
@@ -103,7 +103,7 @@ class Calls:
         slot, earlier = self._find(what, request, branch, site)
         is_guarded = key is None and kind in ("step", "task")
         return Call(
-            slot, kind, name, is_guarded, branch, site, request.undoes, earlier, request.compensation, request.undo
+            slot, kind, name, is_guarded, branch, site, request.undoes, earlier, request.compensation, request.undos
         )
 
     def next_slot(self, what: str) -> str:

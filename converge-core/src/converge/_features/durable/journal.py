@@ -345,7 +345,7 @@ def _may_overlap(replay: Replay, call: Call) -> bool:
     Not after a race or a condition: if the record were lost, the replay could take the other path as well. Nor if the
     step may have to be taken back.
     """
-    if replay.may_race or not replay.writer.has_just_written or call.compensation or call.undo:
+    if replay.may_race or not replay.writer.has_just_written or call.compensation or call.undos:
         return False
     site = call.site
     return site is None or not site.is_chosen or (site is replay.last_site and not site.is_chosen_again)

@@ -241,10 +241,10 @@ class Replay:
             self.writer.expect_compensation()
             if "compensation" not in entry:
                 self.writer.note(call.slot, {"compensation": [*call.compensation, self.once_key(call)]})
-        if call.undo is not None:
+        if call.undos:
             self.writer.expect_undo()
-            if "undo" not in entry:
-                self.writer.note(call.slot, {"undo": call.undo})
+            if "undos" not in entry:
+                self.writer.note(call.slot, {"undos": [*call.undos]})
 
     def has_ended(self, call: Call) -> bool:
         """Return whether the outcome of `call` is recorded."""

@@ -78,7 +78,7 @@ class Step(Generic[P, R_co]):
             typed = each._typed if isinstance(each, Step) else each.typed
             if typed.compensation is not None:
                 raise TypeError(f"{self.name}: {each.name} has a compensation, and would be undone twice; drop undoes=")
-            typed.undo = self.name
+            typed.undos = (*dict.fromkeys([*typed.undos, self.name]),)
         return tuple(each.name for each in functions)
 
     def _check_as_compensation(self, of: TypedFunction) -> None:
@@ -121,10 +121,10 @@ class Step(Generic[P, R_co]):
             return self._restored(functools.partial(self._run_unrecorded, inputs))
         plain = plain_inputs(inputs)
         earlier = functools.partial(earlier_forms, self._typed, inputs)
-        journal, undo = current_journal(), self._typed.undo
-        named = plain if self._undoes or undo else None
+        journal, undos = current_journal(), self._typed.undos
+        named = plain if self._undoes or undos else None
         compensation = compensation_of(self._typed, inputs, journal._replay)
-        request = Request("step", self.name, plain, self._key, earlier, self._undoes, named, compensation, undo)
+        request = Request("step", self.name, plain, self._key, earlier, self._undoes, named, compensation, undos)
         run = functools.partial(self._run, inputs, journal._replay)
         return self._restored(journal._identified(request, run, self._approval, self._tries))
 

@@ -47,13 +47,13 @@ class Subtask(Handle[R_co]):
         super().__init__(client, task, convert)
         self._replay = replay
         name, key = task.required_capabilities[0], task.idempotency_key
-        undo = None if typed is None else typed.undo
-        named = plain_inputs(task.inputs) if undo else None
+        undos = () if typed is None else typed.undos
+        named = plain_inputs(task.inputs) if undos else None
         compensation = None if typed is None else compensation_of(typed, task.inputs, replay)
         if compensation is not None and key is not None:
             raise GiveUp(f"{name} has a compensation, so it cannot have a key: other tasks could share its work")
         earlier = partial(_earlier, task, typed)
-        request = Request("task", name, request_of(task), key, earlier, None, named, compensation, undo)
+        request = Request("task", name, request_of(task), key, earlier, None, named, compensation, undos)
         call = self._call = replay.identify(request)
         self._has_undo = named is not None and key is None
         self._is_resumed = call.slot in replay.entries

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 import time
 from collections import Counter
 from typing import TYPE_CHECKING
@@ -55,7 +56,8 @@ class LenientRun(Run):
         self._warn_of_left_out([*facts.left_out(), *(() if will_go_on else facts.unreached())])
 
     async def _close(self) -> None:
-        self._warn_of_left_out(self._replay.facts.left_out())
+        is_refused = isinstance(sys.exception(), GiveUp) and not self._replay.main.done()  # its error says more
+        self._warn_of_left_out([] if is_refused else self._replay.facts.left_out())
         await super()._close()
 
     def _warn_of_left_out(self, calls: list[Fact]) -> None:
@@ -68,8 +70,8 @@ class LenientRun(Run):
                 names.append(entry["name"])
         if names:
             _log.warning(
-                "task %s has left out %s in a replay; its effect stays. With @app.workflow, the task would have "
-                "stopped before any new effect",
+                "task %s has left out %s in a replay; its effect stays, unless a step undoes it. With @app.workflow, "
+                "the task would have stopped before any new effect",
                 self._attempt.task.id,
                 " and ".join(dict.fromkeys(names)),
             )
