@@ -147,6 +147,7 @@ def test_why_top_doctor_and_the_dashboard_show_a_misfit_and_retry_accepts_it(tmp
             assert "calls reserve_hotel where the task had called book_hotel" in shown
         with SQLiteStore(tmp_path / "jobs.db") as store, serving(store) as url:
             assert "calls reserve_hotel where the task had called" in ask(urlsplit(url).netloc, "/events/now")[1]
+        assert "This would retry 1 task." in project("retry", "--changed", "--waiting", "--name", "book").stderr
         assert project("retry", "--changed", rome, "--wait", "30").returncode == 0
     assert (tmp_path / "effects").read_text() == "rome\nrome\n"
 

@@ -399,3 +399,47 @@ def test_the_sandbox_can_crash_a_workflow_and_its_cleanup_at_each_step(converge_
         assert [*keys.values()] == ["hold a", "hold b", "release b", "release a"]
 
     converge_sandbox.crash_at_every_step(scenario)
+
+
+RENAMES = "@app.step\nasync def NAME(): await world.do('note')"
+
+
+@pytest.mark.parametrize("when", ["before the cleanup", "while the retry books again"])
+@virtual
+async def test_a_step_that_stays_is_not_repeated_under_a_new_name_by_a_retry(shop, when):
+    text = booking("await book('a')\nawait NAME()", RENAMES)
+    shop.start(text.replace("NAME", "note"))
+    await shop.work()
+    shop.cancel()
+    if when == "before the cleanup":
+        shop.edit(text.replace("NAME", "remark"))
+    await shop.work()
+    shop.retry()
+    shop.world.seconds["book:a"] = 10
+    await shop.crash()
+    shop.edit(text.replace("NAME", "remark"))
+    await shop.work(300)
+    assert shop.world.labels.count("note") == 1
+    assert "Waits for code that fits it" in shop.why()
+
+
+@virtual
+async def test_a_step_in_finally_is_not_repeated_under_a_new_name_by_a_retry(shop):
+    text, options = booking("try: await pay()\nfinally: await NAME()", RENAMES), "retries=1, backoff=50"
+    shop.world.failures["pay"] = 1
+    shop.start(text.replace("NAME", "note"), options)
+    await shop.work()
+    shop.edit(text.replace("NAME", "remark"), options)
+    await shop.work(100)
+    assert shop.world.effects == "pay note"
+    assert "this code has no function note" in shop.why()
+
+
+@virtual
+async def test_compensations_wait_for_the_retries_of_a_finally(shop):
+    shop.world.failures["alert"] = 1
+    shop.start(booking("await book('a')\ntry: await receive('x')\nfinally: await alert()"), "retries=1")
+    await shop.work()
+    shop.cancel()
+    await shop.work(10)
+    assert shop.world.effects == "book:a alert alert back:a=1"

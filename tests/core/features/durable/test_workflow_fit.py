@@ -123,6 +123,27 @@ async def test_an_approval_may_be_dropped_or_added(shop, old, new):
     assert shop.world.effects == "bill"
 
 
+@virtual
+async def test_a_fix_with_changed_fits_the_tasks_from_before_and_after_the_bad_deploy(shop):
+    handles = []
+    for body in "await pay(turn)", "await mail(turn)\nawait pay(turn)":
+        shop.edit(body)
+        handles.append(shop.module.job.submit(len(handles)).id)
+        await shop.work()
+    shop.edit("if changed('mail'): await mail(turn)\nif changed('later'): await ship()\nawait pay(turn)")
+    for shop.task_id in handles:
+        await shop.finish()
+    assert shop.world.effects == "pay:0 mail:1 pay:1"
+
+
+@virtual
+async def test_a_rename_behind_the_first_difference_is_named_too(shop):
+    await make_misfit(shop, "+ await mail()\n  await pay()\n- await ship()")
+    shop.deploy(shop.file.read_text().replace("def ship", "def send"))
+    await shop.work()
+    assert "where the task had called pay; it also has no function ship" in shop.why()
+
+
 async def make_misfit(shop, text=RENAMED, options=""):
     shop.start(text, options)
     await shop.work()

@@ -8,7 +8,7 @@ from converge.coordination._journal import MARK
 from converge.core._lineage import digest
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
     from converge._features.durable.body import Body
     from converge._features.durable.branches import Branch
@@ -23,6 +23,8 @@ class Changes:
 
     def __init__(self, marks: Mapping[str, Entry], facts: Facts, body: Body) -> None:
         self._facts, self._body = facts, body
+        self.made: Collection[str] = ()
+        """The changes to take as made wherever no answer is recorded; see `change_in`."""
         self._unasked = {slot: bool(mark["is"]) for slot, mark in marks.items() if slot.startswith(CHANGED)}
 
     def answer(self, name: str, branch: Branch) -> tuple[str, bool]:
@@ -31,7 +33,7 @@ class Changes:
         slot = f"{prefix}{branch.name}:{branch.count(prefix)}"
         if slot in self._unasked:
             return slot, self._unasked.pop(slot)
-        if not self.has_passed(branch):
+        if change_in(slot) in self.made or not self.has_passed(branch):
             return slot, True
         others = self._others(branch)
         for recorded in self._unasked:  # a later deploy may have moved it to another branch
@@ -48,3 +50,8 @@ class Changes:
 
     def _others(self, branch: Branch) -> set[str]:
         return {each.name for each in self._body.branches.values()} - {each.name for each in branch.line()}
+
+
+def change_in(slot: str) -> str:
+    """Return the part of a slot that all answers for one name share."""
+    return slot.split(":")[1]

@@ -8,7 +8,7 @@ from itertools import islice
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
-from converge._features.durable.fit import find_misfit
+from converge._features.durable.fit import try_code
 from converge._features.durable.source import project_of
 from converge._features.durable.writer import needs_replay
 from converge.app._worker import Worker, _kind_of
@@ -121,7 +121,7 @@ class _Checker:
             is_replayed = needs_replay(log, str(ended_id), ended and ended[0])
         attempt = Attempt(worker, self._context, record, cast("Any", None))
         with calling(call_for(worker, record, None)):
-            misfit = await find_misfit(attempt, log, self._projects[worker.id], worker.work if is_replayed else None)
+            misfit, _ = await try_code(attempt, log, self._projects[worker.id], worker.work if is_replayed else None)
         return None if misfit is None else str(misfit)
 
 

@@ -6,8 +6,11 @@ A worker does that before it resumes a workflow that other code has run, and `co
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, TypeVar
+import re
+from itertools import combinations, islice
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
+from converge._features.durable.changes import CHANGED, change_in
 from converge._features.durable.compensations import owed
 from converge._features.durable.facts import SEEN
 from converge._features.durable.misfit import Misfit
@@ -18,32 +21,74 @@ from converge._features.durable.writer import JournalWriter
 from converge.core.plain import copied
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
+    from collections.abc import Awaitable, Callable, Collection, Coroutine
 
     from converge._features.durable.branches import Branch
     from converge._features.durable.facts import Fact
     from converge._features.durable.identity import Call, Request
     from converge._features.durable.source import Project, Site
     from converge.coordination._journal import Entry, JournalLog
+    from converge.core.agent import Agent
     from converge.core.plain import Plain
     from converge.core.task import Task
     from converge.runtime._work.job import Attempt
 
+_MAX_CHOICES = 15  # all for four changes
 _MAX_AT_ONCE = 100  # calls; a longer replay leaves room for other tasks
 _T = TypeVar("_T")
 
 
-async def find_misfit(
-    attempt: Attempt, log: JournalLog, project: Project, work: Callable[[Task], object] | None
-) -> Misfit | None:
-    """Return why the code of `attempt` does not fit the journal, or None. What the dry run notes ends up in `log`.
+class Verdict(NamedTuple):
+    """Why the code does not fit, or else the marks with the new `answers` of `changed` under which it does."""
 
-    Without `work`, only the compensations have to exist.
-    """
+    misfit: Misfit | None
+    answers: dict[str, Entry]
+
+
+async def try_code(
+    attempt: Attempt, log: JournalLog, project: Project, work: Callable[[Task], object] | None
+) -> Verdict:
+    """Find out whether the code of `attempt` fits the journal. Without `work`, only its compensations have to exist."""
     for compensation in owed(log):
         if compensation.name not in attempt.agent._steps:
-            return Misfit(f"this code has no step {compensation.name}, which the task keeps as a compensation")
-    return None if work is None else await _DryRun(attempt, _DryWriter(attempt, log), project).misfit(work)
+            return Verdict(
+                Misfit(f"this code has no step {compensation.name}, which the task keeps as a compensation"), {}
+            )
+    if work is None:
+        return Verdict(None, {})
+
+    async def dry_run(made: Collection[str]) -> Verdict:
+        writer = _DryWriter(attempt, log.copy())
+        misfit = await _DryRun(attempt, writer, project).misfit(work, made)
+        new = {slot: mark for slot, mark in writer.log.marks.items() if slot not in log.marks}
+        return Verdict(misfit, {slot: mark for slot, mark in new.items() if slot.startswith(CHANGED)})
+
+    verdict = await dry_run(())
+    # The task may have run a change before a later deploy put it behind `changed`.
+    denied = [*dict.fromkeys(change_in(slot) for slot, mark in verdict.answers.items() if not mark["is"])]
+    choices = (each for count in range(1, len(denied) + 1) for each in combinations(reversed(denied), count))
+    for made in islice(choices, _MAX_CHOICES if verdict.misfit else 0):
+        if (other := await dry_run(made)).misfit is None:
+            verdict = other
+            break
+    return verdict._replace(misfit=_with_lost_functions(verdict.misfit, attempt.agent, log))
+
+
+def _with_lost_functions(misfit: Misfit | None, agent: Agent, log: JournalLog) -> Misfit | None:
+    """Also name the recorded steps and subtasks that the app no longer has, and that would run again if renamed.
+
+    A dry run stops at the first difference, and does not come to the calls that followed a failure.
+    """
+    calls = (each for each in log.calls.values() if each.get("declared") and not agent._declares(each["name"]))
+    unchecked = (each for each in calls if misfit is not None or each.get("loose"))
+    names = {each["name"] for each in unchecked if not any(map(each.get, ("undone", "compensated", "accepted")))}
+    if not (lost := " or ".join(sorted(names - {*re.findall(r"\w+", str(misfit or ""))}))):
+        return misfit
+    return Misfit(
+        f"{misfit}; it also has no function {lost}"
+        if misfit
+        else f"this code has no function {lost}, which the task had called"
+    )
 
 
 class _Fits(Exception):
@@ -116,8 +161,10 @@ class _DryRun(Run):
         self._replay.fail(_Fits())
         self._replay.main.cancel()  # else its end would count as an error, whose traceback forms a cycle
 
-    async def misfit(self, work: Callable[[Task], object]) -> Misfit | None:
+    async def misfit(self, work: Callable[[Task], object], made: Collection[str]) -> Misfit | None:
+        """Return why `work` does not fit, if `changed` is True for the changes that are taken as `made`."""
         replay = self._new_replay()
+        replay._changes.made = made
         if replay.facts.head is None:
             replay.close()
             return None

@@ -214,8 +214,8 @@ class Replay:
         """Hold back a call that is not recorded, although its turn has come. A workflow has no reason to."""
 
     def _site_fields(self, call: Call) -> Entry:
-        """Return the fields that say where `call` stands in the code. A workflow stores none."""
-        return {}
+        """Return the fields that say where `call` is in the code: for a workflow, only whether its app declares it."""
+        return {"declared": True} if call.has_effect and self.attempt.agent._declares(call.name) else {}
 
     def record(self, call: Call, **fields: Plain) -> None:
         """Add to the entry of `call`, in the background."""

@@ -5,10 +5,9 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from converge._features.durable.changes import CHANGED
 from converge._features.durable.compensating import Compensating
 from converge._features.durable.compensations import changes_for_retry, owed
-from converge._features.durable.fit import find_misfit
+from converge._features.durable.fit import try_code
 from converge._features.durable.misfit import Misfit
 from converge._features.durable.run import Run
 from converge._features.durable.running_steps import open_for_cleanup
@@ -76,7 +75,7 @@ class Runner:
         try:
             gap = await self._run_body(writer, work, is_same_code=is_same_code) if is_replayed else None
         except Exception as error:
-            if isinstance(error, Retry) or not owed(writer.log):
+            if not _is_last_failure(writer, error):
                 raise
             failure = error  # it must not hold up the compensations
         if owed(writer.log):
@@ -94,13 +93,12 @@ class Runner:
             return True
         is_same_code = writer.log.marks.get(_FITS, {}).get("code") == self.project.version
         if not is_same_code and writer.log.pages:
-            log = writer.log.copy()
-            if (misfit := await find_misfit(writer.attempt, log, self.project, work)) is not None:
+            misfit, answers = await try_code(writer.attempt, writer.log, self.project, work)
+            if misfit is not None:
                 raise self._wait_for_other_code(writer, misfit)
-            for slot, mark in log.marks.items():  # a retry that redoes compensated steps could no longer tell these
-                if slot.startswith(CHANGED) and slot not in writer.log.marks and not mark["is"]:
-                    writer.note(slot, mark)
-        if not is_same_code:
+            for slot, answer in answers.items():
+                writer.note(slot, answer)
+        if not is_same_code and work is not None:
             writer.note(_FITS, {"code": self.project.version})
         if writer.log.calls:
             await writer.keep_for_kind()  # code that did not fit may fit after this attempt

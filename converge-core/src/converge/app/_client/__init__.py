@@ -50,6 +50,8 @@ class Client:
         """Whether the program was interrupted, so that what it waited for stays in the store."""
         self.steps: dict[str, Any] = {}
         """Each `Step` of the app, by name."""
+        self.functions: set[str] = set()
+        """The names of its task functions."""
         self.runs = OpenRuns()
         self.app_store = AppStore(open_store, self.runs)
         self.caller = Caller(self.app_store, self.runs, names_store)
@@ -97,7 +99,7 @@ class Client:
 
     def declare_steps(self, agent: Agent) -> None:
         """Tell the runtime of a durable worker about the app's steps, for `[approvals]` and compensations."""
-        agent._steps = self.steps
+        agent._steps, agent._declares = self.steps, lambda name: name in self.steps or name in self.functions
         agent._step_names = (*agent._step_names, *self.steps)
         rules = [f"InvokeTool:{name}" for name, step in self.steps.items() if step._approval]
         agent.needs_approval = (*agent.needs_approval, *rules)
