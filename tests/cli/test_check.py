@@ -12,6 +12,8 @@ import psycopg
 import pytest
 from local_postgres import LocalPostgres
 
+from converge.coordination.task_manager import TaskManager
+from converge.core.task import Task
 from converge.extensions.storage.sqlite import SQLiteStore
 from tests.dashboard.scene import serving
 from tests.dashboard.test_server import ask
@@ -120,6 +122,16 @@ def test_it_names_the_misfits_runs_no_step_and_writes_nothing(waiting):
     assert (renamed.returncode, json.loads(renamed.stdout)) == (1, {"checked": 3, "misfits": [task]})
     assert "3/3" in renamed.stderr
     assert (versions(waiting), (waiting.folder / "effects").read_text()) == (before, "rome\n")
+
+
+def test_several_processes_give_the_same_report(waiting, tmp_path):
+    store = f"sqlite:{tmp_path}/many.db"
+    assert waiting("store", "copy", f"sqlite:{waiting.folder}/jobs.db", store).returncode == 0
+    with SQLiteStore(tmp_path / "many.db") as opened:
+        TaskManager(opened).submit_many([Task(required_capabilities=["book"]) for _ in range(2_000)])
+    one, two = (waiting("check", "renamed.py", "--store", store, "--processes", count).stdout for count in "12")
+    assert one == two
+    assert two.endswith("called book_hotel\n1 of 2,003 open workflows does not fit this code\n")
 
 
 def test_a_workflow_without_its_function_does_not_fit_unless_only_others_are_checked(waiting):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 from contextlib import redirect_stdout
 from typing import TYPE_CHECKING, Any
@@ -23,10 +24,18 @@ if TYPE_CHECKING:
 @click.command()
 @click.argument("program", type=click.Path(), required=False)
 @click.option("--only", multiple=True, metavar="NAME", help="Check only this workflow; may be repeated.")
+@click.option("--processes", type=click.IntRange(1, 256), help="For thousands of tasks.  [default: the CPUs, up to 4]")
 @click.option("--progress/--no-progress", default=None, help="Show a progress bar.  [default: on a terminal]")
 @json_option
 @store_option
-def check(program: str | None, only: tuple[str, ...], progress: bool | None, as_json: bool, store: str | None) -> None:
+def check(
+    program: str | None,
+    only: tuple[str, ...],
+    processes: int | None,
+    progress: bool | None,
+    as_json: bool,
+    store: str | None,
+) -> None:
     """Name the open workflows that would not fit PROGRAM, and so would wait after its deploy.
 
     PROGRAM is as for `converge run`. The code of its workflows runs, but no step does, and the store is only read.
@@ -44,6 +53,7 @@ def check(program: str | None, only: tuple[str, ...], progress: bool | None, as_
             str(target),
             store=store if is_given else None,  # a program reads CONVERGE_STORE itself, unless it names a store
             only=only,
+            processes=processes or min(os.cpu_count() or 1, 4),
             on_progress=lambda done, total: bar.update(row, completed=done, total=total),
         )
         with redirect_stdout(sys.stderr):  # what workflows print is no part of the report

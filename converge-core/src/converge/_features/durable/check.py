@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import ExitStack
+import gc
+import sys
+from collections import deque
+from concurrent.futures import Executor, ProcessPoolExecutor
+from contextlib import ExitStack, closing, redirect_stdout
+from functools import cache, partial
 from itertools import islice
+from multiprocessing import get_context
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
@@ -26,15 +32,16 @@ from converge.runtime._work.job import Attempt, call_for
 from converge.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Collection
+    from collections.abc import AsyncIterator, Callable, Collection, Iterator
 
-    from converge.application._program_config import ProgramConfig
+    _Verdicts = list[dict[str, Any]]
+
     from converge.coordination._tasks.record import TaskRecord
     from converge.core.agent import Agent
-    from converge.core.store import Store
 
 _AT_ONCE = 50  # their journals are read together, and their bodies run side by side
 _FIRST_PAGES = 32  # a step takes one or two
+_MIN_FOR_PROCESSES = 2_000  # open tasks; starting a process takes as long as checking 500
 _OPEN = Selector(statuses=["running", "waiting"])
 
 
@@ -43,6 +50,7 @@ async def check_workflows(
     *,
     store: str | None = None,
     only: Collection[str] = (),
+    processes: int = 1,
     on_progress: Callable[[int, int], object] | None = None,
 ) -> AsyncIterator[dict[str, Any]]:
     """Replay each open workflow against `program`, and yield its `id`, `name`, `title` and `misfit`.
@@ -51,48 +59,86 @@ async def check_workflows(
     steps runs; no step does, and the store is only read.
 
     `program` is a file, a module or a configuration, as for `converge run`, and `store` replaces its store. `only`
-    names the workflows to check. `on_progress` gets how many open tasks were looked at, and their total. Raises
-    `ConfigError` for a name that is no workflow, and for a store that no other process can see.
+    names the workflows to check. Thousands are checked in so many `processes`, each of which imports the program.
+    `on_progress` gets how many open tasks were looked at, and their total.
+
+    Raises `ConfigError` for a name that is no workflow, and for a store that no other process can see.
     """
-    config = load_target(program, [named_store(store).setting] if store else [])
-    with ExitStack() as stack:
-        opened = config.given_store or stack.enter_context(NamedStore.of(config).open(create=False, read_only=True))
-        if not getattr(opened, "shared", False):
-            raise ConfigError(
-                program, "its store is in memory, and has no tasks; name that of your workers with --store"
-            )
-        checker, view = _Checker(config, opened, only), StoreView(opened)
-        total, done, open_tasks = view.count(_OPEN).total(), 0, view.select(_OPEN)
-        while batch := [*islice(open_tasks, _AT_ONCE)]:
-            for verdict in await checker.check(batch):
+    with closing(_Checker(program, store, only)) as checker, ExitStack() as stack:
+        view, done = StoreView(checker.store), 0
+        total, open_tasks = view.count(_OPEN).total(), view.select(_OPEN)
+        batches = iter(lambda: [*islice(open_tasks, _AT_ONCE)], [])
+        if processes > 1 and total >= _MIN_FOR_PROCESSES:
+            pool = ProcessPoolExecutor(processes, get_context("spawn"))
+            stack.callback(pool.shutdown, cancel_futures=True)
+            checked = _in_pool(pool, partial(_check_in_process, program, store, (*only,)), batches, 2 * processes)
+        else:
+            checked = ((len(batch), await checker.check(batch)) for batch in batches)
+        async for count, verdicts in checked:
+            for verdict in verdicts:
                 yield verdict
-            done += len(batch)
+            done += count
             if on_progress is not None:
                 on_progress(done, max(done, total))
 
 
-class _Checker:
-    """Has a worker that never starts for each workflow of a program."""
+async def _in_pool(
+    pool: Executor, check: Callable[[list[str]], _Verdicts], batches: Iterator[list[TaskSummary]], ahead: int
+) -> AsyncIterator[tuple[int, _Verdicts]]:
+    """Yield the size and the verdicts of each batch, in order. Two processes halve the time (benchmarks/durable.py)."""
+    started = ((len(batch), pool.submit(check, [task.id for task in batch])) for batch in batches)
+    running = deque(islice(started, ahead))
+    while running:
+        count, verdicts = running.popleft()
+        yield count, await asyncio.wrap_future(verdicts)
+        running.extend(islice(started, 1))
 
-    def __init__(self, config: ProgramConfig, store: Store, only: Collection[str]) -> None:
-        self._store, self._only = store, only
+
+def _check_in_process(program: str, store: str | None, only: tuple[str, ...], task_ids: list[str]) -> _Verdicts:
+    with redirect_stdout(sys.stderr):  # what workflows print is no part of a report
+        checker = _checker_of_process(program, store, only)
+        return asyncio.run(checker.check(StoreView(checker.store).tasks_by_id(task_ids)))
+
+
+@cache
+def _checker_of_process(program: str, store: str | None, only: tuple[str, ...]) -> _Checker:
+    gc.set_threshold(50_000)  # journals have no cycles, and looking for some takes a sixth of the time
+    return _Checker(program, store, only)
+
+
+class _Checker:
+    """Has the store of a program open for reading, and a worker that never starts for each of its workflows."""
+
+    def __init__(self, program: str, store_name: str | None, only: Collection[str]) -> None:
+        config = load_target(program, [named_store(store_name).setting] if store_name else [])
         sources = {name: each for program in config.changes_seen for name, each in program._registered.items()}
         workflows = {name: source for name, source in sources.items() if source._is_workflow}
         for name in sorted({*only} - workflows.keys()):
             raise ConfigError("--only", f"the program has no workflow {name!r}.{did_you_mean(name, workflows)}")
         self._workers = [cast("Worker", workflows[name].agent(Identity.generate())) for name in only or workflows]
         self._projects = {worker.id: project_of(worker._own_code()) for worker in self._workers}
+        self._only, self._opened = only, ExitStack()
+        self.store = store = config.given_store or self._opened.enter_context(
+            NamedStore.of(config).open(create=False, read_only=True)
+        )
+        if not getattr(store, "shared", False):
+            raise ConfigError(
+                program, "its store is in memory, and has no tasks; name that of your workers with --store"
+            )
         for source in workflows.values():
             source._client.app_store._store = store  # so that code outside steps cannot write either
         # All that a dry run asks of the context of a worker.
         node = SimpleNamespace(caller=lambda _tasks: asyncio.to_thread)
         self._context: Any = SimpleNamespace(tasks=TaskManager(store), node=node, _gate=None, _decisions=None)
 
-    async def check(self, tasks: list[TaskSummary]) -> list[dict[str, Any]]:
+    def close(self) -> None:
+        self._opened.close()
+
+    async def check(self, tasks: list[TaskSummary]) -> _Verdicts:
         """Return a verdict on each of `tasks` that is a workflow."""
         found = [(task, self._worker_for(task._record)) for task in tasks]
         found = [(task, worker) for task, worker in found if worker or (not self._only and _is_workflow(task._record))]
-        logs = [JournalLog(self._store, journal_id(task.id, task._record.constraints)) for task, _ in found]
+        logs = [JournalLog(self.store, journal_id(task.id, task._record.constraints)) for task, _ in found]
         read_together(logs, _FIRST_PAGES)
         return await asyncio.gather(*(self._verdict(*pair, log) for pair, log in zip(found, logs, strict=True)))
 

@@ -111,10 +111,14 @@ class _DryReplay(Recording):
         self.order.is_dry = True
         self._overtaken: dict[str, Fact] = {}  # by the slot of a new call: the recorded one that it comes before
 
+    def fail(self, error: Exception) -> Exception:
+        self.main.cancel()  # else its end would count as an error, whose traceback forms a cycle
+        return super().fail(error)
+
     def identify(self, request: Request) -> Call:
         """Also catch a new call that the body does not wait for: it would take effect where the task has been."""
         call = super().identify(request)
-        if call.has_effect and call.slot not in self.entries and self._changes.has_passed(call.branch):
+        if call.slot not in self.entries and call.kind != "approval" and self._changes.has_passed(call.branch):
             ahead = (each for each in self.facts.unreached() if each.binds)
             own = (each for each in ahead if call.branch.is_in_line_with(each.entry.get("branch", "")))
             if (missed := next(own, None)) is not None:
@@ -157,10 +161,6 @@ class _DryReplay(Recording):
 class _DryRun(Run):
     replay_class = _DryReplay
 
-    def _end_as_fitting(self) -> None:
-        self._replay.fail(_Fits())
-        self._replay.main.cancel()  # else its end would count as an error, whose traceback forms a cycle
-
     async def misfit(self, work: Callable[[Task], object], made: Collection[str]) -> Misfit | None:
         """Return why `work` does not fit, if `changed` is True for the changes that are taken as `made`."""
         replay = self._new_replay()
@@ -168,7 +168,7 @@ class _DryRun(Run):
         if replay.facts.head is None:
             replay.close()
             return None
-        replay.facts.on_end = self._end_as_fitting
+        replay.facts.on_end = lambda: replay.fail(_Fits())
         self._start(work)
         try:
             while replay.error is None and not replay.main.done():
