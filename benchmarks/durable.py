@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import statistics
 import subprocess
 import sys
 import time
@@ -85,7 +86,7 @@ def sleeping(ours: Entrant, size: int, _rounds: int) -> Iterator[Figure]:
         yield Figure(f"MB of {which} worker, {size:,} sleeping / none", full, empty, full / empty, 1.2, at_most=True)
 
 
-def check(ours: Entrant, size: int, _rounds: int) -> Iterator[Figure]:
+def check(ours: Entrant, size: int, rounds: int) -> Iterator[Figure]:
     def add_workflows(count: int, total: int) -> None:
         start(ours)
         before = ours.calls
@@ -94,9 +95,14 @@ def check(ours: Entrant, size: int, _rounds: int) -> Iterator[Figure]:
         if (asleep := ours.call("asleep")) != total:
             raise RuntimeError(f"{asleep} of {total} workflows wait")
         ours.stop()
+        ours.analyze()
 
     def cost(program: str, misfits: int, total: int) -> tuple[float, float]:
-        """Return the seconds and the peak MB of the command."""
+        """Return the seconds and the peak MB of the command's largest process."""
+        seconds, peaks = zip(*[run(program, misfits, total) for _ in range(rounds + 1)][1:], strict=True)
+        return statistics.median(seconds), max(peaks)
+
+    def run(program: str, misfits: int, total: int) -> tuple[float, float]:
         command, began = [Path(sys.executable).with_name("converge"), "check", program], time.perf_counter()
         with subprocess.Popen(command, env=ours.env, cwd=ours.folder, stdout=subprocess.PIPE, text=True) as process:
             last_line = [*(process.stdout or ())][-1]

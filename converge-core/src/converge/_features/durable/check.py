@@ -85,7 +85,7 @@ async def check_workflows(
 async def _in_pool(
     pool: Executor, check: Callable[[list[str]], _Verdicts], batches: Iterator[list[TaskSummary]], ahead: int
 ) -> AsyncIterator[tuple[int, _Verdicts]]:
-    """Yield the size and the verdicts of each batch, in order. Two processes halve the time (benchmarks/durable.py)."""
+    """Yield the size and the verdicts of each batch, in order. Two processes save a third (benchmarks/durable.py)."""
     started = ((len(batch), pool.submit(check, [task.id for task in batch])) for batch in batches)
     running = deque(islice(started, ahead))
     while running:
