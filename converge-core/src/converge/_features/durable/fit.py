@@ -51,9 +51,8 @@ async def try_code(
     """Find out whether the code of `attempt` fits the journal. Without `work`, only its compensations have to exist."""
     for compensation in owed(log):
         if compensation.name not in attempt.agent._steps:
-            return Verdict(
-                Misfit(f"this code has no step {compensation.name}, which the task keeps as a compensation"), {}
-            )
+            misfit = Misfit(f"this code has no step {compensation.name}, which the task keeps as a compensation")
+            return Verdict(misfit, {})
     if work is None:
         return Verdict(None, {})
 
@@ -82,13 +81,13 @@ def _with_lost_functions(misfit: Misfit | None, agent: Agent, log: JournalLog) -
     calls = (each for each in log.calls.values() if each.get("declared") and not agent._declares(each["name"]))
     unchecked = (each for each in calls if misfit is not None or each.get("loose"))
     names = {each["name"] for each in unchecked if not any(map(each.get, ("undone", "compensated", "accepted")))}
-    if not (lost := " or ".join(sorted(names - {*re.findall(r"\w+", str(misfit or ""))}))):
+    named_already = {*re.findall(r"\w+", str(misfit or ""))}
+    lost = " or ".join(sorted(names - named_already))
+    if not lost:
         return misfit
-    return Misfit(
-        f"{misfit}; it also has no function {lost}"
-        if misfit
-        else f"this code has no function {lost}, which the task had called"
-    )
+    if misfit is None:
+        return Misfit(f"this code has no function {lost}, which the task had called")
+    return Misfit(f"{misfit}; it also has no function {lost}")
 
 
 class _Fits(Exception):
