@@ -124,6 +124,21 @@ def test_it_names_the_misfits_runs_no_step_and_writes_nothing(waiting):
     assert (versions(waiting), (waiting.folder / "effects").read_text()) == (before, "rome\n")
 
 
+def test_a_program_that_has_checked_itself_can_still_submit(waiting, tmp_path):
+    store = f"sqlite:{tmp_path}/copy.db"
+    assert waiting("store", "copy", f"sqlite:{waiting.folder}/jobs.db", store).returncode == 0
+    code = """
+import asyncio, jobs
+from converge.app import check_workflows
+async def count():
+    return len([task async for task in check_workflows("jobs.py")])
+print(asyncio.run(count()), jobs.book.submit("bern").status().value)
+"""
+    env = waiting.env | {"CONVERGE_STORE": store}
+    printed = subprocess.check_output([sys.executable, "-c", code], cwd=waiting.folder, env=env, text=True)
+    assert printed.endswith("3 pending\n")
+
+
 def test_several_processes_give_the_same_report(waiting, tmp_path):
     store = f"sqlite:{tmp_path}/many.db"
     assert waiting("store", "copy", f"sqlite:{waiting.folder}/jobs.db", store).returncode == 0

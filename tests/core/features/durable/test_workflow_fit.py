@@ -7,7 +7,7 @@ from textwrap import indent
 
 import pytest
 
-from converge.app import App
+from converge.app import App, changed
 from converge.coordination.approvals import Approvals
 from converge.core._lineage import can_resume
 from converge.inspection import Selector
@@ -355,6 +355,16 @@ def test_a_schedule_takes_strict_and_a_mistyped_value_is_refused(converge_sandbo
     with pytest.raises(TypeError, match="leave that option out"):
         app.workflow(durable=True)
     assert app.run(app.every("@daily", durable="strict")(nightly).submit()) is None
+
+
+def test_any_other_text_still_means_durable_true(converge_sandbox):
+    app = App()
+
+    @app.task(durable="1")
+    async def job() -> bool:
+        return changed("needs a journal")
+
+    assert app.run(job.submit()) is True
 
 
 def test_a_workflow_never_loads_the_rules_of_durable_true():

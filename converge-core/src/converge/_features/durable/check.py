@@ -34,10 +34,11 @@ from converge.runtime.errors import ConfigError
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Collection, Iterator
 
-    _Verdicts = list[dict[str, Any]]
-
+    from converge.app._client.opened import AppStore
     from converge.coordination._tasks.record import TaskRecord
     from converge.core.agent import Agent
+
+    _Verdicts = list[dict[str, Any]]
 
 _AT_ONCE = 50  # their journals are read together, and their bodies run side by side
 _FIRST_PAGES = 32  # a step takes one or two
@@ -126,10 +127,16 @@ class _Checker:
                 program, "its store is in memory, and has no tasks; name that of your workers with --store"
             )
         for source in workflows.values():
-            source._client.app_store._store = store  # so that code outside steps cannot write either
+            self._lend_store(source._client.app_store)
         # All that a dry run asks of the context of a worker.
         node = SimpleNamespace(caller=lambda _tasks: asyncio.to_thread)
         self._context: Any = SimpleNamespace(tasks=TaskManager(store), node=node, _gate=None, _decisions=None)
+
+    def _lend_store(self, app_store: AppStore) -> None:
+        """Until `close`, give an app the store that only reads, so that code outside steps cannot write either."""
+        own = {"_store": app_store._store, "tasks_if_open": app_store.tasks_if_open}
+        self._opened.callback(vars(app_store).update, own)
+        app_store._store, app_store.tasks_if_open = self.store, None
 
     def close(self) -> None:
         self._opened.close()

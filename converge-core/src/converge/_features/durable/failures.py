@@ -121,7 +121,7 @@ class Failures:
             for branch in each.branch.line():
                 since[branch] = min(since.get(branch, each.calls), each.calls)
         later = {at for at, each in enumerate(self._begun) if at >= since.get(each.call.branch, at + 1)}
-        if self._is_strict and forgotten:  # so are the calls of the branches that were started after the failure
+        if self._is_strict and forgotten:  # a retry may also leave out the branches that began after the failure
             number = min(each.number for each in forgotten)
             later |= {at for at, each in enumerate(self._begun) if each.call.branch.born > number}
         for call, *_ in self._begun[min((each.calls for each in forgotten), default=len(self._begun)) :]:

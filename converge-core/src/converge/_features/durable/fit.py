@@ -133,7 +133,7 @@ class _DryReplay(Recording):
         error_of: Callable[[Entry], Exception],
         fetch: Callable[[Entry], Awaitable[None]] | None = None,
     ) -> Plain:
-        """Return a result whose turn it is at once, which saves a sixth of a check (benchmarks/durable.py)."""
+        """Return a result whose turn it is without a round of the event loop, to shorten a check."""
         entry, is_alone = self.entries.get(call.slot, {}), not self.may_race and len(self.entries) <= _MAX_AT_ONCE
         if is_alone and entry.get(SEEN) and "result" in entry and is_done(entry) and self.order.try_turn(call.slot):
             return copied(entry["result"])

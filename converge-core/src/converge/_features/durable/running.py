@@ -15,6 +15,7 @@ from converge._features.durable.source import project_of
 from converge._features.durable.writer import JournalWriter, needs_replay
 from converge.app._endings import GiveUp, Parked, Retry
 from converge.coordination._journal import MARK, undos_not_run
+from converge.coordination.errors import ClaimLost
 from converge.core._lineage import workflow_kind
 from converge.core._user_code import call_user_code
 
@@ -119,6 +120,8 @@ class Runner:
 
 
 def _is_last_failure(writer: JournalWriter, error: Exception) -> bool:
+    if isinstance(error, ClaimLost):  # another attempt goes on
+        return False
     known = writer.tasks._tasks.last_known(writer.attempt.task.id)
     has_retries = known is not None and known[0].failures < known[0].rules.max_retries
     return isinstance(error, GiveUp) or not (isinstance(error, Retry) or has_retries)

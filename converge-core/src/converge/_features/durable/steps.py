@@ -101,10 +101,8 @@ class Step(Generic[P, R_co]):
         typed, replay = self._typed, current_journal()._replay
         names = offered.keys() - {POSITIONAL, UNNAMED} if typed._keywords is not None else typed._parameters
         inputs = {name: offered[name] for name in names if name in offered}
-        request, run = (
-            Request("step", self.name, plain_inputs(inputs), key),
-            functools.partial(self._run, inputs, replay),
-        )
+        request = Request("step", self.name, plain_inputs(inputs), key)
+        run = functools.partial(self._run, inputs, replay)
         return current_journal()._identified(request, run, self._approval, self._tries)()
 
     def options(self, *, key: str) -> Self:
