@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from datetime import datetime
 from itertools import count
@@ -28,6 +28,7 @@ from typing import (
 from attrs import Factory, evolve, field, frozen
 
 from converge.core._lineage import digest
+from converge.core._meters import metered
 from converge.core._tool_schema import Documentation, ToolSchema, documentation_of, is_simple, schema_of
 from converge.core._typed_values import as_plain, check_parameters
 from converge.core._value_schema import value_schema, value_validator
@@ -369,6 +370,7 @@ class ToolCall:
     once_key: str = field(default=Factory(lambda call: call.idempotency_key, takes_self=True), eq=False, repr=False)
     _evaluator: str = field(default="", eq=False, repr=False)  # of the task; a schedule writes its time there
     _made: dict[str, count[int]] = field(factory=dict, init=False, eq=False, repr=False)
+    _memos: dict[str, object] = field(factory=dict, init=False, eq=False, repr=False)  # by key, while in use
     _innermost: Callable[[], ToolCall] | None = field(default=None, init=False, eq=False, repr=False)
 
     @property
@@ -413,6 +415,7 @@ def calling(call: ToolCall, *, innermost: Callable[[], ToolCall] | None = None) 
         object.__setattr__(call := evolve(call), "_innermost", innermost)
     token = _current.set(call)
     try:
-        yield
+        with metered() if call.budgets else nullcontext():
+            yield
     finally:
         _current.reset(token)

@@ -1,11 +1,11 @@
-"""Guards the agents that a run starts in its tools, output functions and capabilities.
+"""Guards the agents that a task with a budget runs, or a run in its tools, output functions and capabilities.
 
 Pydantic AI has no hook for the runs of all agents, so this module wraps `Agent.iter`, which each of them goes through.
 """
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from functools import cache, wraps
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +20,7 @@ from converge.extensions.llm import Guard
 from converge.pydantic_ai._model import call_in_run, checked, limited, reply_of
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncGenerator, AsyncIterator
 
     from pydantic_ai import ModelMessage, ModelResponse, ModelSettings, RunContext
     from pydantic_ai.models import Model, ModelRequestParameters, StreamedResponse
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 @cache
 def guard_all_runs() -> None:
-    """From now on, guard the runs that begin inside a `Guard`. All others stay as they are."""
+    """From now on, guard the runs that begin with a `Guard.current()`. All others stay as they are."""
     original = Agent.iter
 
     @wraps(original)
@@ -40,8 +40,8 @@ def guard_all_runs() -> None:
             if not any(isinstance(each, BaseDurabilityCapability) for each in capabilities):  # whose steps are guarded
                 options["capabilities"] = [*capabilities, _Guarding(guard)]
             with suppress(RuntimeError):  # no task runs
-                if options.get("usage_limits") is None and current_call().budgets:  # in place of the default of 50
-                    options["usage_limits"] = UsageLimits(request_limit=None)
+                if options.get("usage_limits") is None and current_call().budgets and not guard.only_charges:
+                    options["usage_limits"] = UsageLimits(request_limit=None)  # in place of the default of 50
         return original(*args, **options)
 
     Agent.iter = guarded_iter  # type: ignore[assignment,method-assign]  # see above
@@ -87,12 +87,18 @@ class _GuardedModel(WrapperModel):
         model_request_parameters: ModelRequestParameters,
         run_context: RunContext[Any] | None = None,
     ) -> AsyncIterator[StreamedResponse]:
-        async with self._call(messages, model_settings, model_request_parameters) as call:
+        call = self._call(messages, model_settings, model_request_parameters)
+
+        async def send() -> AsyncGenerator[StreamedResponse, None]:
             settings = limited(model_settings, call)
             async with self.wrapped.request_stream(messages, settings, model_request_parameters, run_context) as stream:
                 yield stream
             if stream.get().state in ("complete", "suspended"):  # its reader may have left early
                 call.finish(reply_of(checked(stream.get())))
+
+        async with aclosing(call.stream(send)) as streams:
+            async for stream in streams:  # there is one
+                yield stream
 
     def _call(
         self, messages: list[ModelMessage], settings: ModelSettings | None, parameters: ModelRequestParameters

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
 
 from pydantic_ai import ModelRequest, ModelResponse, PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
 from pydantic_ai.capabilities import ModelFallback
@@ -13,6 +14,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_core import from_json
 
 from converge.extensions.llm import ChatMessage, Reply, ToolCall, ToolSpec, Usage
+from converge.observability.http import is_loopback
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -32,6 +34,8 @@ def call_of(
     inner = layers(model)[-1]
     if isinstance(inner, FallbackModel):  # its vendor is not known yet, so the name in the reply sets the price
         model = inner.models[0]
+        if is_loopback(urlsplit(model.base_url or "").hostname or ""):  # it may be a relay, which charges the call
+            options["url"] = model.base_url
     else:
         options |= {"url": model.base_url, "vendor": model.system}
     limit = limit or (model.settings or {}).get("max_tokens")

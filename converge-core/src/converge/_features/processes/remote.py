@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from converge._features.processes.frames import CANCELLED, encode, receive
 from converge.runtime._budget_records import access
-from converge.runtime._work.job import NO_TASK, Job, RemoteJob, current_job
+from converge.runtime._work.job import NO_TASK, Attempt, Job, RemoteJob, access_memo, current_job
 
 if TYPE_CHECKING:
     import mmap
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from converge.core.plain import Plain
 
-REQUESTS = ("emit", "budget", "wait")
+REQUESTS = ("emit", "budget", "memo", "wait")
 
 
 class ChannelJob(RemoteJob):
@@ -65,6 +65,8 @@ async def serve_request(kind: str, *arguments: Any) -> bytes:
     try:
         if kind == "budget":
             return encode(["ok", await writer.run(access, writer.tasks.store, *arguments)])
+        if kind == "memo":
+            return encode(["ok", await writer.run(access_memo, Attempt.current(), *arguments)])
         if kind == "wait":
             job.follow_wait(*arguments)
         else:

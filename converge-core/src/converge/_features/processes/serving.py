@@ -23,6 +23,7 @@ from converge._features.processes.frames import CANCELLED, FLAG_BYTES, STARTED, 
 from converge._features.processes.leftovers import Children, ProcessState, resident_mb
 from converge._features.processes.logs import LogSender
 from converge._features.processes.remote import ChannelJob
+from converge.core._meters import metered
 from converge.core._typed_values import as_plain
 from converge.core._user_code import _end_fork, as_exception, describe
 from converge.core.plain import pack, unpack_own
@@ -131,7 +132,7 @@ class _Server:
             tool = self._tools[named] if isinstance(named, int) else self._load(ToolReference(*named))
             job, token = ChannelJob(self._channel, self._flags, self._pid), _current.set(call)
             try:
-                with _span_of(call):
+                with _span_of(call), metered() if call.budgets and not is_import else nullcontext():
                     # The context variables that an import sets stay, and those of a call do not.
                     value = tool.run(params) if is_import else copy_context().run(tool.run, params)
                     if type(value) is not list and inspect.isawaitable(value):  # task functions skip the slow test

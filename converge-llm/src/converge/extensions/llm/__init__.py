@@ -26,6 +26,8 @@ from converge.extensions.llm._providers.recording import RecordingProvider
 from converge.extensions.llm._providers.retries import FallbackProvider, RetryingProvider, retrying
 from converge.extensions.llm._providers.scripted import ScriptedProvider
 from converge.extensions.llm._providers.vendor_errors import provider_error
+from converge.extensions.llm._relay.block import relay
+from converge.extensions.llm._relay.tools import once
 from converge.extensions.llm.chat import (
     Attachment,
     ChatMessage,
@@ -92,7 +94,9 @@ __all__ = [
     "as_chat_provider",
     "guarded",
     "latest_turns",
+    "once",
     "provider_error",
+    "relay",
     "result_schema",
     "result_validator",
     "retrying",

@@ -1,0 +1,40 @@
+"""`Memo`: a value that outlasts an attempt, for libraries that let a task resume."""
+
+from functools import partial
+from itertools import count
+from typing import Any
+
+from converge.app._typed_function import _any_class
+from converge.core._lineage import digest
+from converge.core.plain import Plain
+from converge.core.tools import current_call
+from converge.runtime._work.job import Attempt, RemoteJob, access_memo, current_job
+
+
+class Memo:
+    """A value that the running task keeps for its next attempts, and that is deleted with the task.
+
+    The n-th memo with this `name` and `about` in one attempt is the n-th in the next. `key` names it in all attempts.
+    Create it where `current_call()` works. Any thread may then use it; `get` and `put` block.
+    """
+
+    def __init__(self, name: str, about: Plain = None) -> None:
+        call, job = current_call(), current_job.get()
+        keys = (digest(call.once_key, name, about, number) for number in count())
+        self.key = next(key for key in keys if call._memos.setdefault(key, self) is self)
+        self._taken = call._memos
+        self._access = (
+            partial(job.request, "memo") if isinstance(job, RemoteJob) else partial(access_memo, Attempt.current())
+        )
+
+    def get(self) -> Any:  # noqa: ANN401  # what was put
+        """Return the value, or None if there is none."""
+        return _any_class().from_plain(self._access(self.key))
+
+    def put(self, value: object) -> None:
+        """Replace the value. Raises `TypeError` for one that a task could not return."""
+        self._access(self.key, _any_class().to_plain(value))
+
+    def release(self) -> None:
+        """Let the next memo with this `name` and `about` take the place of this one, as after a call that failed."""
+        del self._taken[self.key]
