@@ -7,7 +7,7 @@ ADAPTERS := converge-pydantic-ai converge-langgraph converge-openai-agents conve
 MANIFESTS := pyproject.toml $(DISTRIBUTIONS:%=%/pyproject.toml) $(ADAPTERS:%=%/pyproject.toml)
 INSTALL := $(BIN)/python -m pip install --quiet --no-build-isolation --check-build-dependencies $(CONSTRAINTS)  # one backend for all
 
-.PHONY: demo demo-frameworks test check soak releases lowest clients wine docs screenshots bench build clean
+.PHONY: demo demo-frameworks test check soak releases lowest clients frameworks wine docs screenshots bench build clean
 
 demo: $(VENV)/installed  ## run the audit of the standard library
 	$(BIN)/converge run examples/audit/converge.toml --progress
@@ -47,6 +47,13 @@ lowest: $(VENV)/developing  ## run the tests with the lowest allowed version of 
 clients: $(VENV)/developing  ## the real Claude Code and Codex (750 MB) as workers, against a scripted model
 	-$(BIN)/python -m pip install --quiet --no-deps claude-agent-sdk openai-codex-cli-bin  # without them, the tests are skipped
 	$(BIN)/python -m pytest tests/real_clients
+
+frameworks: $(VENV)/developing  ## the programs of docs/any-framework.md, each with its real framework; needs npm
+	for each in agno:'agno openai' crewai:crewai adk:google-adk smolagents:'smolagents[openai]' node:; do \
+		home=$(VENV)/frameworks/$${each%%:*}; $(PYTHON) -m venv $$home && $$home/bin/python -m pip install --quiet $${each#*:} \
+		-e ./converge-core -e ./converge-cli -e ./converge-storage-sqlite -e ./converge-llm || exit; done
+	npm install --silent --prefix $(VENV)/frameworks/node openai
+	FRAMEWORK_ENVIRONMENTS=$(VENV)/frameworks $(BIN)/python -m pytest -n auto tests/other_frameworks
 
 wine: $(VENV)/developing  ## every command, and the quick tests of core and SQLite, on a Windows Python under Wine
 	VENV=$(VENV) scripts/wine.sh -m pytest tests/cli/test_every_command.py

@@ -87,7 +87,7 @@ class Project:
         return done.stdout
 
     def submit(self):
-        return self.converge("submit", "shop", "wish=Order tea and toast.").split()[0]
+        return self.converge("submit", "shop", '{"wish": "Order tea and toast."}').split()[0]
 
     def ended(self, task_id):
         deadline = time.monotonic() + 120

@@ -19,6 +19,7 @@ from converge.app import App, TaskFailed
 from converge.core.plain import pack
 from converge.inspection import unreadable_records
 from converge.langgraph import StoreCheckpointer
+from converge.langgraph._store import _warn_of_query
 from converge.runtime.errors import ConfigError
 from tests.with_langgraph.graphs import Scripted, chain, in_turns
 
@@ -125,16 +126,18 @@ async def test_the_long_term_store_outlives_its_app_and_answers_like_langgraphs_
     assert [*unreadable_records(store), *StoreCheckpointer(store).list(None)] == []
 
 
-async def test_semantic_search_is_refused_unless_the_graph_has_its_own_store(app):
+async def test_a_search_with_a_query_is_unranked_as_in_langgraphs_own_store_and_warns_once(app, caplog):
+    _warn_of_query.cache_clear()
+
     async def search(query):
+        for key in ("tea", "toast"):
+            await get_store().aput(("notes",), key, {"text": key}, index=["text"])
         return [each.key for each in await get_store().asearch(("notes",), query=query)]
 
-    (own := InMemoryStore()).put(("notes",), "tea", {})
-    without, with_own = app.add("without", entrypoint()(search)), app.add("own", entrypoint(store=own)(search))
+    ours, own = app.add("ours", entrypoint()(search)), app.add("own", entrypoint(store=InMemoryStore())(search))
     async with app:
-        assert await with_own.ask("drinks") == ["tea"]
-        with pytest.raises(TaskFailed, match="has no semantic search"):
-            await without.ask("drinks")
+        assert await ours.ask("bread") == await ours.ask("drinks") == await own.ask("bread") == ["tea", "toast"]
+    assert caplog.text.count("unranked") == 1
 
 
 async def test_what_a_subgraph_writes_reaches_the_stream(app):

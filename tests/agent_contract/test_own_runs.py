@@ -1,0 +1,157 @@
+"""A task that runs a framework's agent itself is charged once for each call, and otherwise behaves as before."""
+
+import asyncio
+import os
+import subprocess
+import sys
+from contextlib import asynccontextmanager
+from textwrap import dedent
+
+import httpx2
+import openai
+import pytest
+
+from converge.app import App, TaskFailed
+from converge.extensions.llm import Budget, guarded, relay
+from converge.extensions.llm._budgets.reservation import _warn_of_no_price
+from converge.testing.llm import Answer, Failure
+from tests.llm.providers.loopback import LoopbackVendor
+from tests.llm.relay.shop import CONTEXT, in_a_task
+
+os.environ["OPENAI_AGENTS_DISABLE_TRACING"] = "1"  # the SDK would upload them
+BILLED = Answer("One two three", input_tokens=1_000, output_tokens=10)
+
+
+async def pydantic_ai_run(client, model, stream):
+    from pydantic_ai import Agent
+    from pydantic_ai.models.openai import OpenAIChatModel
+    from pydantic_ai.providers.openai import OpenAIProvider
+
+    agent = Agent(OpenAIChatModel(model, provider=OpenAIProvider(openai_client=client)))
+    if not stream:
+        return (await agent.run("Count.")).output
+    async with agent.run_stream("Count.") as run:
+        return await run.get_output()
+
+
+async def openai_agents_run(client, model, stream):
+    import agents
+
+    agent = agents.Agent("counter", model=agents.OpenAIChatCompletionsModel(model, client))
+    if stream:
+        result = agents.Runner.run_streamed(agent, "Count.")
+        _ = [event async for event in result.stream_events()]
+    else:
+        result = await agents.Runner.run(agent, "Count.")
+    assert result.last_agent is agent
+    return result.final_output
+
+
+async def langchain_run(client, model, stream):
+    from langchain_openai import ChatOpenAI
+
+    clients = {"async_client": client.chat.completions, "root_async_client": client, "client": object()}
+    chat = ChatOpenAI(model=model, base_url=str(client.base_url), api_key="key", stream_usage=True, **clients)
+    if stream:
+        return "".join([chunk.text async for chunk in chat.astream("Count.")])
+    return (await chat.ainvoke("Count.")).text
+
+
+@pytest.fixture(params=[pydantic_ai_run, openai_agents_run, langchain_run])
+def ask(request):
+    import agents  # noqa: F401  # before the task
+    import langchain_openai  # noqa: F401
+    import pydantic_ai  # noqa: F401
+
+    async def ask(url, *, stream=False, model="gpt-4o", prices=None):
+        http = httpx2.AsyncClient(verify=CONTEXT)
+        http = http if prices is None else guarded(http, prices=prices)
+        async with openai.AsyncOpenAI(base_url=url, api_key="key", max_retries=0, http_client=http) as client:
+            return await request.param(client, model, stream)
+
+    return ask
+
+
+@asynccontextmanager
+async def directly(url):
+    yield url
+
+
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("way", ["directly", "guarded client", "relay"])
+async def test_each_call_is_charged_once_and_as_billed(ask, way, stream):
+    app, prices = App("memory"), Budget(input_price=1, output_price=0)
+
+    async def body():
+        async with relay(vendor.url, prices=prices) if way == "relay" else directly(vendor.url) as url:
+            for _ in range(3):
+                assert await ask(url, stream=stream, prices=prices if way == "guarded client" else None) == BILLED.text
+
+    with LoopbackVendor("openai") as vendor:
+        vendor.will(*[BILLED] * 3)
+        with pytest.raises(TaskFailed, match="used up"):
+            await in_a_task(body, app, budget={"requests": 2}, retries=3, timeout=20)
+    (record,) = map(app.tasks.store.get, app.tasks.store.list("budget:"))
+    money = 0.0052 if way == "directly" else 0.002
+    assert (record["spent"], record["reserved"]) == (
+        {"requests": 2, "tokens": 2_020, "money": pytest.approx(money)},
+        {},
+    )
+    assert len(vendor.seen) == 2
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_requests_errors_and_retries_stay_the_frameworks(ask, stream):
+    script = [Failure("rate_limited", retry_after="0.001"), Failure("overloaded"), Failure("broken")]
+    script += [Answer("Cut", finish="length"), Answer("No", finish="refused")]
+
+    async def body():
+        outcomes = []
+        for _ in script:
+            (outcome,) = await asyncio.gather(ask(vendor.url, stream=stream), return_exceptions=True)
+            outcomes.append(outcome if isinstance(outcome, str) else type(outcome).__name__)
+        return outcomes
+
+    with LoopbackVendor("openai") as vendor:
+        vendor.will(*script * 2)
+        assert await in_a_task(body) == await in_a_task(body, budget={"tokens": 1_000})
+    assert [seen.body for seen in vendor.seen] == [vendor.seen[0].body] * 2 * len(script)
+
+
+async def test_a_model_without_a_price_runs_under_a_budget_of_money_and_is_named(ask, caplog):
+    _warn_of_no_price.cache_clear()
+    with LoopbackVendor("openai") as vendor:
+        vendor.will(BILLED)
+        assert await in_a_task(lambda: ask(vendor.url, model="our-own"), budget={"money": 1}) == BILLED.text
+    assert "our-own has no known price" in caplog.text
+
+
+@pytest.mark.soak
+def test_a_plain_function_in_a_process_is_charged_and_a_late_import_is_reported(tmp_path):
+    program = """
+        from converge.app import App, TaskFailed
+
+        app = App("memory")
+
+        @app.task(budget={"requests": 2}, isolation="process", concurrency=1)
+        def drafts() -> str:
+            from pydantic_ai import Agent
+
+            return [Agent("test").run_sync("Write.").output for _ in range(3)] and "spent"
+
+        async def main():
+            print(await drafts.submit())
+            try:
+                await drafts.submit()
+            except TaskFailed as error:
+                print(error)
+
+        if __name__ == "__main__":
+            app.run(main())
+    """
+    (file := tmp_path / "drafts.py").write_text(dedent(program))
+    done = subprocess.run([sys.executable, file], cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    first, second = done.stdout.splitlines()
+    assert first == "spent"
+    assert "used up" in second
+    assert done.stderr.count("pydantic_ai was imported after a task began") == 1
