@@ -114,7 +114,7 @@ async def test_a_field_whose_default_varies_keeps_what_a_tool_has_set():
     assert cart.anything == "T-42"
 
 
-async def test_a_change_that_cannot_be_stored_warns_at_once_and_stops_the_replay(caplog):
+async def test_a_change_that_cannot_be_stored_stops_the_replay(caplog):
     with pytest.raises(TaskFailed, match=r"changed deps\.anything, .* annotate it"):
         await across_a_wait(lambda cart: setattr(cart, "anything", Fraction(1, 3)), lambda task: Cart())
     warned, *_ = [record.message for record in caplog.records if "deps.anything" in record.message]
