@@ -15,7 +15,7 @@ import signal
 import socket
 import sys
 import time
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -33,6 +33,8 @@ from converge.runtime._tools.reference import ToolReference
 from converge.runtime._tools.settings import TaskProcesses
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from converge.core.tools import Tool
 
 _MAX_ERROR = 10_000
@@ -132,7 +134,7 @@ class _Server:
             tool = self._tools[named] if isinstance(named, int) else self._load(ToolReference(*named))
             job, token = ChannelJob(self._channel, self._flags, self._pid), _current.set(call)
             try:
-                with _span_of(call), metered() if call.budgets and not is_import else nullcontext():
+                with _metered_span_of(call) if call.budgets and not is_import else _span_of(call):
                     # The context variables that an import sets stay, and those of a call do not.
                     value = tool.run(params) if is_import else copy_context().run(tool.run, params)
                     if type(value) is not list and inspect.isawaitable(value):  # task functions skip the slow test
@@ -192,6 +194,12 @@ class _Server:
 def _interrupt(*_: object) -> NoReturn:
     """Unlike Python's own handler, `asyncio.run` leaves this one in place, so it interrupts a blocking coroutine."""
     raise KeyboardInterrupt
+
+
+@contextmanager
+def _metered_span_of(call: ToolCall) -> Iterator[None]:
+    with _span_of(call), metered():
+        yield
 
 
 def _span_of(call: ToolCall) -> AbstractContextManager[None]:
