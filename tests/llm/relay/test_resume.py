@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
+from types import SimpleNamespace
 
 import httpx2
 import openai
@@ -265,6 +266,23 @@ async def test_a_call_is_known_by_what_the_model_has_chosen_and_its_result_keeps
         return [await pay(context=object(), basket=basket) for basket in baskets[::-1]][::-1]
 
     assert await twice(body) == [[Receipt(1), Receipt(2)]] * 2
+
+
+@pytest.mark.parametrize("attribute", ["state", "session_state"])
+async def test_what_a_tool_has_written_into_the_state_of_its_context_is_restored(attribute, order, ordered):
+    @once
+    def book(flight, context):
+        state = getattr(context, attribute)
+        state["booking"] = order(flight)
+        state["cart"].append(state.pop("draft"))
+
+    async def body():
+        state = {"cart": [], "draft": "SK1", "attempt": current_call().epoch}
+        book("SK1", SimpleNamespace(**{attribute: state}))
+        return state
+
+    assert await twice(body) == [{"cart": ["SK1"], "booking": "order 1", "attempt": number} for number in (1, 2)]
+    assert ordered == ["SK1"]
 
 
 async def test_a_failed_call_is_repeated_under_its_key_and_not_after_it_has_succeeded():

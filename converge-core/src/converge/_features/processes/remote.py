@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from converge._features.processes.frames import CANCELLED, encode, receive
 from converge.runtime._budget_records import access
@@ -29,6 +29,11 @@ class ChannelJob(RemoteJob):
         self._lock = threading.Lock()
         Job.of_process = self
         current_job.set(self)
+
+    @property
+    def state(self) -> Literal["running", "lost"]:
+        """See `Job`."""
+        return "lost" if self._flags[CANCELLED] else "running"
 
     def end(self) -> None:
         """Refuse further requests."""

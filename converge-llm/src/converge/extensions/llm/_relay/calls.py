@@ -15,7 +15,8 @@ from converge.extensions.llm._guard.http import Exchange, model_call_in, send_gu
 from converge.extensions.llm._providers.base import check_attempt
 from converge.extensions.llm._providers.connections import http_options
 from converge.extensions.llm._providers.vendor_errors import provider_error
-from converge.extensions.llm._relay.tools import called_tools, keep
+from converge.extensions.llm._relay.tool_call import keep
+from converge.extensions.llm._relay.tools import called_tools
 from converge.extensions.llm.errors import ProviderError
 
 if TYPE_CHECKING:
