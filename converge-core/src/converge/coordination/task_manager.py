@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from converge.coordination._tasks.admission import Admission
-from converge.coordination._tasks.batcher import MAX_TOGETHER, TaskBatcher
+from converge.coordination._tasks.batcher import TaskBatcher
 from converge.coordination._tasks.cache import TaskCache, TaskChanges
 from converge.coordination._tasks.controls import Controls
 from converge.coordination._tasks.dependents import Dependents
@@ -47,6 +47,7 @@ from converge.coordination._tasks.waiting import TaskWaits
 from converge.coordination._tasks.writer import Change, Changed, TaskWriter, raised, stored_ids
 from converge.coordination.controls import read_controls
 from converge.coordination.errors import ClaimLost, InvalidTransition, UnknownTask
+from converge.core._batcher import MAX_TOGETHER
 from converge.core._deprecated import keep_old_names
 from converge.core._store.memory import MemoryStore
 from converge.core._store.task_layout import HELD, LATER, PREFIX, READY, WAITING, held_lane, milliseconds

@@ -70,8 +70,8 @@ class TaskDesk(TaskBatcher):
         self, moves: Callable[[], Sequence[Move]], in_thread: Callable[..., Awaitable[Any]] = asyncio.to_thread
     ) -> list[MoveResult]:
         """Apply the moves. The first request of a batch chooses the thread that commits it."""
-        if not self._waiting:
-            self._run_in_thread = lambda call, *args: in_thread(partial(call, *args))
+        if not self._batcher._waiting:
+            self._batcher._run = lambda call, *args: in_thread(partial(call, *args))
         return await super().carry_out(moves)
 
 

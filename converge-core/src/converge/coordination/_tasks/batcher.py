@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 from converge.coordination._tasks.moves import ClaimMove, Move, MoveResult, ReportMove, SubmitMove
 from converge.coordination._tasks.ready import Filter
+from converge.core._batcher import Batcher
 from converge.observability.tracing import get_current_traceparent
 
 if TYPE_CHECKING:
@@ -17,11 +18,6 @@ if TYPE_CHECKING:
     from converge.coordination.task_manager import TaskManager
     from converge.core.plain import Plain
     from converge.core.task import Task
-
-MAX_TOGETHER = 1_000
-"""The maximum number of requests in one commit."""
-
-_Request: TypeAlias = "tuple[Callable[[], Sequence[Move]], asyncio.Future[list[MoveResult]]]"
 
 
 class TaskBatcher:
@@ -36,9 +32,8 @@ class TaskBatcher:
     """
 
     def __init__(self, tasks: TaskManager, run_in_thread: Callable[..., Awaitable[Any]] = asyncio.to_thread) -> None:
-        self._tasks, self._run_in_thread = tasks, run_in_thread
-        self._waiting: list[_Request] = []
-        self._job: asyncio.Task[None] | None = None
+        self._tasks = tasks
+        self._batcher = Batcher(self._commit, run_in_thread)
 
     async def submit(self, task: Task) -> str:
         """Store `task`; returns its id. See `TaskManager.submit`."""
@@ -68,39 +63,13 @@ class TaskBatcher:
         """
         if not self._tasks.blocking:
             return self._tasks.carry_out(moves())
-        answer: asyncio.Future[list[MoveResult]] = asyncio.get_running_loop().create_future()
-        self._waiting.append((moves, answer))
-        if self._job is None:
-            self._job = asyncio.create_task(self._commit_waiting(), name="converge-task-batcher")
-        return await answer
+        return await self._batcher.add(moves)
 
     async def _one(self, move: Move) -> MoveResult:
         (result,) = await self.carry_out(lambda: (move,))
         if isinstance(result, Exception):
             raise result
         return result
-
-    async def _commit_waiting(self) -> None:
-        batch: list[_Request] = []
-        try:
-            while self._waiting:
-                batch, self._waiting = self._waiting[:MAX_TOGETHER], self._waiting[MAX_TOGETHER:]
-                batch = [request for request in batch if not request[1].done()]
-                try:
-                    answers = await self._run_in_thread(self._commit, [moves for moves, _ in batch])
-                except Exception as error:  # noqa: BLE001  # raised where each of them is awaited
-                    answers = [error] * len(batch)
-                for (_, answer), result in zip(batch, answers, strict=True):
-                    if answer.done():
-                        continue
-                    if isinstance(result, Exception):
-                        answer.set_exception(result)
-                    else:
-                        answer.set_result(result)
-        finally:
-            self._job = None
-            for _, answer in [*batch, *self._waiting]:  # the event loop ends
-                answer.cancel()
 
     def _commit(self, requests: Sequence[Callable[[], Sequence[Move]]]) -> list[list[MoveResult] | Exception]:
         """Carry out the moves of all requests in one commit. Runs in the commit thread."""
