@@ -533,6 +533,27 @@ class LosesWhatComesWhileItIsAway(StoreTransport):
         await super().start()
 
 
+class InheritsWhatPeersHandled(StoreTransport):
+    async def inherit(self, former_id: str, *, topics: Any, peers: Any = (), into: Any = None) -> int:
+        return await super().inherit(former_id, topics=topics, into=into)
+
+
+class RemovesBeforeItIsTaken(StoreTransport):
+    async def inherit(self, former_id: str, *, topics: Any, peers: Any = (), into: Any = None) -> int:
+        taken: list[Message] = []
+
+        async def keep(messages: list[Message]) -> None:
+            taken.extend(messages)
+
+        if count := await super().inherit(former_id, topics=topics, into=keep):
+            await into(taken)
+        return count
+
+
+class ForgetsNobody(StoreTransport):
+    async def forget(self, agent_id: str) -> None: ...
+
+
 class LetsGarbageOut(StoreTransport):
     async def receive(self, timeout: float | None = None) -> Message:
         try:

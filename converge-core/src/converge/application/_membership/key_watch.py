@@ -83,7 +83,8 @@ async def _follow(
             trusts_silence_at = now() + 2 * HEARTBEAT_SEC
         try:
             due = await node.caller(builder.pools)(look, [*members()])
-        except Exception as error:  # noqa: BLE001  # the store may be down; retry
+            await naming.move_mail()
+        except Exception as error:  # noqa: BLE001  # the store or the transport may be down; retry
             streak.failed()
             level = logging.WARNING if streak.failures == 1 else logging.DEBUG
             _log.log(level, "following the replicas of its agents failed: %s", error)

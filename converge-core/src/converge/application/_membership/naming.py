@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 import time
@@ -15,8 +16,6 @@ from converge.core._names import NAME, RETIRED, REVOKED, read_key, read_keys
 from converge.core._store.records import Follower, decoded
 from converge.core.store import DELETED
 from converge.network.nodes import NodeDirectory
-from converge.network.transport._inheritance import Inheritance
-from converge.network.transport.store import StoreTransport
 from converge.runtime.dead_letters import _hand_over_dead_letters
 from converge.runtime.errors import ConfigError
 
@@ -54,7 +53,7 @@ def name_of(entry: AgentConfig, number: int) -> str:
 class Naming:
     """For the agents on the node `node_id`. `token_of` returns the token for a pool, if there is one.
 
-    Its methods may wait for the store, and are for one thread at a time.
+    Except for `move_mail`, its methods may wait for the store, and are for one thread at a time.
     """
 
     def __init__(self, pools: PoolManager, node_id: str, token_of: Callable[[str], str | None]) -> None:
@@ -72,7 +71,10 @@ class Naming:
         self._rotated: set[str] = set()  # the keys that new ones have replaced on this disk
         self._follower = Follower(pools.store, NAME)
         self._records: dict[str, NameRecord] = {}  # of the names here, as of the last look
-        self._inheritances: dict[tuple[str, str], Inheritance] = {}  # by old key and heir
+        self._inherited: set[tuple[str, str]] = set()  # old keys and their heirs
+        self._to_forget: set[str] = set()  # those old keys that have ended, until the transport knows
+        self._mail_to_move: list[tuple[Named, str, list[str]]] = []  # heir, old key and its peers, as of the last look
+        self._moving_mail = asyncio.Lock()
         self._told: set[object] = set()  # what has been logged
 
     def with_usable_keys(self, members: Sequence[Member]) -> list[Member]:
@@ -124,7 +126,7 @@ class Naming:
         self._follow()
         shared = [record for record in self._records.values() if len(record.replicas) > 1]
         heard = self.nodes._last_heard() if shared else {}
-        due, returned = [], []
+        due, returned, mail = [], [], []
         for name, named in self.here.items():
             own = self._records[name].replicas.get(named.key) if name in self._records else None
             if own is None or own.heir is not None:  # this process was taken for dead
@@ -137,8 +139,24 @@ class Naming:
                 self.join_pools(named.member)
         for record in shared:
             if (named := self.here[record.id]) not in returned:
-                self._look_at_replicas(named, record, heard if may_replace else dict.fromkeys(heard, 0.0))
+                former = self._look_at_replicas(named, record, heard if may_replace else dict.fromkeys(heard, 0.0))
+                mail += [(named, key, self._peers_of(named, key)) for key in former]
+        self._mail_to_move = mail
         return due
+
+    async def move_mail(self) -> None:
+        """Let the transports inherit the mail of the keys that `look` has found replaced. Runs in the event loop."""
+        async with self._moving_mail:
+            for named, key, peers in self._mail_to_move:
+                if self.here.get(named.name) is not named:  # it has stopped since
+                    continue
+                transport = named.runtime.transport
+                if key in self._to_forget:
+                    await transport.forget(key)
+                    self._to_forget.discard(key)
+                topics = {*transport.subscriptions, *named.runtime.agent.topics}
+                if count := await transport.inherit(key, topics=topics, peers=peers):
+                    _log.info("%s inherits %d messages from its former key %s", named.member.name, count, key[:8])
 
     def retire(self, member: Member) -> None:
         """Retire the key of an agent that has stopped to be rotated."""
@@ -197,7 +215,8 @@ class Naming:
                 if value is not DELETED:
                     self._records[name] = decoded(key, NAME, value, NameRecord.from_plain)
 
-    def _look_at_replicas(self, named: Named, record: NameRecord, heard: Mapping[str, float]) -> None:
+    def _look_at_replicas(self, named: Named, record: NameRecord, heard: Mapping[str, float]) -> frozenset[str]:
+        """Replace the replicas that are gone, and return all keys that `named` has replaced."""
         own, alive = record.replicas[named.key], {node for node, seconds in heard.items() if seconds < SILENT_SEC}
         for key, other in record.replicas.items():
             if key == named.key or other.heir is not None or other.origin != own.origin:
@@ -209,7 +228,9 @@ class Naming:
         former = frozenset(key for key, other in record.replicas.items() if other.heir == named.key)
         named.runtime.transport._former_ids |= former
         for key in former:
-            self._inherit(named, key)
+            if (key, named.key) not in self._inherited:
+                self._inherit(named, key)
+        return former
 
     def _warn_of_twin(self, named: Named, twin: Replica, heard: Mapping[str, float]) -> None:
         entry = named.member.config
@@ -228,23 +249,21 @@ class Naming:
         return self._records[named.name]
 
     def _inherit(self, named: Named, key: str) -> None:
-        inheritance, replicas = self._inheritances.get((key, named.key)), self._records[named.name].replicas
-        if inheritance is None:
-            if replicas[key].is_due and read_key(self._store, key).ending is None:
-                self.names.end(key, RETIRED, "its rotation")
-            for pool in self._pools.get_pools_for_agent(key):
-                if pool in self._pools.get_pools_for_agent(named.key):
-                    self._pools.leave_pool(key, pool)
-            _hand_over_dead_letters(self._store, key, named.key)
-            inheritance = Inheritance(self._store, key, named.key)
-            inheritance.begin(is_final=read_key(self._store, key).ending is not None)
-            self._inheritances[key, named.key] = inheritance
-        if isinstance(transport := named.runtime.transport, StoreTransport):
-            topics = {*transport.subscriptions, *named.runtime.agent.topics}
-            others = [other for other, each in replicas.items() if each.origin == replicas[key].origin]
-            # After a rotation this is still the same machine, so what other machines have handled does not matter.
-            if count := inheritance.move(topics, () if key in self._rotated else others):
-                _log.info("%s inherits %d messages from its former key %s", named.member.name, count, key[:8])
+        if self._records[named.name].replicas[key].is_due and read_key(self._store, key).ending is None:
+            self.names.end(key, RETIRED, "its rotation")
+        for pool in self._pools.get_pools_for_agent(key):
+            if pool in self._pools.get_pools_for_agent(named.key):
+                self._pools.leave_pool(key, pool)
+        _hand_over_dead_letters(self._store, key, named.key)
+        if read_key(self._store, key).ending is not None:
+            self._to_forget.add(key)
+        self._inherited.add((key, named.key))
+
+    def _peers_of(self, named: Named, key: str) -> list[str]:
+        if key in self._rotated:  # this is still the same machine, so what other machines have handled does not matter
+            return []
+        replicas = self._records[named.name].replicas
+        return [other for other, replica in replicas.items() if replica.origin == replicas[key].origin]
 
     def _joins_pools_of(self, named: Named, key: str) -> bool:
         """Join the pools of `key`, and return whether all admit the new key. Only then does that inherit anything."""

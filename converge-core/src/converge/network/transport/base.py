@@ -16,7 +16,7 @@ from converge.network.replay_window import ReplayWindow
 from converge.network.transport._fairness import IN_ORDER, SHARES, FairQueue, reserve_share
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Awaitable, Callable, Collection, Sequence
     from types import TracebackType
 
     from converge.core.identity import Identity
@@ -45,6 +45,7 @@ class Transport(ABC):
     """Whether messages that were received and not acknowledged come again after a stop and the next start."""
 
     _former_ids: frozenset[str] = frozenset()  # of the keys that its agent has replaced
+    _has_warned_of_mail = False
 
     def __init__(self, agent_id: str) -> None:
         self.agent_id = agent_id
@@ -57,6 +58,12 @@ class Transport(ABC):
 
         For transports that prove who they speak for. One that was made with an identity keeps it. The default does
         nothing.
+        """
+
+    def bind_shared(self, shared: dict[object, object]) -> None:  # noqa: B027  # most transports share nothing
+        """Take the dict that all transports of a run in this process get, once each is built; by default ignore it.
+
+        Keep in it what they should share, such as a connection, under a key of your own. Nothing closes its values.
         """
 
     @property
@@ -126,6 +133,31 @@ class Transport(ABC):
         A transport that delivers at least once forgets it now, and does not remember that it came: a forgery must not
         block the message that it imitates.
         """
+
+    async def inherit(
+        self,
+        former_id: str,
+        *,
+        topics: Collection[Topic],
+        peers: Collection[str] = (),
+        into: Callable[[list[Message]], Awaitable[None]] | None = None,
+    ) -> int:
+        """Move the messages that wait for a key that this agent has replaced to its own mailbox. Return their number.
+
+        Called before the start, and then about once a second. These stay: messages to topics other than `topics`, and
+        those that this agent has too, or that it or one of `peers` (other keys of its name) has acknowledged. With
+        `into`, pass the messages to it instead, and remove them once it has returned.
+
+        The default moves nothing, and warns if the transport `redelivers`.
+        """
+        if self.redelivers and not self._has_warned_of_mail:
+            self._has_warned_of_mail = True
+            text = "messages that wait for the former key %s are left behind, because %s does not implement inherit()"
+            _log.warning(text, former_id[:8], type(self).__name__)
+        return 0
+
+    async def forget(self, agent_id: str) -> None:  # noqa: B027  # most keep nothing for an agent that has stopped
+        """End the subscriptions of a key that is gone for good. Its mail stays. Works before the start."""
 
     async def receive_verified(
         self,

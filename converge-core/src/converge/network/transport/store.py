@@ -17,11 +17,12 @@ from converge.core.message import DEFAULT_FRAME_BYTES, Message
 from converge.network.errors import TransportClosed, Undeliverable
 from converge.network.replay_window import ReplayWindow
 from converge.network.transport._fairness import reserve_share
+from converge.network.transport._inheritance import Inheritance, _digest, change_mailbox
 from converge.network.transport._mailboxes import Item, StoreMailboxes
 from converge.network.transport.base import Mailbox, Transport, frame_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
     from converge.core.store import Store
     from converge.core.topic import Topic
@@ -94,6 +95,7 @@ class StoreTransport(Transport):
         self._taken: set[str] = set()  # keys of the items that wait here or are held
         self._read: dict[str, float] = {}  # digests of what was acknowledged, and until when they are remembered
         self._left: dict[str, str] = {}  # acknowledged, but the write failed: key, digest
+        self._inheritances: dict[str, Inheritance] = {}  # by former key
 
     @property
     def waiting(self) -> int:
@@ -293,6 +295,27 @@ class StoreTransport(Transport):
         if key is not None:
             self._forget({key: ""})
 
+    async def inherit(
+        self,
+        former_id: str,
+        *,
+        topics: Collection[Topic],
+        peers: Collection[str] = (),
+        into: Callable[[list[Message]], Awaitable[None]] | None = None,
+    ) -> int:
+        """Move the mail of a key that this agent has replaced; see `Transport.inherit`."""
+        store = self._shared.store
+        if former_id not in self._inheritances:  # from now on, nobody reports what that mailbox drops
+            await change_mailbox(store, former_id, heir=self.agent_id)
+            self._inheritances[former_id] = Inheritance(store, former_id, self.agent_id, None)
+        if into is not None:
+            return await Inheritance(store, former_id, self.agent_id, into).move(topics, peers)
+        return await self._inheritances[former_id].move(topics, peers)
+
+    async def forget(self, agent_id: str) -> None:
+        """End the subscriptions of a key that is gone for good; see `Transport.forget`."""
+        await change_mailbox(self._shared.store, agent_id, topics=[])
+
     def _forget(self, items: Mapping[str, str]) -> asyncio.Future[None]:
         """Remove items, and remember the digests that come with them."""
         read = [(key, digest, self._read.get(digest, 0.0)) for key, digest in items.items()]
@@ -311,8 +334,3 @@ class StoreTransport(Transport):
         if self._mailboxes is None:
             raise TransportClosed(f"the store transport of {self.agent_id} is not started; call start() first")
         return self._mailboxes
-
-
-def _digest(message: Message) -> str:
-    """Hash the sender and id that identify an acknowledged message."""
-    return hashlib.blake2b(f"{message.sender}\0{message.id}".encode(), digest_size=16).hexdigest()
