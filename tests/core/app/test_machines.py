@@ -403,6 +403,54 @@ async def test_with_a_seat_for_each_machine_the_winner_gets_the_work(cluster):
     assert (await north.parts.board.bidding("parcel")).bids == report.bids
 
 
+@pytest.mark.parametrize("governance", ["democratic", {"use": "quorum", "quorum": 1.0}])
+@on_machines
+async def test_the_seat_of_a_machine_that_has_stopped_is_left_out_until_it_is_back(cluster, governance):
+    cluster.define = board_of("yes", each="machine", governance=governance)
+    north, south = await cluster.start(), await cluster.start()
+    await south.stop()
+    report = await north.parts.board.ballot("?", ["yes", "no"])
+    assert (report.option, len(report.votes), report.missing) == ("yes", 1, {})
+    assert len(PoolBallots(cluster.pools).open("board", ["yes"], deadline=time.time() + 1).electorate) == 1
+    south = await cluster.start(disk=south.disk)
+    assert len((await north.parts.board.ballot("?", ["yes", "no"])).votes) == 2
+    await north.stop()
+    await south.stop()
+    async with cluster.client() as parts:
+        report = await parts.board.ballot("?", ["yes", "no"])
+        assert (report.option, report.reason, report.missing) == (None, "all members have stopped", {})
+        report = await parts.board.bidding("parcel")
+        assert (report.sale, report.missing) == (None, {})
+
+
+@on_machines
+async def test_an_auction_waits_for_a_machine_that_was_killed_and_not_for_one_that_has_stopped(cluster):
+    cluster.define = board_of(4, each="machine")
+    north, stopped, killed = await cluster.start(), await cluster.start(), await cluster.start()
+    await stopped.stop()
+    await killed.kill()
+    report = await north.parts.board.bidding("parcel")
+    assert (len(report.bids), report.missing) == (1, {f"a@{key_of(killed, 'a')[:8]}": "silent"})
+
+
+@on_machines
+async def test_a_stopped_machine_is_awaited_by_open_ballots_and_by_those_that_name_it(cluster):
+    north = await cluster.start(board_of("yes", each="machine", governance="empirical"))
+    south = await cluster.start(board_of(SILENT, each="machine", governance="empirical"))
+    seat, board = f"a@{key_of(south, 'a')[:8]}", north.parts.board
+    opened_before = asyncio.create_task(board.ballot("?", ["yes", "no"]))
+    await asyncio.sleep(1)
+    await south.stop()
+    assert [*(await opened_before).missing] == [seat]
+    assert [*(await board.ballot("?", ["yes", "no"], rules={"weights": {seat: 2}})).missing] == [seat]
+    await north.stop()
+    north = await cluster.start(
+        board_of("yes", each="machine", governance={"use": "veto", "veto_agent_id": seat}), disk=north.disk
+    )
+    report = await north.parts.board.ballot("?", ["yes", "no"])
+    assert (report.option, [*report.missing]) == (None, [seat])
+
+
 @on_machines
 async def test_trust_follows_the_name_and_a_distrusted_bidder_wins_only_without_a_rival(cluster):
     rival = [9]

@@ -119,7 +119,8 @@ class Ballot:
         if not all(is_amount(time) for time in times):
             raise ValueError(f"opened_at, deadline and closed_at are finite Unix seconds, not {times!r}")
         _check_options(self.options)
-        _check_electorate(self.electorate)
+        if self.electorate or not self.has_calls:  # all seats of an app's pool may be away
+            _check_electorate(self.electorate)
         _check_extra_options(self.extra_options, self.electorate)
         _check_rules(self.rules, self.options, self.electorate)
         self._check_votes()

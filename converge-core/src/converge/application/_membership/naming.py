@@ -169,7 +169,7 @@ class Naming:
         stopped = {name: each.key for name, each in self.here.items() if keys is None or each.key in keys}
         self.here = {name: each for name, each in self.here.items() if name not in stopped}
         self._records = {name: each for name, each in self._records.items() if name not in stopped}
-        self.names.stop(stopped, self._node_id)
+        self.names.stop(stopped, self._node_id, alone=members is not None)
 
     def _named(self, member: Member, runtime: AgentRuntime) -> Named:
         agent, name, entry = runtime.agent, self._name_for(member), member.config

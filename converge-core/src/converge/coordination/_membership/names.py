@@ -43,7 +43,7 @@ class Replica:
 
     `number` is the order of enrolment. `node` is the process that last started it, and `origin` the code that it ran:
     two programs may use one name for different agents. `heir` is the key that has replaced it. It `is_due` if it is
-    to be rotated.
+    to be rotated. It has `stopped_alone` if its process went on, as for a rotation.
     """
 
     number: int = field(validator=validators.instance_of(int))
@@ -55,6 +55,7 @@ class Replica:
     heir: str | None = None
     replaced_at: float | None = None
     is_due: bool = False
+    stopped_alone: bool = False
 
     def runs_on(self, nodes: Container[str]) -> bool:
         """Return whether it runs, given the ids of the live nodes."""
@@ -164,13 +165,13 @@ class Names:
         """Store `move(record)` for those of `names` that exist, and return the records."""
         return self._records.change_many(names, lambda _, record: None if record is None else move(record))
 
-    def stop(self, keys: Mapping[str, str], node: str) -> None:
-        """Record that the keys, given by name, no longer run on `node`."""
-        now = self._clock.time()
+    def stop(self, keys: Mapping[str, str], node: str, *, alone: bool = False) -> None:
+        """Record that the keys, given by name, no longer run on `node`. They stop `alone` if the node goes on."""
+        stopped = {"stopped_at": self._clock.time(), "stopped_alone": alone}
 
         def stop(record: NameRecord) -> NameRecord:
             replica = record.replicas.get(keys[record.id])
-            return record.changed(keys[record.id], stopped_at=now) if replica and replica.node == node else record
+            return record.changed(keys[record.id], **stopped) if replica and replica.node == node else record
 
         self.change(keys, stop)
 

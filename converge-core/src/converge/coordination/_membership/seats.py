@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
     from converge.coordination._membership.pools import PoolRecord
     from converge.core.store import VersionedStore
     from converge.policy.governance import GovernanceModel
+
+_MACHINE_SEAT = re.compile(r".+@[0-9a-f]{8}")
 
 
 class Seat(NamedTuple):
@@ -33,6 +36,14 @@ class Seat(NamedTuple):
     def shown(self) -> str:
         """The name as people read it, or else the id."""
         return self.id if self.record is None else self.record.shown
+
+    @property
+    def is_away(self) -> bool:
+        """Whether it belongs to one machine, whose process has stopped cleanly. New polls leave such a seat out."""
+        if self.record is None or not self.record.replicas or not _MACHINE_SEAT.fullmatch(self.record.id):
+            return False
+        latest = max(self.record.replicas.values(), key=lambda replica: replica.number)
+        return latest.stopped_at is not None and not latest.stopped_alone
 
 
 class Seats:
