@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
+from converge.core._store.format import migrate
 from converge.core.identity import Identity
 from converge.extensions.storage.memory import MemoryStore
 from converge.network.discovery import AgentDescriptor, DiscoveryService
@@ -58,9 +59,12 @@ class World:
             listed(self.observer)
 
 
-@pytest.fixture
-def world() -> World:
-    return World()
+@pytest.fixture(params=["with listings", "never migrated"])
+def world(request: pytest.FixtureRequest) -> World:
+    store = MemoryStore()
+    if request.param == "with listings":
+        migrate(store)
+    return World(store)
 
 
 def test_agents_are_written_once_and_found_while_their_node_is_alive(world: World) -> None:
@@ -147,6 +151,7 @@ def test_records_of_agents_that_are_long_gone_are_deleted_by_others(world: World
     assert len(world.store.list("agent:")) == 3
     world.pass_time(200, two)
     assert world.store.list("agent:") == [f"agent:{BOB.fingerprint}"]
+    assert {*map(world.store.get, world.store.list("listed:"))} == {BOB.fingerprint}
 
 
 def test_an_agent_that_comes_back_while_it_is_deleted_stays() -> None:

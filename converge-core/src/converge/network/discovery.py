@@ -6,11 +6,14 @@ import logging
 import math
 import threading
 from collections import Counter
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from attrs import define, field, frozen
 
 from converge.core._deprecated import keep_old_names
+from converge.core._store.format import format_of
+from converge.core._store.listings import CAPABILITY, LEASE, LISTINGS_FORMAT, NAMESPACE, NODE, listing
 from converge.core._store.memory import MemoryStore
 from converge.core._store.records import Follower
 from converge.core.capability import capability_names
@@ -18,7 +21,7 @@ from converge.core.clock import Clock, SystemClock
 from converge.core.errors import IdentityError, VersionConflict
 from converge.core.identity import Identity
 from converge.core.pool import check_threshold
-from converge.core.store import DELETED, check_key, versioned
+from converge.core.store import DELETED, Write, check_key, versioned
 from converge.core.topic import Topic
 from converge.core.trust import GivesTrust, reaches
 from converge.network._discovery.descriptor import (
@@ -34,8 +37,9 @@ from converge.network.errors import DescriptorRefused
 from converge.network.nodes import NodeDirectory
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection, Iterable
 
+    from converge.core.plain import Plain
     from converge.core.store import Store
 
 __all__ = ["AgentDescriptor", "DiscoveryQuery", "DiscoveryService"]
@@ -44,6 +48,7 @@ _PREFIX = "agent:"
 _KEPT_SEC = 600.0  # a process that was paused, or is started again, finds the records of its agents
 _DELETE_BATCH_SIZE = 100
 _REMOVE_EVERY_SEC = 60.0
+_CHECKED_AT_ONCE = 16  # of the records of a node's agents, at each heartbeat
 
 _log = logging.getLogger(__name__)
 
@@ -118,6 +123,9 @@ class DiscoveryService:
         self._clock: Clock = SystemClock() if clock is None else clock
         self._store = versioned(MemoryStore() if store is None else store)
         self._changes = Follower(self._store, _PREFIX)
+        self._listings: dict[str, tuple[Follower, dict[str, str]]] = {}  # by prefix, with the id in each entry
+        self._is_listed = False  # whether the store is known to have listings
+        self._fresh: set[str] | None = None  # the prefixes that were read since the last refresh, if there was one
         self.nodes = None if store is None else NodeDirectory(self._store, self._clock)
         """The processes that share the store; None without one."""
         self._own: dict[str, _Own] = {}
@@ -174,7 +182,7 @@ class DiscoveryService:
             node_id = None  # what is registered here ends with this process anyway
         with self._lock:
             if node_id is not None and node_id not in self._alive_nodes:
-                self._refresh(refresh_from_store=True)
+                self._refresh(refresh_from_store=True, prefixes=())
             self._put(_Own(descriptor, identity, ttl_sec, node_id))
 
     def renew(self, agent_id: str) -> bool:
@@ -193,16 +201,22 @@ class DiscoveryService:
     def restore(self, node_id: str) -> None:
         """Restore the lost records of a node's agents, unless another process runs them now.
 
-        The node calls this after each heartbeat; it is cheap when nothing was lost. Also deletes a few records of
-        agents that left long ago. Store errors propagate.
+        The node calls this after each heartbeat. Each call checks the next 16 records, and all if one of those has
+        changed. Also deletes a few records of agents that left long ago. Store errors propagate.
         """
         with self._lock:
-            self._refresh(refresh_from_store=True)
-            for agent_id, own in self._own.items():
-                if own.node_id == node_id:
-                    known = self._known.get(agent_id)
-                    if known is None or not known.is_own or not known.is_stored:
-                        self._put(own, over_others=False)
+            self._fresh = set()
+            agent_ids = [agent_id for agent_id, own in self._own.items() if own.node_id == node_id]
+            checked = agent_ids[:_CHECKED_AT_ONCE]
+            if self._look_up_changed(checked):
+                self._look_up_changed(agent_ids)
+            for agent_id in checked:
+                self._own[agent_id] = self._own.pop(agent_id)  # to the end of the queue
+            if lost := [agent_id for agent_id in agent_ids if not self._is_own_and_stored(agent_id)]:
+                self._read_nodes()
+                for agent_id in lost:
+                    self._put(self._own[agent_id], over_others=False)
+            self._find_old()
             self._remove_old()
 
     def unregister(self, agent_id: str, *, identity: Identity | None = None) -> None:
@@ -216,9 +230,21 @@ class DiscoveryService:
         ):
             raise DescriptorRefused(agent_id, "only the agent itself can unregister here; give its identity")
         with self._lock:
-            self._store.delete(_PREFIX + agent_id)
-            self._own.pop(agent_id, None)
-            self._forget(agent_id)
+            if agent_id not in self._known:
+                self._look_up(agent_id)
+            self._delete(agent_id)
+
+    def _delete(self, agent_id: str) -> None:
+        self._store.delete_many([_PREFIX + agent_id, *self._entries_of(agent_id)])
+        self._own.pop(agent_id, None)
+        self._forget(agent_id)
+
+    def _is_own_and_stored(self, agent_id: str) -> bool:
+        known = self._known.get(agent_id)
+        return known is not None and known.is_own and known.is_stored
+
+    def _entries_of(self, agent_id: str) -> set[str]:
+        return self._known[agent_id].registration.entries if agent_id in self._known else set()
 
     def _put(self, own: _Own, *, over_others: bool = True) -> bool:
         """Write the registration, retrying on conflicts. Return whether it is now in effect."""
@@ -236,13 +262,26 @@ class DiscoveryService:
                         agent_id, "it is not signed, and the one in force is; give the agent's identity"
                     )
             registration = self._registration(own)
-            try:
-                version = self._store.compare_and_set(_PREFIX + agent_id, registration.to_plain(own.identity), version)
-            except VersionConflict:
-                continue
-            self._own[agent_id] = own
-            self._know(registration, version, age=0.0, is_own=True)
-            return True
+            if written := self._write(registration, registration.to_plain(own.identity), version):
+                self._own[agent_id] = own
+                self._know(registration, written, age=0.0, is_own=True)
+                return True
+
+    def _write(self, registration: Registration, record: Plain, expected: int) -> int | None:
+        """Store a record together with its entries in the listings. Return its version, or None after a conflict."""
+        agent_id = registration.descriptor.id
+        if not self._has_listings() and not isinstance(registration.lifetime, str):  # the migration will list it
+            with suppress(VersionConflict):
+                return self._store.compare_and_set(_PREFIX + agent_id, record, expected)
+            return None
+        entries = sorted(registration.entries)
+        writes = [Write(_PREFIX + agent_id, record, expected), *(Write(key, agent_id, 0) for key in entries)]
+        version, *added = self._store.compare_and_set_many(writes)
+        if version is not None and None in added:  # those who follow a listing have to read the record again
+            self._store.put_many(dict.fromkeys(entries, agent_id))
+        if version is not None and (dropped := self._entries_of(agent_id).difference(entries)):
+            self._store.delete_many(dropped)
+        return version
 
     def _registration(self, own: _Own) -> Registration:
         if own.identity is None and own.ttl_sec is None and own.node_id is None:
@@ -253,48 +292,124 @@ class DiscoveryService:
         lifetime = own.node_id if own.ttl_sec is None else max(1, int(own.ttl_sec * 1e6))
         return Registration(own.descriptor, issued_us, lifetime, own.identity is not None)
 
+    def _find_old(self) -> None:
+        """Read the agents of the dead nodes that this process has deleted, and now and then those with a lease."""
+        if self.nodes is None:
+            return
+        for node_id, seen_at in [*self.nodes._deleted.items()]:
+            self._read_listing(prefix := listing(NODE, node_id))
+            self._read_nodes()
+            for agent_id in self._listings.pop(prefix)[1].values():
+                if (known := self._known.get(agent_id)) is not None and known.over_since is not None:
+                    known.over_since = seen_at
+            del self.nodes._deleted[node_id]
+        if self._clock.monotonic() >= self._remove_at:
+            self._read(listing(LEASE))
+
     def _remove_old(self, *, leases_only: bool = False) -> None:
         now = self._clock.monotonic()
+        if now >= self._remove_at:
+            self._remove_at = now + _REMOVE_EVERY_SEC
+        if not leases_only and self._long_gone(leases_only):
+            self._read_nodes()  # one may have come back
+        if old := self._long_gone(leases_only):
+            entries = self._store.versions_of(key for agent_id in old for key in self._entries_of(agent_id))
+            keys = self._store.delete_unchanged({_PREFIX + each: self._known[each].version for each in old})
+            gone = [key for each in keys for key in self._entries_of(each.removeprefix(_PREFIX)) if key in entries]
+            self._store.delete_unchanged({key: entries[key] for key in gone})  # not those of one that has come back
+            self._look_up_changed(old)
+            self._remove_at = now  # there may be more
+
+    def _long_gone(self, leases_only: bool) -> list[str]:
+        self._update_index()
+        now = self._clock.monotonic()
         old = [
-            (_PREFIX + agent_id, known.version)
+            agent_id
             for agent_id, known in self._known.items()
             if known.is_stored and known.over_since is not None and now - known.over_since > _KEPT_SEC
             if known.ends_at <= now or not leases_only
         ]
-        self._remove_at = now + _REMOVE_EVERY_SEC
-        for key in self._store.delete_unchanged(dict(old[:_DELETE_BATCH_SIZE])) if old else ():
-            self._forget(key.removeprefix(_PREFIX))
-            self._remove_at = now  # there may be more
+        return old[:_DELETE_BATCH_SIZE]
 
     # -- the local cache
 
-    def _refresh(self, refresh_from_store: bool) -> None:
-        """Apply new changes from the store, if requested, and expire leases."""
+    def _refresh(self, refresh_from_store: bool, prefixes: Collection[str] = (_PREFIX,)) -> None:
+        """Make the agents under `prefixes` at least as recent as the last refresh, and expire leases.
+
+        A refresh reads only what its caller needs, so a later call for other agents reads those then.
+        """
         if refresh_from_store:
-            is_complete, changes = self._changes.poll()
-            if is_complete:
-                for agent_id in self._known.keys() - {change.key.removeprefix(_PREFIX) for change in changes}:
-                    self._forget(agent_id)
-            for key, value, version in changes:
-                if value is DELETED:
-                    self._forget(key.removeprefix(_PREFIX))
-                else:
-                    self._take(key.removeprefix(_PREFIX), value, version)
-            if self.nodes is not None:  # asked last: a node is there before its agents
-                alive = {node.id for node in self.nodes.nodes()}
-                if alive != self._alive_nodes:
-                    self._alive_nodes, self._next_end = alive, -math.inf
+            self._fresh = set()
+        if self._fresh is not None and _PREFIX not in self._fresh:
+            stale = {*prefixes} - self._fresh
+            for prefix in sorted(stale):
+                self._read(prefix)
+            if stale or refresh_from_store:
+                self._read_nodes()  # last: a node is there before its agents
+            self._fresh |= stale
+        self._update_index()
+
+    def _read(self, prefix: str) -> None:
+        """Read the changes to one agent, to a listing, or to all agents. A store of an older format is read whole."""
+        if prefix == _PREFIX:
+            self._read_all()
+        elif prefix.startswith(_PREFIX):
+            self._look_up(prefix.removeprefix(_PREFIX))
+        elif self._has_listings():
+            self._read_listing(prefix)
+        else:
+            self._read_all()
+
+    def _has_listings(self) -> bool:
+        self._is_listed = self._is_listed or format_of(self._store) >= LISTINGS_FORMAT
+        return self._is_listed
+
+    def _read_all(self) -> None:
+        is_complete, changes = self._changes.poll()
+        if is_complete:
+            for agent_id in self._known.keys() - {change.key.removeprefix(_PREFIX) for change in changes}:
+                self._forget(agent_id)
+        for key, value, version in changes:
+            if value is DELETED:
+                self._forget(key.removeprefix(_PREFIX))
+            else:
+                self._take(key.removeprefix(_PREFIX), value, version)
+
+    def _read_listing(self, prefix: str) -> None:
+        follower, ids = self._listings.setdefault(prefix, (Follower(self._store, prefix), {}))
+        with follower.applying() as (is_complete, changes):
+            ids |= {key: value for key, value, _ in changes if isinstance(value, str)}
+            changed = ids.keys() if is_complete else ids.keys() & {change.key for change in changes}
+            self._look_up_many([ids[key] for key in changed])
+        for key in changed - {key for key, value, _ in changes if value is not DELETED}:
+            del ids[key]
+
+    def _read_nodes(self) -> None:
+        if self.nodes is not None and (alive := self.nodes._alive_ids()) != self._alive_nodes:
+            self._alive_nodes, self._next_end = alive, -math.inf
         self._update_index()
 
     def _look_up(self, agent_id: str) -> int:
         """Read one agent's record into the cache. Return its version, or 0 if there is none."""
-        found = self._store.get_versioned(_PREFIX + agent_id)
-        if found is None:
-            self._forget(agent_id)
-        else:
-            self._take(agent_id, *found)
+        return self._look_up_many([agent_id]).get(agent_id, 0)
+
+    def _look_up_many(self, agent_ids: Collection[str]) -> dict[str, int]:
+        found = self._store.get_many(_PREFIX + agent_id for agent_id in agent_ids)
+        for agent_id in agent_ids:
+            if _PREFIX + agent_id in found:
+                self._take(agent_id, *found[_PREFIX + agent_id])
+            else:
+                self._forget(agent_id)
         self._update_index()
-        return 0 if found is None else found[1]
+        return {key.removeprefix(_PREFIX): version for key, (_, version) in found.items()}
+
+    def _look_up_changed(self, agent_ids: Collection[str]) -> bool:
+        """Read those of the records whose versions are not the known ones, and return whether there were any."""
+        versions = self._store.versions_of(_PREFIX + agent_id for agent_id in agent_ids)
+        known = {agent_id: self._known[agent_id].version for agent_id in agent_ids if agent_id in self._known}
+        changed = [agent_id for agent_id in agent_ids if versions.get(_PREFIX + agent_id) != known.get(agent_id)]
+        self._look_up_many(changed)
+        return bool(changed)
 
     def _take(self, agent_id: str, value: object, version: int) -> None:
         known = self._known.get(agent_id)
@@ -379,7 +494,7 @@ class DiscoveryService:
     def get(self, agent_id: str, refresh_from_store: bool = False) -> AgentDescriptor | None:
         """Return the descriptor of one agent, or None; `refresh_from_store` as in `query`."""
         with self._lock:
-            self._refresh(refresh_from_store)
+            self._refresh(refresh_from_store, [_PREFIX + agent_id] if agent_id else ())
             return self._index.get(agent_id)
 
     def query(
@@ -390,14 +505,14 @@ class DiscoveryService:
     ) -> list[AgentDescriptor]:
         """Return the matching agents, sorted by id, from `candidates` if given or else from all known agents.
 
-        `refresh_from_store` first reads what other processes registered since the last time. With a trust model and a
-        threshold above 0, agents with less trust are left out, as are those for which the model fails. A candidate
-        whose key does not match its id is left out and counted. The cost is proportional to the number of agents with
-        the rarest topic or capability.
+        `refresh_from_store` first reads what other processes registered since the last time: of the agents with one of
+        the capabilities, or else with the namespaces of the topics, or else of all. With a trust model and a threshold
+        above 0, agents with less trust are left out, as are those for which the model fails. A candidate whose key does
+        not match its id is left out and counted.
         """
         if candidates is None:
             with self._lock:
-                self._refresh(refresh_from_store)
+                self._refresh(refresh_from_store, _prefixes_of(query))
                 found = self._index.find(query.topics, query.capabilities)
         else:
             fitting = [one for one in candidates if self._is_authentic(one) and query.matches(one)]
@@ -415,6 +530,13 @@ class DiscoveryService:
                 self._refuse(descriptor.id, error)
             return False
         return True
+
+
+def _prefixes_of(query: DiscoveryQuery) -> set[str]:
+    """Return the prefixes under which the store has all agents that may match."""
+    if query.capabilities:
+        return {listing(CAPABILITY, min(query.capabilities))}
+    return {listing(NAMESPACE, topic.namespace) for topic in query.topics} or {_PREFIX}
 
 
 keep_old_names(__name__)

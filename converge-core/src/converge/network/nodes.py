@@ -1,10 +1,14 @@
-"""The processes that share a store, each with a heartbeat and the agents that it runs."""
+"""The processes that share a store, each with a heartbeat and the agents that it runs.
+
+`node:<id>` is the heartbeat. `roster:<id>` lists the agents: it is written when it changes, and only `nodes` reads it.
+"""
 
 from __future__ import annotations
 
 import logging
 import math
 import threading
+from collections import deque
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from attrs import NOTHING, asdict, evolve, field, fields, frozen, validators
@@ -21,9 +25,10 @@ if TYPE_CHECKING:
 
 __all__ = ["AgentStatus", "NodeDirectory", "NodeRecord"]
 
-_PREFIX = "node:"
+_PREFIX, _ROSTER = "node:", "roster:"
 _KEPT_LIFETIMES = 10  # a process that was paused finds its record again when it goes on
 _DELETE_BATCH_SIZE = 16
+_OWN_BEATS_KEPT = 64  # a lifetime, at one heartbeat a second
 
 _log = logging.getLogger(__name__)
 
@@ -67,6 +72,12 @@ def _status(value: object) -> AgentStatus:
 
 def _statuses(value: object) -> object:
     return tuple(map(_status, value)) if isinstance(value, list | tuple) else value
+
+
+def _roster(value: object) -> tuple[AgentStatus, ...]:
+    if not isinstance(value, list):
+        raise ValueError(f"a roster must be a list, not {type(value).__name__}")  # wrong data, not a wrong call
+    return tuple(map(_status, value))
 
 
 @frozen
@@ -131,8 +142,9 @@ class NodeDirectory:
     """The processes whose heartbeat can be seen in `store`, kept up to date by its change feed.
 
     A process is alive for `ttl_sec` after its last heartbeat. A heartbeat's age comes from the wall clock, capped at
-    the time since the previous read of the store. So clock skew matters only until the second read: after that, a
-    process is alive while its record changes, and dead when it has not changed for `ttl_sec`.
+    the time since the previous read of the store, or since an earlier heartbeat from here. So clock skew matters only
+    until the second read: after that, a process is alive while its record changes, and dead when it has not changed
+    for `ttl_sec`.
 
     Thread-safe. Each method may read the store, and costs little when nothing has changed there.
     """
@@ -143,6 +155,11 @@ class NodeDirectory:
         self._follower = Follower(self._store, _PREFIX)
         self._observed: dict[str, _Observed] = {}
         self._last_read = -math.inf
+        self._roster_follower = Follower(self._store, _ROSTER)
+        self._rosters: dict[str, tuple[AgentStatus, ...]] = {}  # as read
+        self._written: dict[str, tuple[tuple[AgentStatus, ...], float]] = {}  # the last write from here, and its time
+        self._own_beats: deque[tuple[int, float]] = deque(maxlen=_OWN_BEATS_KEPT)  # the version and the time of each
+        self._deleted: dict[str, float] = {}  # the dead that were deleted from here, with their last sign of life
         self._lock = threading.Lock()
 
     @property
@@ -157,34 +174,55 @@ class NodeDirectory:
         Store errors propagate.
         """
         record = evolve(record, renewed_at=self._clock.time())
-        self._store.put(_PREFIX + record.id, record.to_plain())
+        key, roster_key = _PREFIX + record.id, _ROSTER + record.id
         with self._lock:
-            self._refresh()
+            agents, written_at = self._written.get(record.id, (None, -math.inf))
+            stored = self._store.versions_of([key, roster_key])
+            if key in stored:
+                self._own_beats.append((stored[key], written_at))
             now = self._clock.monotonic()
-            old = [
-                (_PREFIX + node_id, observed.version)
-                for node_id, observed in self._observed.items()
-                if now - observed.seen_at > _KEPT_LIFETIMES * observed.record.ttl_sec
-            ]
-        if old:
-            self._store.delete_unchanged(dict(old[:_DELETE_BATCH_SIZE]))
+            if record.agents != (agents if roster_key in stored else ()):
+                self._written.pop(record.id, None)  # a write that fails may still arrive
+                self._store.put(roster_key, [*map(asdict, record.agents)])
+            self._store.put(key, evolve(record, agents=()).to_plain())
+            self._written[record.id] = record.agents, now
+            if self._last_read == -math.inf or self._long_silent():
+                self._delete_dead()
         return record
+
+    def _delete_dead(self) -> None:
+        """Read the heartbeats, which an idle process does only once in `_KEPT_LIFETIMES`, and delete the oldest."""
+        self._refresh()
+        if dead := {_PREFIX + each.record.id: each for each in self._long_silent()[:_DELETE_BATCH_SIZE]}:
+            keys = self._store.delete_unchanged({key: each.version for key, each in dead.items()})
+            self._deleted |= {dead[key].record.id: dead[key].seen_at for key in keys}
+            self._store.delete_many([_ROSTER + dead[key].record.id for key in keys])
+
+    def _long_silent(self) -> list[_Observed]:
+        now = self._clock.monotonic()
+        return [each for each in self._observed.values() if now - each.seen_at > _KEPT_LIFETIMES * each.record.ttl_sec]
 
     def remove(self, node_id: str) -> None:
         """Delete the record of a process that stops; an unknown id is ignored."""
-        self._store.delete(_PREFIX + node_id)
+        self._store.delete_many([_PREFIX + node_id, _ROSTER + node_id])
 
     def nodes(self) -> list[NodeRecord]:
         """Return the records of the processes that are alive, sorted by id."""
         with self._lock:
             self._refresh()
-            return [self._observed[node_id].record for node_id in sorted(self._alive())]
+            self._refresh_rosters()
+            records = [self._observed[node_id].record for node_id in sorted(self._alive())]
+            # An earlier release kept the agents in the heartbeat.
+            return [evolve(each, agents=self._rosters.get(each.id, each.agents)) for each in records]
 
     def is_alive(self, node_id: str) -> bool:
         """Return whether the process of this id is alive."""
+        return node_id in self._alive_ids()
+
+    def _alive_ids(self) -> set[str]:
         with self._lock:
             self._refresh()
-            return node_id in self._alive()
+            return self._alive()
 
     def _last_heard(self) -> dict[str, float]:
         """Return the seconds since the last heartbeat of each process that has a record, dead or alive."""
@@ -211,6 +249,18 @@ class NodeDirectory:
                 self._observe(node_id, version, value, now)
         self._last_read = now
 
+    def _refresh_rosters(self) -> None:
+        is_complete, changes = self._roster_follower.poll()
+        if is_complete:
+            self._rosters.clear()
+        for key, value, _ in changes:
+            self._rosters.pop(node_id := key.removeprefix(_ROSTER), None)
+            try:
+                if value is not DELETED:
+                    self._rosters[node_id] = _roster(value)
+            except ValueError as error:
+                _log.warning("ignoring the agents of node %r: %s", node_id, error)
+
     def _observe(self, node_id: str, version: int, value: object, now: float) -> None:
         try:
             record = NodeRecord.from_plain(value)
@@ -219,5 +269,7 @@ class NodeDirectory:
         except ValueError as error:
             _log.warning("ignoring the record of node %r: %s", node_id, error)
             return
-        age = min(max(0.0, self._clock.time() - record.renewed_at), now - self._last_read)
+        # Versions only grow, so it was written after each heartbeat from here that has a lower one.
+        not_before = max([self._last_read, *(at for own, at in self._own_beats if own <= version)])
+        age = min(max(0.0, self._clock.time() - record.renewed_at), now - not_before)
         self._observed[node_id] = _Observed(record, version, now, now + record.ttl_sec - age)

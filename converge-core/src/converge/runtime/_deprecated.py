@@ -18,7 +18,7 @@ from attrs import asdict, field, frozen
 from converge.coordination.task_manager import TaskBatcher
 from converge.core import _wire
 from converge.core._deprecated import keep_old_names, warn
-from converge.core.errors import IdentityError, VersionConflict
+from converge.core.errors import IdentityError
 from converge.core.identity import Identity, fingerprint_of
 from converge.network import discovery
 from converge.network._discovery.descriptor import DEFAULT_TTL_SEC, AgentDescriptor, Registration, check_size, check_ttl
@@ -401,13 +401,10 @@ class SignedDescriptor:
                     service._check_successor(registration)
                 except ValueError as error:
                     raise DescriptorRefused(self.id, str(error)) from None
-            try:
-                version = service._store.compare_and_set(discovery._PREFIX + self.id, self.to_plain(), version)
-            except VersionConflict:
-                continue
-            service._own.pop(self.id, None)
-            service._take(self.id, self.to_plain(), version)
-            return
+            if written := service._write(registration, self.to_plain(), version):
+                service._own.pop(self.id, None)
+                service._take(self.id, self.to_plain(), written)
+                return
 
 
 def release_expired(service: DiscoveryService) -> list[str]:
@@ -422,9 +419,7 @@ def release_expired(service: DiscoveryService) -> list[str]:
             # registered again by its next renewal.
             service._look_up(agent_id)
             if service._known.get(agent_id) is known and known.is_stored:
-                service._store.delete(discovery._PREFIX + agent_id)
-                service._own.pop(agent_id, None)
-                service._forget(agent_id)
+                service._delete(agent_id)
                 released.append(agent_id)
     return released
 

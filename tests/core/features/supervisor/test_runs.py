@@ -114,6 +114,37 @@ def test_another_version_and_other_settings_are_named_once(
     assert of_settings.endswith("runs with different settings for [limits], agent hand")
 
 
+def test_a_settled_run_reads_only_a_newcomer_that_differs(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    first = hosts.running("a")
+    hosts.now += LEASE_SEC
+    assert hosts.running("same").keep()
+    with monkeypatch.context() as patched:
+        patched.setattr(hosts.store, "changes", pytest.fail)
+        assert first.keep()
+    newcomer = hosts.running("b", "limits.decisions_per_turn=3")
+    hosts.now += LEASE_SEC / 4
+    assert first.keep()
+    assert not caplog.messages
+    assert newcomer.keep()  # it sees that the first is alive
+    caplog.clear()
+    assert first.keep()
+    assert "runs with different settings for [limits]" in caplog.text
+
+
+def test_a_run_that_was_cut_off_long_after_its_start_learns_of_the_takeover(hosts: Hosts) -> None:
+    silent = hosts.running("a")
+    hosts.now += 2 * LEASE_SEC
+    assert silent.keep()
+    second = hosts.lease("b", keys="a")
+    assert not second.acquire()
+    hosts.now += LEASE_SEC
+    assert second.acquire()
+    with pytest.raises(AlreadyRunning, match="taken over by"):
+        silent.keep()
+
+
 def test_only_takes_the_names_of_entries(hosts: Hosts) -> None:
     assert [member.name for member in members(hosts.config("a", 'run.only=["hand"]'))] == ["hand"]
     with pytest.raises(ConfigError, match="Did you mean 'hand'"):

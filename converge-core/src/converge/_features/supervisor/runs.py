@@ -3,10 +3,14 @@
 Each keeps a record `run:<id>` in the store, and renews it. A new run whose agents are in another record waits: if that
 record is renewed, the new run is refused; if it stays unchanged for a whole lease, the new run takes over. A run that
 comes back after that finds the newer record, and stops. `run:<id>:end` tells a run that its job was finished elsewhere.
+
+The agents and the settings of a run never change, so they are written once, to `run-setup:<id>`. A run reads the others
+only for one lease after its start, or after another run has deleted or rewritten its record.
 """
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import json
 import logging
@@ -19,7 +23,7 @@ import time
 from concurrent.futures import Future
 from contextlib import ExitStack
 from importlib.metadata import version
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
 
 import attrs
@@ -30,7 +34,7 @@ from converge.application._store_wait import StoreWait
 from converge.core._store.records import Follower
 from converge.core.clock import Clock, SystemClock
 from converge.core.errors import StoreError, StoreReplaced, StoreUnavailable
-from converge.core.store import DELETED, versioned
+from converge.core.store import DELETED, Write, update, versioned
 from converge.runtime.errors import AlreadyRunning
 
 if TYPE_CHECKING:
@@ -45,7 +49,7 @@ LEASE_SEC = 20.0
 _RENEW_SEC = LEASE_SEC / 4
 _POLL_SEC = 0.5
 _STALE_SEC = 86_400.0  # more than the clocks of two hosts differ
-_PREFIX, _END = "run:", ":end"
+_PREFIX, _END, _SETUP = "run:", ":end", "run-setup:"
 _log = logging.getLogger("converge.application._runs")
 
 
@@ -93,13 +97,16 @@ class RunLease:
             until=entries.get(config.run.until or ""),
         )
         self._first_version, self._renewed = 0, -math.inf
+        self._version = 0  # of its record, as last written from here
+        self._reads_until = -math.inf
         self._seen: dict[str, _Seen] = {}
         self._warnings: set[str] = set()
 
     def acquire(self) -> bool:
         """Try to take the lease, and return False to be called again. Raises `AlreadyRunning` if another run has it."""
         if not self._first_version:
-            self._first_version = self._store.compare_and_set(self._key, self._stamped(), 0)
+            self._write_setup()
+            self._first_version = self._version = self._store.compare_and_set(self._key, self._stamped(), 0)
         self._read()
         dead = [key for key, seen in self._seen.items() if self._clock.time() - seen.record.renewed_at > _STALE_SEC]
         for key, (other, written, at) in self._rivals().items():
@@ -112,23 +119,22 @@ class RunLease:
                 self._warn(f"these agents last ran on {other}; waiting up to {LEASE_SEC:g} s to see if they still do")
                 return False
         self._record.order = self._first_version
-        self._renew()
+        if not self._renew():
+            self._check_record()
+            return False
+        self._reads_until = self._clock.monotonic() + LEASE_SEC
         if dead:
-            self._store.delete_many(dead)
+            self._store.delete_many([*dead, *map(_setup_key, dead)])
         return True
 
     def keep(self) -> bool:
         """Renew the lease if due. Return False if the job is finished; raise `AlreadyRunning` after a takeover."""
-        self._read()
-        for other, _, _ in self._rivals().values():
-            if other.order > self._record.order:
-                raise AlreadyRunning(self._conflict(other, "was cut off from the store, and has been taken over by"))
-        for other, written, _ in self._others().values():
-            if other.order and written > self._first_version:  # it is alive
-                self._compare(other)
+        stored = self._check_record()
+        if self._clock.monotonic() < self._reads_until:
+            self._look_at_others()
         if self._clock.monotonic() - self._renewed >= _RENEW_SEC:
             self._renew()
-        return self._key + _END not in self._seen
+        return self._key + _END not in stored
 
     def release(self, *, finished: bool) -> None:
         """Give up the lease. If the agents of `until` have `finished` here, end the other runs that wait for them."""
@@ -136,27 +142,56 @@ class RunLease:
             self._read()
             waiting = [key for key, seen in self._others().items() if seen.record.until == self._record.until]
             self._store.put_many({key + _END: self._stamped() for key in waiting})
-        self._store.delete_many([self._key, self._key + _END])
+        self._store.delete_many([self._key, self._key + _END, _setup_key(self._key)])
 
-    def _renew(self) -> None:
-        self._store.put(self._key, self._stamped())
-        self._renewed = self._clock.monotonic()
+    def _check_record(self) -> dict[str, int]:
+        """Read the others for a while if one has touched the record of this run. Return the versions of its keys."""
+        stored = self._store.versions_of([self._key, self._key + _END])
+        if (version := stored.get(self._key, 0)) != self._version:
+            self._look_at_others()
+            self._write_setup()  # it may have been deleted with the record
+            self._version, self._reads_until = version, self._clock.monotonic() + LEASE_SEC
+        return stored
+
+    def _look_at_others(self) -> None:
+        self._read()
+        for other, _, _ in self._rivals().values():
+            if 0 < self._record.order < other.order:
+                raise AlreadyRunning(self._conflict(other, "was cut off from the store, and has been taken over by"))
+        for key, (other, written, _) in self._others().items():
+            if other.order and written > self._first_version and self._compare(other):  # it is alive, and differs
+                update(self._store, key, copy.copy)  # so that it compares, and warns too
+
+    def _renew(self) -> bool:
+        """Write the record, unless another run has touched it since the last check."""
+        (version,) = self._store.compare_and_set_many([Write(self._key, self._stamped(), self._version)])
+        if version is not None:
+            self._version, self._renewed = version, self._clock.monotonic()
+        return version is not None
+
+    def _write_setup(self) -> None:
+        self._store.put(_setup_key(self._key), {"agents": [*self._names], "settings": {**self._record.settings}})
 
     def _stamped(self) -> Plain:
-        return attrs.asdict(self._record) | {"renewed_at": self._clock.time()}
+        return attrs.asdict(attrs.evolve(self._record, agents=[], settings={}, renewed_at=self._clock.time()))
 
     def _read(self) -> None:
         import msgspec  # a run on a store in memory does not need it
 
-        is_complete, changes = self._follower.poll()
+        with self._follower.applying() as (is_complete, changes):
+            new = [key for key, _, _ in changes if key not in self._seen and key != self._key]
+            setups: dict[str, Any] = self._store.get_many(map(_setup_key, new))
+        known = {key: {"agents": other.agents, "settings": other.settings} for key, (other, _, _) in self._seen.items()}
         if is_complete:
             self._seen.clear()
         for key, value, written in changes:
             self._seen.pop(key, None)
             if value is not DELETED and key != self._key:
+                setup = known.get(key) or setups.get(_setup_key(key), [{}])[0]  # an earlier release wrote none
                 try:
-                    self._seen[key] = _Seen(msgspec.convert(value, _Record), written, self._clock.monotonic())
-                except msgspec.ValidationError as error:
+                    record = msgspec.convert({**value, **setup}, _Record)  # type: ignore[dict-item]  # it is checked here
+                    self._seen[key] = _Seen(record, written, self._clock.monotonic())
+                except (msgspec.ValidationError, TypeError) as error:
                     self._warn(f"ignoring {key!r}, which is not the record of a run: {error}")
 
     def _others(self) -> dict[str, _Seen]:
@@ -170,17 +205,23 @@ class RunLease:
         keys = self._config.state / "keys"
         return f"{name} {what} {other}, with the same key; to run on both, remove {keys} here, and new keys are made"
 
-    def _compare(self, other: _Record) -> None:
-        own = self._record
+    def _compare(self, other: _Record) -> bool:
+        """Warn of the differences, and return whether any is new."""
+        own, count = self._record, len(self._warnings)
         if other.version != own.version:
             self._warn(f"{other} runs converge-core {other.version}, and this host {own.version}")
         if parts := [part for part, digest in own.settings.items() if other.settings.get(part, digest) != digest]:
             self._warn(f"{other} runs with different settings for {', '.join(parts)}")
+        return len(self._warnings) > count
 
     def _warn(self, text: str) -> None:
         if text not in self._warnings:
             self._warnings.add(text)
             _log.warning("%s", text)
+
+
+def _setup_key(key: str) -> str:
+    return _SETUP + key.removeprefix(_PREFIX)
 
 
 def _digests(config: Config) -> dict[str, str]:

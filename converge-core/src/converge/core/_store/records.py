@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeVar
 
 from converge.core._store.format import FormatGate
@@ -12,7 +13,7 @@ from converge.core.plain import check_text
 from converge.core.store import Store, Write, update, versioned
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
 
     from converge.core.plain import Plain
     from converge.core.store import Change, VersionedStore
@@ -182,6 +183,16 @@ class Follower:
     def may_have_changed(self) -> bool:
         """Return whether `poll` could return anything; cheap, and never False by mistake."""
         return self.cursor is None or self._store.may_have_changed(self.cursor)
+
+    @contextmanager
+    def applying(self) -> Iterator[tuple[bool, list[Change]]]:
+        """Like `poll`, for a caller that reads more to apply the changes. If the block raises, they come again."""
+        cursor = self.cursor
+        try:
+            yield self.poll()
+        except BaseException:
+            self.cursor = cursor
+            raise
 
     def poll(self) -> tuple[bool, list[Change]]:
         """Return whether the cache must be emptied first, and the changes to apply.
